@@ -476,6 +476,10 @@ class Settings(BaseModel):
     state_cleanup_delay_s: Annotated[float, Field(ge=1, le=1e9)] = 600
     """How long a worker keeps the store of a task that it neither runs nor has a replica of."""
 
+    accept_added_partitions: str | None = None
+    """Input topics, separated by commas, that may gain partitions although state seems to depend on
+    their partitioning. Use it only if no result needs a key's records to stay in one partition."""
+
     strict: bool = False
     """Whether diagnostics are errors instead of warnings. A worker then exits with code 2 before it
     commits the affected transaction."""

@@ -34,6 +34,7 @@ LEVELS_KEPT = {
         data_file_damaged ambiguous_key implausible_window_time
         records_reordered retry_overtaken retry_blocks_table ttl_time_ahead
         order_not_guaranteed partition_waiting
+        partitions_added
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
         changelog_truncated
         value_changes_in_transit

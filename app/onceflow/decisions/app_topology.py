@@ -33,8 +33,8 @@ class AppTopology:
     """An application's topics and joins as far as they are known, and the agents that may add more.
 
     Fields:
-        partition_counts: The partition count that each topic had when the worker subscribed
-            to it.
+        partition_counts: The partition count with which the worker reads each topic.
+        earlier_counts: The counts from which an input has grown without a rescale.
         joins: Descriptions of all joins, for display.
         repartition_topics: The internal topics whose records are deleted once they are
             processed.
@@ -58,6 +58,7 @@ class AppTopology:
     def __init__(self) -> None:
         self._partition_counts: dict[str, int] = {}
         self.partition_counts: Mapping[str, int] = self._partition_counts
+        self.earlier_counts: dict[str, set[int]] = {}
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()
         self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
@@ -74,6 +75,10 @@ class AppTopology:
         counts = self.partition_counts.items()
         return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
 
+    def is_added(self, partition: Partition) -> bool:
+        """Return whether a partition was added after the application began to read its topic."""
+        return any(partition.number >= n for n in self.earlier_counts.get(partition.topic, ()))
+
     def on_agent_started(self, name: str) -> None:
         """Record that an agent has started to read, or has ended, so that its topics are known."""
         self.pending_repartitions.discard(name)
@@ -81,7 +86,7 @@ class AppTopology:
 
     def set_partition_count(self, topic: str, count: int) -> None:
         """Record that the worker subscribes to a topic that has ``count`` partitions."""
-        is_new = topic not in self._partition_counts
+        is_changed = self._partition_counts.get(topic) != count
         self._partition_counts[topic] = count
-        if is_new:
+        if is_changed:
             self.on_change()

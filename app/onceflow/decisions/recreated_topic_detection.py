@@ -26,6 +26,14 @@ class RecordedTopicIdentity(NamedTuple):
     partition_count: int
 
 
+def advise_rescale(topic: str, count: int) -> str:
+    """Return the advice for a topic that another tool has grown to ``count`` partitions."""
+    return (
+        "Keep the workers stopped, and redistribute the state with 'onceflow rescale MODULE:APP "
+        f"{topic}={count} --execute'. See 'onceflow docs rescaling'."
+    )
+
+
 def find_unsafe_topic_change(
     app_id: str,
     known: Mapping[str, RecordedTopicIdentity],
@@ -62,7 +70,7 @@ def find_unsafe_topic_change(
             return DataAtRisk(
                 f"The changelog {name} had {before.partition_count} partitions when {app_id} last "
                 f"ran, and has {now.partition_count} now, so keys no longer map to the partitions "
-                "that hold their state. No records were processed. Keep the workers stopped. "
-                "See 'onceflow docs rescaling'."
+                "that hold their state. No records were processed. "
+                f"{advise_rescale(name, now.partition_count)}"
             )
     return None

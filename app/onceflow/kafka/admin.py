@@ -128,12 +128,17 @@ class KafkaAdmin:
         cached, wanted = self.cache.current_or_empty().topics, sorted(set(names))
         found = {name: topic for name in wanted if (topic := cached.get(name)) is not None}
         if uncached := [name for name in wanted if name not in cached]:
-            found |= await self.run_request(
-                "describe topics", lambda client, s: describe_topics(client, uncached, s)
-            )
+            found |= await self.fetch_current_topics(uncached)
         for name in found.keys() & self.counts.keys():
             found[name] = replace(found[name], partition_count=self.counts[name])
         return found
+
+    async def fetch_current_topics(self, names: Iterable[str]) -> dict[str, TopicDescription]:
+        """Describe topics with a new request, regardless of ``cache`` and ``counts``."""
+        wanted = sorted(names)
+        return await self.run_request(
+            "describe topics", lambda client, s: describe_topics(client, wanted, s)
+        )
 
     async def list_partitions(self) -> frozenset[Partition]:
         """Return every partition of every topic, except Kafka's internal topics."""

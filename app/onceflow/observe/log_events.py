@@ -105,6 +105,10 @@ class LogEvent(StrEnum):
     Action: If it repeats, look for CPU starvation, a slow network, or agents that block the event
     loop."""
 
+    PARTITIONS_ADDED = "partitions_added"
+    """info: The input ``topic`` has grown from ``before`` to ``partitions`` partitions. No state
+    depends on its partitioning, so the new partitions are read from their beginning."""
+
     PARTITIONS_SETTLING = "partitions_settling"
     """warning: A rescale is not finished. The new partitions of ``topics`` are not consumed yet,
     and the watermark does not advance, so windows stay open.

@@ -307,6 +307,7 @@ class MemoryAdmin:
     client = None
 
     def __init__(self, log: MemoryLog) -> None:
+        self.counts: Mapping[str, int] = {}
         self._log = log
 
     async def fetch_cluster_id(self) -> str:
@@ -317,6 +318,8 @@ class MemoryAdmin:
         """Describe the named topics, omitting any that do not exist."""
         found = {name: self._log.topic(name) for name in names}
         return {name: topic for name, topic in found.items() if topic is not None}
+
+    fetch_current_topics = describe_topics
 
     async def list_partitions(self) -> frozenset[Partition]:
         """Return every partition of every topic."""

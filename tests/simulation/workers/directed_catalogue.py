@@ -2,6 +2,7 @@
 
 from simulation.workers import directed
 from simulation.workers.directed_batches import BATCH_SCENARIOS
+from simulation.workers.directed_growth import GROWTH_SCENARIOS
 from simulation.workers.directed_key_order import KEY_ORDER_SCENARIOS
 from simulation.workers.directed_progress import PROGRESS_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
@@ -15,6 +16,7 @@ SCENARIOS = {
     **SINK_LOSS_SCENARIOS,
     **STANDBY_SCENARIOS,
     **BATCH_SCENARIOS,
+    **GROWTH_SCENARIOS,
     **SUBSCRIPTION_SCENARIOS,
     **SLOW_READER_SCENARIOS,
     **WAIT_SCENARIOS,

@@ -75,6 +75,7 @@ def test_defaults_are_those_of_the_design():
         "idempotency_keys": "auto",
         "standby_replicas": 0,
         "failure_domain": None,
+        "accept_added_partitions": None,
         "warm_up_timeout_s": 600,
         "state_cleanup_delay_s": 600,
         "strict": False,

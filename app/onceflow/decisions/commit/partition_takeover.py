@@ -224,6 +224,8 @@ class TakeoverOptions(Struct, frozen=True):
             is not an error. The log start offset is used instead.
         from_end: the topics that are read from the end if they have no committed offset,
             regardless of ``reset_policy``.
+        added: the partitions that were added to a topic while the application read it. Without a
+            committed offset, they are read from the beginning in any case.
     """
 
     own: Incarnation
@@ -234,6 +236,7 @@ class TakeoverOptions(Struct, frozen=True):
     former: frozenset[Incarnation] = frozenset()
     skipped: frozenset[str] = frozenset()
     from_end: frozenset[str] = frozenset()
+    added: frozenset[Partition] = frozenset()
 
 
 class _TakeoverError(Exception):
@@ -363,6 +366,7 @@ def _choose_start_position(
             options.reset_policy is OffsetResetPolicy.EARLIEST
             and partition.topic not in options.from_end
         )
+        from_start |= partition in options.added
         begin = bounds.log_start_offset if from_start else bounds.log_end_offset
         return PartitionStartPosition(begin, is_new=True, is_first=True)
     if partition.topic in options.skipped:

@@ -184,6 +184,7 @@ class Consumer(FaustConsumer):
             if self.runtime.clients.admin.unresponsive_s > OUTAGE_AT_STOP_S:
                 timeout_s = min(timeout_s, STOP_IN_OUTAGE_S)
             await self.runtime.epochs.stop(timeout_s)
+            await self.runtime.growth.finish_exit()
 
     async def commit(self, topics: Any = None, start_new_transaction: bool = True) -> bool:  # noqa: ARG002, FBT001, FBT002 - Faust's signature
         """Request a commit of the open transaction. This implements ``app.commit()``.

@@ -249,16 +249,18 @@ async def _copy_records(event: RecordEvent, stop: int, target: str) -> None:
     run, start, sender = event.batch.run, event.index, get_runtime(event.app).sender
     if target not in sender.existing:
         await sender.topic_creator.ensure_topic(target)
+    # The pending topic keeps its partition count if the input grows.
+    number = run.number % sender.topic_creator.partition_counts[target]
     if run.headers is not None:
         for index in range(start, stop):
             each = RecordEvent(event.channel, event.batch, index, None)
             headers = readdress_key_header(each, target) or None
-            await forward_unchanged(each, target, run.keys[index], run.number, headers)
+            await forward_unchanged(each, target, run.keys[index], number, headers)
         return
     while start < stop:
         rest = slice(start, stop)
         keys, values, times_ms = run.keys[rest], run.values[rest], run.event_times[rest]
-        start += sender.send_batch(target, keys, values, times_ms, run.number, InheritedEventTime)
+        start += sender.send_batch(target, keys, values, times_ms, number, InheritedEventTime)
         await asyncio.sleep(0)
 
 

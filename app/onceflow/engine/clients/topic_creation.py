@@ -268,6 +268,8 @@ class TopicCreator:
         Each key is a topic's name in the new version. Each value is its count in the previous
         version.
         """
+        self.earlier_counts: Mapping[str, Collection[int]] = {}
+        """The counts from which inputs have grown. Internal topics may keep them."""
         self._needed: dict[str, int] = {}
         """The partition count that each input topic needs in order to match its tables.
 
@@ -543,7 +545,10 @@ class TopicCreator:
         if plan and plan.like:
             counts = [*map(self.planned_partition_count, plan.like)]
             existing = self.partition_counts.get(name, 0)
-            return existing if existing in counts else max(counts)
+            earlier = [n for each in plan.like for n in self.earlier_counts.get(each, ())]
+            return existing if existing in counts + earlier else max(counts)
+        if name in self.earlier_counts and name in self.partition_counts:
+            return self.partition_counts[name]  # It has outgrown its declaration.
         return int(
             (plan.partitions if plan else None)
             or self.partition_counts.get(name)

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
     from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
@@ -83,12 +84,14 @@ class KafkaCommitCallState:
             step returns this event instead of committing. None if the offsets were sent.
         rejection: The error with which the brokers rejected a part of the transaction, such
             as an output record. None if there is no such error.
+        is_confirmed: Whether the partition counts of the inputs allow the commit.
     """
 
     commit_epoch: CommitEpoch
     transaction: TxnProducerProtocol
     unsent: ev.EpochEvent | None = None
     rejection: OnceflowError | None = None
+    is_confirmed: bool = True
 
 
 @dataclass(eq=False)
@@ -105,6 +108,7 @@ class KafkaTransactionRunner:
     checkpointer: ReplayCheckpointer
     outbox_sinks: OutboxSinks
     txn_errors: TransactionErrorHandler
+    growth: PartitionGrowthGuard
 
     def __post_init__(self) -> None:
         self.phases: dict[str, float] = {}
@@ -209,12 +213,19 @@ class KafkaTransactionRunner:
             is_release=pending is not None and pending.kind is TransactionPurpose.RELEASE,
         )
         self._sink_records += self.sink_losses.baselines.build_records()
-        # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
-        # the event loop in between. The first has its own timeout, because it alone may never
-        # return.
+        # The thread gets the second call while the first one runs: on a busy machine it takes
+        # milliseconds to return to the event loop in between. The first has its own timeout,
+        # because it alone may never return.
         sent = asyncio.ensure_future(
             thread.run(self.send_offsets, calls, effect, timeout_s=SEND_OFFSETS_S_MAX)
         )
+        has_records = pending is not None and pending.kind is TransactionPurpose.RECORDS
+        if has_records and self.growth.guards_commits:
+            try:  # This takes one round trip, while the offsets take two.
+                calls.is_confirmed = await self.growth.confirm_counts()
+            except asyncio.CancelledError:
+                sent.cancel()
+                raise
         decided = asyncio.ensure_future(
             thread.run(self.flush_and_commit, calls, timeout_s=_COMMIT_S)
         )
@@ -325,6 +336,8 @@ class KafkaTransactionRunner:
         """Flush and commit on the transaction thread, and return the outcome as an event."""
         if calls.unsent is not None:
             return calls.unsent
+        if not calls.is_confirmed:
+            return ev.SendFailed(calls.commit_epoch, ev.SendFailureKind.ABORTABLE)
         transaction, crash = calls.transaction, self.context.crash_if_configured
         started_s = env.monotonic()
         try:

@@ -115,6 +115,8 @@ class EdgeGuard:
             for topic in sorted(before.get_targets(processor, Access.READS).union(channel.topics)):
                 self.observer.observe(Edge(processor, Access.READS, topic))
         self.observer.observe(Edge(processor, access, target))
+        if access is not Access.SENDS:
+            self.gate.on_partition_access(record, access, target)
         (channel.output_topics if access is Access.SENDS else channel.used_tables).add(target)
         if access is Access.WRITES:
             channel.written_tables.add(target)

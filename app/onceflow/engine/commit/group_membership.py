@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Generator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.copartition import check_tasks_not_split, find_missing_partitions
+from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.prepared_txn_recovery import find_owners_that_may_still_write
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
@@ -115,6 +116,8 @@ class GroupMembership:
             only as a whole.
         is_member: Whether the worker has received an assignment since the group last revoked all of
             its partitions.
+        has_new_counts: Whether an input has grown since the application last claimed partitions.
+        explain_assignment: Looks for added partitions, and returns whether there are any.
         group_metadata: Maps the sequence number of each assignment to the consumer's group
             metadata.
     """
@@ -130,7 +133,9 @@ class GroupMembership:
         self.hooks: FaustRebalanceCallbacks
         self.assigned: frozenset[Partition] = frozenset()
         self.incomplete: frozenset[Partition] = frozenset()
-        self.is_member = False
+        self.is_member = self.has_new_counts = self._is_suspended = False
+        self.explain_assignment: Callable[[], Coroutine[None, None, bool]]
+        self._last_number = 0
         self._has_lost_session = False
         self._rejections = 0
         self._subscribed: set[str] = set()
@@ -176,6 +181,7 @@ class GroupMembership:
             # assignment lacks the partitions of a new topic.
             intake.poll.is_outdated = lambda assigned: (
                 is_changed
+                or self.has_new_counts
                 or bool(find_missing_partitions(_filter_by_topics(assigned, common), common))
             )
         elif added := {*topics} - self._subscribed:
@@ -287,19 +293,19 @@ class GroupMembership:
             return f"Kafka has not answered for {unresponsive_s:.0f} s"
         return "the consumer group session has expired" if self._has_lost_session else ""
 
-    async def stop(self) -> None:
+    async def stop(self, *, must_leave: bool = False) -> None:
         """Stop polling, and leave the consumer group.
 
         If `Settings.keeps_place` is true, the worker stays in the group, so that it gets the
-        same partitions back after a restart. A bounded run ignores that setting. The worker
-        also does not try to leave while Kafka is unreachable.
+        same partitions back after a restart. A bounded run and ``must_leave`` override that. The
+        worker does not try to leave while Kafka is unreachable.
         """
         intake = self.intake
         if self._connected is not None:
             await self._connected.stop()
             self._connected = None
         if intake.poll is not None:
-            leaves = self.context.is_bounded or not self.context.settings.keeps_place
+            leaves = must_leave or self.context.is_bounded or not self.context.settings.keeps_place
             is_unreachable = self.clients.admin.unresponsive_s > OUTAGE_AT_STOP_S
             if leaves and not is_unreachable:
                 try:
@@ -312,28 +318,55 @@ class GroupMembership:
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
             intake.poll = None
 
-    def _omit_pending_rescale_partitions(
-        self, partitions: frozenset[Partition]
-    ) -> frozenset[Partition]:
-        """Return ``partitions`` without the partitions that an unfinished rescale has added.
+    async def release_all(self, *, finishes_calls: bool) -> None:
+        """Release all partitions, and ignore further assignments until `rejoin` is called."""
+        self._is_suspended = True
+        if not finishes_calls:
+            self.intake.calls.cancel(self.assigned)
+        await self.on_revoked(self.assigned)
+        # A revocation that has timed out ends before its partitions are dropped.
+        while self.inbox.machine.state is not EpochState.UNASSIGNED or self.tasks.open:  # noqa: ASYNC110
+            await asyncio.sleep(_VISIBLE_POLL_S)
 
-        The new partitions must not be read until the state has been moved to them.
+    def rejoin(self) -> None:
+        """Have the group assign the partitions again, according to the present counts.
+
+        That takes a new consumer, because librdkafka refreshes its metadata only every 5 minutes.
         """
-        if not self.context.is_rescale_settling:
-            return partitions
+        self._is_suspended = False
+        if (poll := self.intake.poll) is not None:
+            poll.is_outdated = lambda _: True  # A static member gets its previous assignment.
+            poll.rejoin("Partitions were added to an input topic")
+
+    def _omit_added_partitions(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
+        """Return ``partitions`` without those beyond the partition counts that the worker uses.
+
+        They must not be read until a rescale has moved the state, or the worker has adopted them.
+        """
         counts = self.context.topology.partition_counts
-        return frozenset(each for each in partitions if each.number < counts[each.topic])
+        return frozenset(p for p in partitions if p.number < counts.get(p.topic, p.number + 1))
+
+    async def _handle_split_task(self, number: int, error: OnceflowError) -> None:
+        """Stop the worker with ``error``, unless added partitions have split the task."""
+        if not await self.explain_assignment():
+            self.context.fail(error)
+        elif number == self._last_number and not (self._is_suspended or self.context.is_stopping):
+            self.rejoin()
 
     def on_assigned(self, assignment: PartitionAssignment) -> None:
         """Handle a new assignment: check co-partitioning, and start to take over the partitions.
 
         Co-partitioned partitions are taken over together, once all of them are assigned.
         """
-        if self.context.is_rescale_settling:
-            assignment = assignment._replace(
-                partitions=self._omit_pending_rescale_partitions(assignment.partitions),
-                added=self._omit_pending_rescale_partitions(assignment.added),
-            )
+        self._last_number = assignment.number
+        if self._is_suspended:
+            return
+        usable = self._omit_added_partitions(assignment.partitions)
+        if usable != assignment.partitions:
+            self.inbox.spawn(self.explain_assignment())
+        assignment = assignment._replace(
+            partitions=usable, added=usable - (self.assigned - assignment.added)
+        )
         log.info(
             LogEvent.PARTITIONS_ASSIGNED,
             partitions=[f"{p.topic}-{p.number}" for p in sorted(assignment.partitions)],
@@ -359,7 +392,8 @@ class GroupMembership:
                 self._check_copartitioning(assignment.partitions)
             absent = find_missing_partitions(assignment.partitions, counts)
         except OnceflowError as error:
-            self.context.fail(error)
+            self.assigned = _filter_by_topics(self.assigned, counts)
+            self.inbox.spawn(self._handle_split_task(assignment.number, error))
             return
         self.incomplete = frozenset(p for p in added if TaskId(counts[p.topic], p.number) in absent)
         self.hooks.assigned(assignment)
@@ -405,7 +439,7 @@ class GroupMembership:
 
     async def on_revoked(self, partitions: frozenset[Partition]) -> None:
         """Handle a revocation: commit, release the partitions, and then notify Faust."""
-        partitions = self._omit_pending_rescale_partitions(partitions)
+        partitions = self._omit_added_partitions(partitions)
         await self.intake.calls.hand_over(partitions)
         # The classic protocol revokes all partitions, and then returns many of them.
         may_return = self.context.settings.group_protocol is GroupProtocol.CLASSIC
@@ -472,7 +506,13 @@ class GroupMembership:
 
     async def on_lost(self, partitions: frozenset[Partition]) -> None:
         """Drop lost partitions without committing, because another worker may already own them."""
-        partitions = self._omit_pending_rescale_partitions(partitions)
+        partitions = self._omit_added_partitions(partitions)
+        if (
+            self.has_new_counts
+            and self.inbox.machine.state is EpochState.UNASSIGNED
+            and not self.assigned
+        ):
+            return  # `release_all` has released them.
         left = self._remove_from_assignment(partitions)
         log.warning(
             LogEvent.PARTITIONS_LOST,
@@ -493,9 +533,7 @@ class GroupMembership:
         releases the partitions anyway and calls this method.
         """
         self.inbox.post(
-            ev.PartitionsLost(
-                self._remove_from_assignment(self._omit_pending_rescale_partitions(partitions))
-            )
+            ev.PartitionsLost(self._remove_from_assignment(self._omit_added_partitions(partitions)))
         )
 
     def _remove_from_assignment(

@@ -99,6 +99,7 @@ class PartitionTakeoverDriver:
             former=self.context.former_incarnations,
             skipped=upgrade.plan.expendable_topics if is_standby else frozenset(),
             from_end=upgrade.plan.deferred if is_standby and is_latest else frozenset(),
+            added=frozenset(filter(self.context.topology.is_added, self.effect.partitions)),
         )
 
     async def run(self) -> None:

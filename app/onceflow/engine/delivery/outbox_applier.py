@@ -244,14 +244,15 @@ class OutboxSinkWriter(OutboxState):
         if not task.cancelled():
             self.context.fail(task.exception())
 
-    async def stop(self, timeout_s: float) -> None:
-        """Write the remaining committed messages to the sink, then close the sink.
-
-        Writing stops after ``timeout_s`` seconds, even if messages are left.
-        """
+    async def drain(self, timeout_s: float) -> None:
+        """Write the remaining committed messages to the sink, for at most ``timeout_s``."""
         if self._assigned and not any(task.done() for task in self._tasks):
             with suppress(TimeoutError, Unreachable):
                 await asyncio.wait_for(self._wait_until_drained(), timeout_s)
+
+    async def stop(self, timeout_s: float) -> None:
+        """Drain the outbox for at most ``timeout_s``, then close the sink."""
+        await self.drain(timeout_s)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -319,7 +320,8 @@ class OutboxSinkWriter(OutboxState):
         partitions.
         """
         claimed = self.inbox.machine.committed_offsets
-        numbers = frozenset(p.number for p in claimed if p.topic == self._source)
+        count = self.partition_count  # An input that has grown has more.
+        numbers = frozenset(n for topic, n in claimed if topic == self._source and n < count)
         self._assigned = numbers | self._assigned if self.context.is_stopping else numbers
         return self._assigned
 

@@ -115,8 +115,12 @@ class OutboxSinks(EpochListener):
         topic_creator = self.sender.topic_creator
         for applier in self.appliers.values():
             source = self._choose_source_topic(applier.sink.name)
-            applier.set_source_topic(source.topic, source.partition_count)
-            plan = TopicCreationPlan(source.partition_count, None, OUTBOX_CONFIG, is_internal=True)
+            count = source.partition_count
+            if source.topic in self.context.topology.earlier_counts:  # The outbox does not grow.
+                found = await self.clients.admin.describe_topics([applier.topic])
+                count = min([count, *[each.partition_count for each in found.values()]])
+            applier.set_source_topic(source.topic, count)
+            plan = TopicCreationPlan(count, None, OUTBOX_CONFIG, is_internal=True)
             topic_creator.plans[applier.topic] = plan
             await topic_creator.declare_internal_topic(applier.topic)
         names = [applier.topic for applier in self.appliers.values()]
@@ -126,6 +130,11 @@ class OutboxSinks(EpochListener):
             for name, config in configs.items():
                 check_outbox_topic_config(name, config)
         return names
+
+    def choose_source_topics(self) -> None:
+        """Choose the source topics again after an input has grown, as a restarted worker would."""
+        for name, applier in self.appliers.items():
+            applier.set_source_topic(self._choose_source_topic(name).topic, applier.partition_count)
 
     def _choose_source_topic(self, name: str) -> _OutboxAssignmentTopic:
         """Choose the input topic whose assignment decides which worker delivers to a sink.
@@ -209,6 +218,10 @@ class OutboxSinks(EpochListener):
         for applier in self.appliers.values():
             applier.checkpoints.discard_uncommitted()
             applier.dead_letters.withdraw_aborted_copies()  # before the sender queues them again
+
+    async def drain(self) -> None:
+        """Write the committed rows to the sinks, unless that takes too long."""
+        await asyncio.gather(*[each.drain(BATCH_STOP_S) for each in self.appliers.values()])
 
     async def stop(self) -> None:
         """Write the committed messages to the sinks until a timeout, then close the sinks.

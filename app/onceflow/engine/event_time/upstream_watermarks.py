@@ -78,11 +78,17 @@ class UpstreamWatermarks:
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""
         self._ends: Mapping[Partition, int] = {}
+        self._counts: Mapping[str, int] = {}
         self._poll_lock = asyncio.Lock()
         self._senders: Mapping[str, UpstreamTopicSources] = {}
 
     def _refresh_senders(self) -> Mapping[str, UpstreamTopicSources]:
         """Return the sources of each topic, and forget what was polled from other sources."""
+        counts = self._context.topology.partition_counts
+        if counts != self._counts:
+            if not self._counts.items() <= counts.items():
+                self._sources = {}  # They lack the partitions that an input has gained.
+            self._counts = {**counts}
         before, self._senders = self._senders, self._graph.find_internal_topic_sources()
         if before is not self._senders:
             changed = {topic for topic in before if before[topic] != self._senders.get(topic)}
@@ -149,9 +155,10 @@ class UpstreamWatermarks:
             for topic in upstream_topics & {*origins, *causes} | topics
         }
         wanted = self.quiet.list_wanted_partitions().union(own, *sources.values())
+        counts = self._counts
         markers, ends = await self.poller.poll_sources(wanted)
         self.quiet.add_poll(markers, now_ms)
-        if self._refresh_senders() != causes:
+        if self._refresh_senders() != causes or counts is not self._counts:
             return
         idle_timeout = PartitionIdleTimeout(self._context.settings.idle_after_ms)
         self._find_backlogs(markers, ends)

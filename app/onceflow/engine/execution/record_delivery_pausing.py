@@ -621,6 +621,7 @@ class RecordDeliveryGate:
         self.oversized = OversizedEntries()
         self.check_oversized: Callable[[], None] = lambda: None
         self.on_first_access: Callable[[Any, Access, str], None] = lambda *_: None
+        self.on_partition_access: Callable[[Any, Access, str], None] = lambda *_: None
         """Called with the record when a subscription first accesses a table or sends to a topic."""
         self.find_merge_reader: (
             Callable[[SubscriptionCursor, Partition], MergeParticipant | None] | None

@@ -155,7 +155,11 @@ class ProgressPoller:
             if not (wanted := {*further}.union(own, *sources)) and not targets:
                 return {}, {}
             poll = Poll(env.monotonic(), wall_ms(), {p: self._get_written(p) for p in own})
+            counts = {**self._context.topology.partition_counts}
             committed, ends = await self._fetch_offsets(wanted) if wanted else ({}, {})
+            if counts != self._context.topology.partition_counts:
+                targets.clear()  # The poll lacks the new partitions.
+                self._sources.request()
             snapshots = {p: self._build_snapshot(p, committed[p], ends[p]) for p in wanted}
             self.tracker.add_sources(poll, targets, snapshots, self._get_quiet_s)
             self._targets.difference_update(targets)

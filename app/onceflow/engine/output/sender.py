@@ -231,6 +231,8 @@ class OutputRecordSender(EpochListener):
         if size_bytes > self.size_limits[topic].safe_bytes:
             self._check_size(topic, key, value, headers)
         transaction = self._check_send_and_get_producer(event, topic, _take_savepoint)
+        if partition is not None:
+            self._observe_partition(event, topic, partition)
         try:
             try:
                 transaction.produce(topic, value, key, partition, timestamp_ms, headers)
@@ -244,6 +246,11 @@ class OutputRecordSender(EpochListener):
         self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + 1
         return self._accepted[topic] if partition is None else AcceptedSendResult(topic, partition)
+
+    def _observe_partition(self, record: RecordEvent, topic: str, partition: int | None) -> None:
+        """Report a send that passes the partitioning of one input on to another."""
+        if topic in self.timestamps.read and partition == record.batch.number:
+            self.gate.on_partition_access(record, Access.SENDS, topic)
 
     def _buffer_send(
         self, event: DetachedEvent, topic: str, key: Any, value: Any, headers: Any, *place: Any
@@ -409,6 +416,7 @@ class OutputRecordSender(EpochListener):
         ):
             raise errors[min(errors)]
         transaction = self._check_send_and_get_producer(record, topic, None)
+        self._observe_partition(record, topic, partition)
         headers = headers or self.sort_keys.build_batch_headers(topic, record, len(values))
         # Counted first: even after an error the epoch may contain some of them.
         self.sent += len(values)

@@ -27,6 +27,7 @@ from onceflow.engine.commit.edge_guard import EdgeGuard
 from onceflow.engine.commit.epoch_driver import EpochDriver
 from onceflow.engine.commit.group_membership import GroupMembership
 from onceflow.engine.commit.open_epoch_effects import OpenEpoch
+from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
 from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
@@ -76,6 +77,7 @@ from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tasks.task_manager import TaskManager
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.engine.topology.edge_observer import EdgeObserver
+from onceflow.engine.topology.partition_dependence import PartitionDependence
 from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
 from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
 from onceflow.engine.upgrade.planner import StandbyPlanner
@@ -169,6 +171,7 @@ class EngineComponents:
         self.topic_creator = TopicCreator(
             app=self.app, clients=clients, replication_factor=replication_factor
         )
+        self.topic_creator.earlier_counts = self.context.topology.earlier_counts
         self.offset_backup = OffsetBackup(
             app_id=self.app.conf.id, clients=clients, topic_creator=self.topic_creator
         )
@@ -461,6 +464,17 @@ class EngineComponents:
             offset_backup=self.offset_backup,
             membership=self.membership,
         )
+        self.growth = PartitionGrowthGuard(
+            dependence=PartitionDependence(context, state_registry, self.graph, self.offset_backup),
+            edge_observer=self.edge_observer,
+            membership=self.membership,
+            topic_creator=self.topic_creator,
+            stores=self.stores,
+            outbox_sinks=self.outbox_sinks,
+            get_epochs=self.get_epochs,
+        )
+        self.gate.on_partition_access = self.growth.on_partition_access
+        self.membership.explain_assignment = self.growth.explain_assignment
         self.topic_watcher = TopicChangeWatcher(
             context=context,
             state_registry=state_registry,
@@ -470,6 +484,7 @@ class EngineComponents:
             changelog_guard=self.changelog_guard,
             topic_creator=self.topic_creator,
             conflict_detector=self.conflict_detector,
+            growth=self.growth,
             witnesses=witnesses,
             compatibility=self.compatibility,
             key_quoting=self.key_quoting,
@@ -536,6 +551,7 @@ class EngineComponents:
             checkpointer=self.replay_checkpointer,
             outbox_sinks=self.outbox_sinks,
             txn_errors=self.txn_errors,
+            growth=self.growth,
         )
         self.callback_rows = self._create_callback_row_writer()
         two_phase = TwoPhaseCommitter(

@@ -223,6 +223,7 @@ class EngineRuntime(EngineComponents):
         await self.compatibility.load()
         self.edge_observer.load()
         await choose_stream_topic_names(self, self.offset_backup.known_topics)
+        await self.growth.check_declared_inputs()
         await check_pending_records(self)
         await check_stored_state(self)
         self.context.diagnostics.raise_if_strict()
@@ -492,10 +493,10 @@ class EngineRuntime(EngineComponents):
         await topic_creator.require_topics(names)
         if self.failures.policy.writes_dead_letters or self.outbox_sinks.writes_dead_letters:
             await topic_creator.require_dead_letter_topic(self.context.dead_letter_topic)
-        for name in names:
-            self.context.topology.set_partition_count(
-                name, self.topic_creator.partition_counts[name]
-            )
+        added = [name for name in names if name not in self.context.topology.partition_counts]
+        counts = topic_creator.partition_counts | await self.growth.admit(added)
+        for name in added:
+            self.context.topology.set_partition_count(name, counts[name])
             self.context.metrics.update(metric_definitions.RECORD_FAILURES, 0, name)
             self.context.metrics.update(metric_definitions.DEAD_LETTERS, 0, name)
         self.intake.waits.check_copartitioning(self.context.topology.partition_counts)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
     from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
     from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
     from onceflow.engine.stores.changelog_guard import ChangelogGuard
@@ -69,6 +70,7 @@ class TopicChangeWatcher:
     stores: StoreManager
     changelog_guard: ChangelogGuard
     conflict_detector: AppIdConflictDetector
+    growth: PartitionGrowthGuard
     witnesses: ProbePartitionSelector
     compatibility: CompatibilityResolver
     key_quoting: KeyQuotingResolver
@@ -125,14 +127,24 @@ class TopicChangeWatcher:
         # The release decides whether topic ids are required.
         await self.compatibility.confirm(self._read, self._changelogs)
         self._require_topic_ids(found)
-        topics = {name: found[name] for name in pinned}
-        pins.check(cluster_id, topics, None if rescale is None else rescale.completed_topics)
+        topics = {name: self._with_count_in_use(found[name]) for name in pinned}
+        rescaled = None if rescale is None else rescale.completed_topics
+        pins.check(cluster_id, topics, rescaled, self._read)
         self.offset_backup.topics = {
-            name: RecordedTopicIdentity(found[name].topic_id, found[name].partition_count)
+            name: RecordedTopicIdentity(topics[name].topic_id, topics[name].partition_count)
             for name in self._read | list_non_global_changelogs(self.state_registry)
         }
         for name in own:
             self._check_offset_backup_id(found[name])
+        self.growth.on_topics_described(found.values())
+        if self.context.is_rescale_settling:  # `found` then has the counts from before the rescale.
+            await self.growth.check_counts()
+
+    def _with_count_in_use(self, topic: TopicDescription) -> TopicDescription:
+        """Hide a growth that the worker has not adopted, so that the next start finds it too."""
+        count = self.context.topology.partition_counts.get(topic.name, topic.partition_count)
+        is_recreated = topic.topic_id == NO_TOPIC_ID and topic.partition_count < count
+        return topic if is_recreated else replace(topic, partition_count=count)
 
     async def _refresh_metadata(self) -> None:
         """Reload two settings that the app stores in its offset backup topic.

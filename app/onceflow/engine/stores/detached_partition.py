@@ -6,6 +6,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
+from onceflow.decisions.dataflow import Access
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.detached_event import DetachedEvent, TableEntry
 from onceflow.engine.execution.side_effect_guard import TABLE_WRITE
@@ -31,6 +32,7 @@ def get_detached_part(table: Any, event: DetachedEvent, *, is_write: bool) -> An
         raise StaleAttempt(
             f"Table {table.name} is unavailable during a rebalance. The record will be reprocessed."
         )
+    table.gate.on_partition_access(event, Access.USES, table.name)
     if table.is_global or table.materialized_topics:
         if is_write:
             event.reject(f"writes the global or followed table {table.name}")

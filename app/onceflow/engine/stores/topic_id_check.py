@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import orjson
 
+from onceflow.decisions.recreated_topic_detection import advise_rescale
 from onceflow.decisions.rescale_plan import RescaledTopic
 from onceflow.errors import DataAtRisk
 from onceflow.ids import NO_TOPIC_ID, is_same_topic
@@ -46,11 +47,13 @@ class TopicIdGuard:
         cluster_id: str,
         topics: Mapping[str, TopicDescription],
         rescaled: Mapping[str, RescaledTopic] | None = None,
+        inputs: Collection[str] = (),
     ) -> None:
         """Raise `DataAtRisk` if the cluster, a topic id or a partition count has changed.
 
         The ids of new topics are stored for later checks. The topics in ``rescaled`` may have
-        gained partitions, because a rescale has redistributed their state.
+        gained partitions, because a rescale has redistributed their state. So may ``inputs``,
+        whose growth `PartitionGrowthGuard` checks.
         """
         notice = "No records were processed." if self._pinned is None else _STOPPING_NOTICE
         pinned = self._pinned or _read_stored_topic_ids(self._path)
@@ -79,7 +82,8 @@ class TopicIdGuard:
                 )
             at = (rescaled or {}).get(name)
             is_rescaled = at is not None and at.matches_topic(*seen)
-            if known[1] != seen[1] and not is_rescaled:
+            is_adopted = name in inputs and seen[1] > known[1]
+            if known[1] != seen[1] and not (is_rescaled or is_adopted):
                 raise DataAtRisk(
                     self._format_partition_count_error(name, known[1], seen[1], notice)
                 )
@@ -93,9 +97,8 @@ class TopicIdGuard:
         return (
             f"The topic {name} had {before} partitions when this application first read it, and "
             f"has {count} now, so keys no longer map to the partitions that hold their state. "
-            f"{notice} Keep the workers stopped. If neither state nor "
-            f"ordering depends on keys, remove {self._path} instead to accept the change. See "
-            "'onceflow docs rescaling'."
+            f"{notice} {advise_rescale(name, count)} If neither state nor ordering depends on "
+            f"keys, remove {self._path} instead to accept the change."
         )
 
 
@@ -115,6 +118,11 @@ class _FileHeader(msgspec.Struct):
     format: int
 
 
+def read_pinned_topics(directory: Path) -> Mapping[str, tuple[str, int]]:
+    """Return the id and partition count that a data directory has stored for each topic."""
+    return _read_stored_topic_ids(directory / FILE_NAME, is_quiet=True).topics
+
+
 def unpin_topics(directory: Path, names: Collection[str]) -> None:
     """Make the workers of a data directory accept these topics with their present ids."""
     pinned = _read_stored_topic_ids(directory / FILE_NAME)
@@ -123,7 +131,7 @@ def unpin_topics(directory: Path, names: Collection[str]) -> None:
         _write_stored_topic_ids(directory / FILE_NAME, pinned)
 
 
-def _read_stored_topic_ids(path: Path) -> _StoredClusterAndTopicIds:
+def _read_stored_topic_ids(path: Path, *, is_quiet: bool = False) -> _StoredClusterAndTopicIds:
     content = read_file(path)
     if content is None:
         return _StoredClusterAndTopicIds(None, {})
@@ -132,13 +140,14 @@ def _read_stored_topic_ids(path: Path) -> _StoredClusterAndTopicIds:
         if version == _FORMAT:
             return msgspec.json.decode(content, type=_StoredClusterAndTopicIds)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        log.warning(
-            LogEvent.DATA_FILE_DAMAGED,
-            path=str(path),
-            error=str(error),
-            meaning="the file is written again; the topics are still checked against the ids in "
-            "the offset backup topic, as with an empty data directory",
-        )
+        if not is_quiet:
+            log.warning(
+                LogEvent.DATA_FILE_DAMAGED,
+                path=str(path),
+                error=str(error),
+                meaning="the file is written again; the topics are still checked against the ids "
+                "in the offset backup topic, as with an empty data directory",
+            )
         return _StoredClusterAndTopicIds(None, {})
     raise DataAtRisk(
         f"{path} was written by another version of onceflow (format {version}; "

@@ -31,6 +31,7 @@ from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.topology.agent_inspection import (
     AgentTopicsAndTables,
     find_agent_connections,
@@ -234,6 +235,21 @@ class DataflowGraph:
             and self.flow.get_inputs(AGENT + name) & self.flow.find_upstream_topics(feeds)
             for name in self._topology.starting_agents.union(self._topology.awaited_agents)
         )
+
+    def find_final_inputs(self, processor: str) -> frozenset[str]:
+        """Return the topics that a processor is known to read without repartitioning them."""
+        read = self.flow.get_targets(processor, Access.READS)
+        if own := [each.target for each in self._derived if each.processor == processor]:
+            return read.difference(*[self.origins[each] for each in own])
+        # The agent may not have reached its group_by() yet.
+        is_starting = processor.removeprefix(AGENT) in self._topology.starting_agents
+        has_repartitioned = any(
+            each.endswith(REPARTITION_SUFFIX)
+            and Edge(processor, Access.READS, each) not in self.expected.origins
+            for each in read
+        )
+        is_unknown = has_repartitioned or (is_starting and self._may_repartition(processor))
+        return frozenset() if is_unknown else read
 
     def _may_repartition(self, agent: str) -> bool:
         names = self._find_names(agent.removeprefix(AGENT))

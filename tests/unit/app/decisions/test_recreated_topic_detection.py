@@ -28,7 +28,7 @@ def look(grown=None, known=LEFT, **found):
         ),
         ({"log": RecordedTopicIdentity("id-3", 2)}, "The topic log was deleted and recreated"),
         ({"log": RecordedTopicIdentity("id-1", 4)}, "onceflow rescale MODULE:APP log=4 --execute"),
-        ({"log": RecordedTopicIdentity("id-1", 3)}, "log=4 --execute"),
+        ({"log": RecordedTopicIdentity("id-1", 3)}, "log=3 --execute"),
     ],
 )
 def test_a_changed_topic_is_reported_with_a_remedy(found, advised):
