@@ -15,7 +15,7 @@ from typing import Any
 import onceflow
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.environment import env
-from onceflow.simulation.kafka import Fate
+from onceflow.errors import Unreachable
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.workers.model import APP_ID
@@ -292,14 +292,20 @@ def growth_during_metadata_outage(simulation: Simulation) -> None:
     """Workers that cannot confirm the count neither commit nor exit."""
     growth = _start_with_state(simulation, undeclared_table)
     before = [*growth.sent]
-    for worker in growth.workers:
-        growth.kafka.network.disturb_all(worker.process, "Metadata", Fate.REQUEST_LOST)
+
+    async def time_out(_names) -> None:
+        await asyncio.sleep(20)
+        raise Unreachable("describe topics: no response")
+
+    admins = [each.runtime.clients.admin for each in growth.workers]
+    for admin in admins:
+        admin.fetch_current_topics = time_out
     growth.grow()
     growth.send()
     simulation.sleep(70)
     growth.expect("exits", [each for worker in growth.workers for each in worker.exits], [])
-    for worker in growth.workers:
-        growth.kafka.network.disturb_all(worker.process, "Metadata", None)
+    for admin in admins:
+        del admin.fetch_current_topics
     growth.expect_exits(RESCALE)
     growth.expect_results(before)
     growth.program = stream_group_by  # A repartition to the old count finds the state again.

@@ -15,6 +15,7 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, Ka
 
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.simulation.kafka.classic_group import ClassicConsumerGroup
 from onceflow.simulation.kafka.group_coordinator import ConsumerGroup, GroupMetadata
 from onceflow.simulation.kafka.group_offsets import GroupOffsets, Offsets
 from onceflow.simulation.kafka.network import BrokerError, Network
@@ -96,8 +97,9 @@ class Broker:
         topic = self.get_topic(name)
         if partition_count <= len(topic.logs):
             raise BrokerError(KafkaError.INVALID_PARTITIONS)
+        is_new = not topic.logs
         topic.grow(partition_count)
-        self._rebalance_subscribed_groups(name)
+        self._rebalance_subscribed_groups(name, is_growth=not is_new)
 
     def delete_topic(self, name: str) -> None:
         """Delete a topic, and the offsets that are committed for it."""
@@ -216,7 +218,9 @@ class Broker:
         for partition in partitions:
             self.get_log(partition)
 
-    def _rebalance_subscribed_groups(self, topic: str) -> None:
+    def _rebalance_subscribed_groups(self, topic: str, *, is_growth: bool = False) -> None:
         for group in self.groups.values():
+            if is_growth and isinstance(group, ClassicConsumerGroup):
+                continue  # Its leader would notice only at its next metadata refresh, in minutes.
             if any(topic in member.subscription.topics for member in group.members.values()):
                 group.rebalance()
