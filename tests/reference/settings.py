@@ -17,7 +17,7 @@ GROUPS = {
     "Error handling and timeouts": "on_error on_retries_exhausted retries_max retry_backoff_ms "
     "record_bound_s",
     "Workers and the consumer group": "processes worker_id on_stop session_timeout_ms "
-    "revoke_bound_s drain_timeout_s group_protocol log_format",
+    "revoke_bound_s drain_timeout_s group_protocol accept_added_partitions log_format",
     "Standby replicas": "standby_replicas failure_domain warm_up_timeout_s state_cleanup_delay_s",
     "Diagnostics": "strict ignore_diagnostics",
     "Event time": "idle_after_ms clock_ahead_ms",

@@ -266,6 +266,7 @@ class App(faust.App):
         failure_domain: str | None = None,
         warm_up_timeout_s: float = 600,
         state_cleanup_delay_s: float = 600,
+        accept_added_partitions: str | None = None,
         strict: bool = False,
         ignore_diagnostics: Iterable[str] = (),
         log_format: Literal["auto", "json", "console"] = "auto",
