@@ -80,7 +80,10 @@ SOURCES = {
         ],
         "`reset`": ["cli.reset:build_reset_document", "operate.reset.planning:DuplicatedOutputs"],
         "`outbox status`": ["cli.outbox:status"],
-        "`rescale`": ["cli.rescale:build_rescale_document"],
+        "`rescale`": [
+            "cli.rescale:build_rescale_document",
+            "operate.rescale.unread_records:TopicBacklog",
+        ],
         "`succession`": [
             "cli.legacy_upgrade_commands:build_succession_document",
             "cli.upgrade:describe_unshared_topics",

@@ -20,8 +20,8 @@ from harness.kafka.contract import (
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka import consumer_lag_stats
+from onceflow.kafka.consumer_seeking import resume_and_wake_fetcher, seek_with_retry
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.poll_thread import resume_and_wake_fetcher, seek_with_retry
 from onceflow.simulation.kafka import Fate
 
 EOF = "_PARTITION_EOF"

@@ -170,7 +170,7 @@ def test_keys_keep_their_order_after_producers_have_used_two_counts(shop):
     shop.publish([10], 5, at_ms=540_000)
     assert shop.work("a", "b") == shop.expected()
     assert sum(shop.tens().values()) == len(shop.sent)
-    assert len(shop.program.wait_values(shop.source, len(shop.sent))) == len(shop.sent)
+    assert len(read_committed_records(shop.bootstrap, shop.source, 5)) == len(shop.sent)
     assert shop.build_document("lag", "APP")["lag"] == 0
 
 

@@ -137,7 +137,7 @@ class Backlog(NamedTuple):
 
     def count_lag(self, committed: int, end: int) -> int:
         """Return the lag of an input partition whose committed offset is in this backlog."""
-        return max(0, self.end - self.shift - committed) + max(0, end - self.resume)
+        return max(1, self.end - self.shift - committed) + max(0, end - self.resume)
 
 
 class PartitionCopyProgress(NamedTuple):

@@ -44,7 +44,7 @@ def decode_offset(offset: int, metadata: str) -> tuple[int | None, str]:
 
 def find_origin(run: RecordRun, index: int) -> tuple[int, int]:
     """Return the partition number and the offset at which a record was produced."""
-    offset, headers = run.get_log_offset(index), run.headers and run.headers[index]
+    offset, headers = run.get_log_offset(index), run.headers[index] if run.headers else None
     if offset < 0 and headers and headers[0][0] == ORIGIN_HEADER:
         number, offset = map(int, (headers[0][1] or b"").split())
         return number, offset

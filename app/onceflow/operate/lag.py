@@ -291,9 +291,10 @@ def _add_backlog(row: PartitionLag, backlog: Backlog | None) -> PartitionLag:
     """Correct the lag of a partition whose committed offset is in the backlog of a rescale."""
     if backlog is None or row.committed is None or row.committed >= 0:
         return row
+    row = replace(row, lag=backlog.count_lag(row.committed, row.last_stable_offset))
     if row.state is CommittedOffsetState.OUT_OF_LOG and row.log_start <= backlog.resume:
         row = replace(row, state=CommittedOffsetState.COMMITTED)
-    return replace(row, lag=backlog.count_lag(row.committed, row.last_stable_offset))
+    return row
 
 
 async def fetch_committed_offsets(

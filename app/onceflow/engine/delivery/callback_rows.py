@@ -126,8 +126,8 @@ class CallbackRowBatch(InFlightBatch):
         culprits = FailureOffsetRange.from_offset(self.partition, NO_OFFSET)
         return SuspectedFailureRecords(self.agent, self.attempt_id, culprits)
 
-    def format_record_id(self, offset: int, prefixes: Mapping[str, str]) -> str:
-        return f"{self.callback.format_record_id(offset, prefixes)}-{self.row_id.position}"
+    def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
+        return f"{self.callback.format_record_id(origin, prefixes)}-{self.row_id.position}"
 
 
 class _RowFailure(NamedTuple):

@@ -108,13 +108,13 @@ class CallbackBatch(InFlightBatch):
         self.table = table
         self._arguments = arguments
 
-    def format_record_id(self, offset: int, prefixes: Mapping[str, str]) -> str:
+    def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         """Return an id for the synthetic input record with which the callback runs.
 
-        That record does not come from Kafka, so ``offset`` is ignored. The id is built from the
+        That record does not come from Kafka, so ``origin`` is ignored. The id is built from the
         table, partition, key and due time instead.
         """
-        del offset, prefixes
+        del origin, prefixes
         key = sha256(self._arguments.text).hexdigest()[:32]
         return (
             f"{self.table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"

@@ -110,7 +110,7 @@ class ReadProgress:
                 lag = measured.last_stable_offset - mine[partition]
             if mine[partition] < 0 and (backlog := self._context.backlogs.get(partition)):
                 # The statistics are those of the paused partition behind the backlog.
-                lag = max(1, backlog.count_lag(mine[partition], measured.last_stable_offset))
+                lag = backlog.count_lag(mine[partition], measured.last_stable_offset)
                 self.inputs[partition].lag = lag, 0.0
                 update(metric_definitions.OFFSET_LAG, lag, *partition)
                 continue

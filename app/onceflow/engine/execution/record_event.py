@@ -35,7 +35,7 @@ from onceflow.engine.execution.stream_reader import (
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, build_message
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
-from onceflow.kafka.backlog import ORIGIN_HEADER
+from onceflow.kafka.backlog import ORIGIN_HEADER, find_origin
 
 current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
 """Faust's context variable with a weak reference to the event being processed.
@@ -265,11 +265,12 @@ class RecordEvent(Event, Generic[V_co]):
         except AttributeError:
             self.sequence = 0
         suffix = _format_agent_suffix(self.channel.cursor.owner) if per_agent else ""
-        return f"{self._format_record_id(self.log_offset)}-{self.sequence}{suffix}"
+        origin = find_origin(self.batch.run, self.index)
+        return f"{self._format_record_id(origin)}-{self.sequence}{suffix}"
 
-    def _format_record_id(self, offset: int) -> str:
+    def _format_record_id(self, origin: tuple[int, int]) -> str:
         context = get_component_registry(self.app)[WorkerContext]
-        return self.batch.format_record_id(offset, context.record_id_prefixes)
+        return self.batch.format_record_id(origin, context.record_id_prefixes)
 
     def ack(self) -> bool:
         """Mark the record as processed, as streams with `noack` require.
@@ -297,11 +298,12 @@ class AheadEvent(RecordEvent):
         offsets: The offsets of all records of the call.
 
     Internal:
+        origins: The partition number and offset at which each of those records was produced.
         has_read_table: Whether the function has read this worker's copy of a table.
         looked_up_tables: Where `lookup` notes its table, with the topics whose records write it.
     """
 
-    __slots__ = ("agent", "has_read_table", "looked_up_tables", "offsets")
+    __slots__ = ("agent", "has_read_table", "looked_up_tables", "offsets", "origins")
 
     given_as = "ahead="
     """How error messages refer to the user's function that receives this event.
@@ -310,11 +312,15 @@ class AheadEvent(RecordEvent):
     """
 
     def __init__(
-        self, channel: SubscribedTopic, batch: InFlightBatch, index: int, offsets: list[int]
+        self,
+        channel: SubscribedTopic,
+        batch: InFlightBatch,
+        index: int,
+        origins: list[tuple[int, int]],
     ) -> None:
         super().__init__(channel, batch, index, None)
         self.live = False
-        self.offsets = offsets
+        self.origins, self.offsets = origins, [offset for _, offset in origins]
         self.agent = ""
         self.has_read_table = False
         self.looked_up_tables: dict[str, AbstractSet[str]] = {}
@@ -340,7 +346,7 @@ class AheadEvent(RecordEvent):
             per_agent: Appends the agent's name, so that two agents of one topic get different keys.
         """
         suffix = _format_agent_suffix(self.agent) if per_agent else ""
-        return [f"{self._format_record_id(offset)}-0-ahead{suffix}" for offset in self.offsets]
+        return [f"{self._format_record_id(each)}-0-ahead{suffix}" for each in self.origins]
 
 
 class TimestampExtractorEvent(AheadEvent):

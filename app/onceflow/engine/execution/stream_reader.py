@@ -67,14 +67,14 @@ class InFlightBatch:
         """Return the offset after the last record."""
         return self.run.offsets[-1] + 1
 
-    def format_record_id(self, offset: int, prefixes: Mapping[str, str]) -> str:
+    def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         """Return the id ``<topic>-<partition>-<offset>`` of a record in this batch.
 
         The id is unique, and does not change when the record is reprocessed. ``prefixes`` has what
         stands for each topic; see `engine.clients.record_id_prefixes`.
         """
-        topic = self.partition.topic
-        return f"{prefixes.get(topic, topic)}-{self.number}-{offset}"
+        topic, (number, offset) = self.partition.topic, origin
+        return f"{prefixes.get(topic, topic)}-{number}-{offset}"
 
 
 class FailureOffsetRange(NamedTuple):

@@ -18,8 +18,8 @@ def build_timeout_error(timeout_s: float) -> Exception:
     return TimeoutError(
         f"the record took longer than record_timeout_s={timeout_s} "
         "(the processing timeout). The transaction is aborted, its output is discarded, and "
-        "its records will be reprocessed. For slow calls, give the agent ahead=, or "
-        'a concurrency= above 1 with in_order="key"; '
+        "the error policy applies. For slow calls, give the agent ahead=, or "
+        'a concurrency= above 1 with in_order="key" and nothing that causes concurrency_ignored; '
         "see 'onceflow docs tutorial-models'. Otherwise increase the setting. An agent must "
         "not wait for later records of another stream or for the results of its own sends, "
         "because they arrive only after the current record has finished."

@@ -58,6 +58,7 @@ from onceflow.engine.intake.call_pacing import CallPacer
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import MIN_OFFSET, AttemptId, Partition
+from onceflow.kafka.backlog import find_origin
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
@@ -343,8 +344,8 @@ class AgentAsyncCallRunner:
         first = called[0]
         argument = [*values.values()] if self.ahead.batch else next(iter(values.values()))
         batch = InFlightBatch(first.run, AttemptId(0, 0), readers=0)
-        offsets = [each.log_offset for each in called]
-        event = call.event = AheadEvent(self._channel, batch, first.index, offsets)
+        origins = [find_origin(each.run, each.index) for each in called]
+        event = call.event = AheadEvent(self._channel, batch, first.index, origins)
         event.value, event.agent = argument, self.name
         event.looked_up_tables = self.looked_up_tables
         current_event_ref.set(CurrentRecordWeakRef(event))

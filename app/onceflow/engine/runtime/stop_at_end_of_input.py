@@ -45,7 +45,7 @@ from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StandsStill
-from onceflow.ids import MIN_OFFSET, Partition
+from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -282,7 +282,7 @@ class BoundedRunDriver:
                 for partition, end in ends.items()
                 if (
                     at := self._ends.skip_offsets_without_records(
-                        partition, offsets.get(partition, MIN_OFFSET)
+                        partition, offsets.get(partition, 0)
                     )
                 )
                 < end

@@ -174,11 +174,9 @@ async def collect_rescale_facts(
         is_shuffle=last is not None and last.is_shuffle and not is_new,
         backlogs={} if last is None else last.backlogs,
     )
-    return (
-        facts
-        if is_moving
-        else await asyncio.to_thread(_inspect_records, app, request, facts, present)
-    )
+    if is_moving:
+        return facts
+    return await asyncio.to_thread(_inspect_records, app, request, facts, present)
 
 
 def _inspect_records(

@@ -263,8 +263,8 @@ class RowPartitionMover:
                     yield RowCopyBatch([tombstones], [], begun)
         for chunk in self.rows.read_partition_chunks(self.config, number):
             metadata, changed = self.rows.collect_latest_values(chunk.runs)
-            if self.is_shuffle:
-                metadata = {}  # `event_time_merge` combines the metadata of all partitions.
+            if self.is_shuffle:  # `event_time_merge` combines the metadata of all partitions.
+                metadata = dict[bytes, bytes | None]()
             parts = self._group_by_new_partition(number, changed)
             moved_keys = [row for rows, _ in parts.values() for row in rows]
             written = [
