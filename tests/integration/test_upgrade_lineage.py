@@ -200,7 +200,7 @@ def test_a_failure_in_shadow_mode_is_repaired_without_output(bank):
     assert "given up" in bank.run(2, "upgrade cutover APP --execute", 4)
     bank.stop(1)
     for line in ("reset APP", f"rescale APP {bank.name}-payments=2"):
-        assert "upgrade finish --abandon" in bank.run(1, line, 4)
+        assert "upgrade finish MODULE:APP --execute --abandon" in bank.run(1, line, 4)
     bank.start(1)
 
     bank.bug(2, 7).unlink()

@@ -219,7 +219,7 @@ def build_loss_error(app_id: str, losses: Mapping[Partition, ChangelogLoss]) -> 
     return DataAtRisk(
         f"{describe_losses(losses)} If the table's entries were restored from it, their values "
         "would be lost. Keep all data directories, because a state store may be the only complete "
-        f"copy. Stop the workers of {app_id}, and run 'onceflow state repair MODULE:APP' for that "
-        "application on their machines. To reprocess the input instead, run 'onceflow reset "
-        f"MODULE:APP --execute'. {mirrored}See 'onceflow docs disaster-recovery'."
+        f"copy. Stop the workers of {app_id}, and run 'onceflow state repair MODULE:APP --execute' "
+        "for that application on their machines. To reprocess the input instead, run 'onceflow "
+        f"reset MODULE:APP --execute'. {mirrored}See 'onceflow docs disaster-recovery'."
     )

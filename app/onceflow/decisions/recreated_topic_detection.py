@@ -62,7 +62,9 @@ def find_unsafe_topic_change(
                 "counted incorrectly. No records were processed. Reset the application with "
                 "'onceflow reset MODULE:APP --execute'. To keep the tables and resume at the "
                 "previous offsets in all other topics, use 'onceflow reset MODULE:APP "
-                "--keep-tables --to kept --execute'. See 'onceflow docs troubleshooting'."
+                f"--keep-tables --to kept --execute', with --offset {name}:PARTITION=OFFSET for "
+                "the first unprocessed record of each partition. See "
+                "'onceflow docs troubleshooting'."
             )
         at = rescaled.get(name)
         is_rescaled = at is not None and at.matches_topic(*now)

@@ -170,13 +170,14 @@ _ERROR_BY_STATE = {
     CommittedOffsetState.OUT_OF_LOG: (
         "The committed offset of {} is not in the log: records were deleted before they were "
         "processed, or the topic was recreated. Workers will not resume from this offset. Find "
-        "the cause, then set the offsets with 'onceflow reset'. "
-        "See 'onceflow docs troubleshooting'."
+        "the cause. To continue with the present tables, run 'onceflow reset MODULE:APP "
+        "--keep-tables --to kept --execute', with --offset TOPIC:PARTITION=OFFSET for each of "
+        "these partitions. See 'onceflow docs troubleshooting'."
     ),
     CommittedOffsetState.NOT_OURS: (
         "Workers of this version do not accept the committed offset of {}: it was committed by "
-        "another program, a newer onceflow release or an interrupted reset. 'onceflow reset' "
-        "without --execute shows which. If a reset was interrupted, run it again. See "
+        "another program, a newer onceflow release or an interrupted reset. The dry run 'onceflow "
+        "reset MODULE:APP' reports an interrupted command; in that case, run it again. See "
         "'onceflow docs troubleshooting'."
     ),
     CommittedOffsetState.UNKNOWN: (

@@ -27,12 +27,14 @@ from onceflow.engine.delivery.outbox_checkpoints import (
     find_checkpoint,
 )
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
+from onceflow.engine.stores.topic_id_check import unpin_topics
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
+from onceflow.operate.reset.execute import find_store_directories
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxSink
 
@@ -186,6 +188,8 @@ def execute_resume(
             f"The sink {sink.name} does not have the new offsets. Check that no worker is running "
             f"and that the topic {runtime.offset_backup.topic} exists, and run the command again."
         )
+    for directory in find_store_directories(runtime.app):
+        unpin_topics(directory, {status.topic})  # The topic may have been recreated.
 
 
 def _write_checkpoints(

@@ -184,8 +184,8 @@ async def find_standby_copy_blockers(
     ]
     return [
         f"{name} keeps a copy of the tables of {family.active} for a blue/green upgrade, and the "
-        f"two would no longer match: first remove {name} with 'onceflow upgrade finish"
-        f"{'' if family.was_active(name) else ' --abandon'}'"
+        f"two would no longer match: first remove {name} with 'onceflow upgrade finish MODULE:APP "
+        f"--execute{'' if family.was_active(name) else ' --abandon'}'"
         for name in concerned
         if family.carries_state(name)
     ]

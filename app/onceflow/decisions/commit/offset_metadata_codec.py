@@ -236,6 +236,12 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
     """
     if not metadata:
         return None
+    if guard := re.match(r"unfinished onceflow \w+", metadata):
+        raise DataAtRisk(
+            f"The committed offsets are locked by an {guard[0]}. No records were processed. Wait "
+            "for that command to finish. If it was interrupted, run it again with the same "
+            "arguments. See 'onceflow docs troubleshooting'."
+        )
     version, _, rest = metadata.partition(":")
     sort = None
     if version == _SORTED_VERSION:
@@ -246,8 +252,9 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
         raise DataAtRisk(
             "the committed offset has metadata that this version of onceflow does not understand: "
             f"{metadata[:80]!r}. It was written by a newer version, or by another program that "
-            "commits offsets for this consumer group, so resuming could lose or duplicate records. "
-            "Run the newer version again, or stop the other program and reset the application. See "
+            "commits offsets for this consumer group, so resuming could lose or duplicate "
+            "records. Run the newer version again, or stop the other program and start from "
+            "scratch with empty tables: 'onceflow reset MODULE:APP --execute'. See "
             "'onceflow docs troubleshooting'."
         )
     found = _MARKER_PATTERN.fullmatch(rest)
@@ -255,8 +262,8 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
         raise DataAtRisk(
             f"the committed offset has a damaged commit marker: {metadata[:80]!r}. It is unknown "
             "which worker committed the offset, so resuming could lose or duplicate records. Find "
-            "out what changed the group's offsets, then reset the application. See "
-            "'onceflow docs troubleshooting'."
+            "out what changed the group's offsets, then start from scratch with empty tables: "
+            "'onceflow reset MODULE:APP --execute'. See 'onceflow docs troubleshooting'."
         )
     names = found["participants"]
     number, watermark = int(found["commit_epoch"]), None
@@ -403,6 +410,10 @@ class OffsetBackupRecord:
     delay_ms: int | None = None
     held_ms: int | None = None
     since_ms: int | None = None
+
+    def is_rewound_to(self, offset: int) -> bool:
+        """Whether an offset that was committed without a marker precedes processed records."""
+        return bool(self.metadata) and offset < self.offset
 
 
 def restore_offsets_from_backup(

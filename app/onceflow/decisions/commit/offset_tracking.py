@@ -333,8 +333,8 @@ class TransactionOutcomeEvidence:
             f"the committed offset{where} is not what this worker committed: {self.found}. The "
             "group's offsets were changed while the worker was running, or Kafka lost a commit. "
             "Continuing could lose or duplicate records. Find out who changed the offsets "
-            "(kafka-consumer-groups.sh), stop all workers, then reset the application. See "
-            "'onceflow docs troubleshooting'."
+            "(kafka-consumer-groups.sh), stop all workers, then start from scratch with empty "
+            "tables: 'onceflow reset MODULE:APP --execute'. See 'onceflow docs troubleshooting'."
         )
 
 

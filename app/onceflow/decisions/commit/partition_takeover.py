@@ -400,7 +400,10 @@ def _check_offset_in_log(partition: Partition, offset: Offset, bounds: LogBounds
     raise _TakeoverError(
         f"offset {offset} of {where} was committed, but its log ends at {bounds.log_end_offset}: "
         "the topic was truncated or recreated. Continuing would skip or duplicate records. Find "
-        "out what happened to the topic, then stop all workers and set the group's offset "
-        "(kafka-consumer-groups.sh --reset-offsets). See 'onceflow docs troubleshooting'.",
+        "out what happened to the topic, and stop all workers. Start from scratch with empty "
+        "tables: 'onceflow reset MODULE:APP --execute'. Or keep the tables: 'onceflow reset "
+        "MODULE:APP --keep-tables --to kept --execute', with --offset TOPIC:PARTITION=OFFSET for "
+        "the first unprocessed record of each affected partition. See "
+        "'onceflow docs troubleshooting'.",
         exit_code=4,
     )

@@ -287,8 +287,7 @@ class PartitionTakeoverDriver:
             start = starts[partition]
             if (
                 start.is_new
-                and at.metadata
-                and start.offset < at.offset
+                and at.is_rewound_to(start.offset)
                 and self.state_registry.list_state_sources()
             ):
                 now = await self._read_offsets(frozenset({partition}), OffsetReadConsistency.LATEST)
@@ -298,10 +297,12 @@ class PartitionTakeoverDriver:
                 return DataAtRisk(
                     f"Another tool has moved the committed offset of {name} back from {at.offset} "
                     f"to {start.offset}. The tables already include the records in between, which "
-                    "would be counted twice. No records were processed. To start at that offset "
-                    "with empty tables, run: onceflow reset MODULE:APP --offset "
-                    f"{name}={start.offset} --execute. To resume where the application stopped, "
-                    "run: onceflow reset MODULE:APP --to kept --keep-tables --execute"
+                    "would be counted twice. No records were processed. To start with empty "
+                    "tables at that offset, and at the beginning of the other partitions, run "
+                    f"'onceflow reset MODULE:APP --offset {name}={start.offset} --execute'. To "
+                    "resume where the application stopped, run 'onceflow reset MODULE:APP --to "
+                    "kept --keep-tables --execute'. If its last worker was killed, up to the last "
+                    "minute of input before the kill then takes effect twice."
                 )
         return None
 

@@ -19,7 +19,7 @@ from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_sinks import check_outbox_topic_config
 from onceflow.engine.stores.store_manager import validate_changelog_configs
-from onceflow.engine.stores.topic_id_check import TopicIdGuard
+from onceflow.engine.stores.topic_id_check import EMPTY_TOPIC_ADVICE, TopicIdGuard
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
 from onceflow.ids import NO_TOPIC_ID, is_same_topic
@@ -169,9 +169,9 @@ class TopicChangeWatcher:
         missing = ", ".join(sorted(names - found.keys()))
         raise DataAtRisk(
             f"The topic {missing} was deleted, but {self.context.app.conf.id} reads it or stores "
-            "state in it. Its records are no longer in Kafka, and this worker is stopping. Restore "
-            "the topic with its records, or create it and reset the application with 'onceflow "
-            "reset MODULE:APP --execute'. See 'onceflow docs troubleshooting'."
+            "state in it. Its records are no longer in Kafka, and this worker is stopping. "
+            "Restore the topic with its records, or create it and proceed as follows. "
+            f"{EMPTY_TOPIC_ADVICE} See 'onceflow docs troubleshooting'."
         )
 
     def _require_topic_ids(self, topics: Mapping[str, TopicDescription]) -> None:

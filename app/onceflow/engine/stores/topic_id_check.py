@@ -32,6 +32,13 @@ log = EventLogger(__name__)
 FILE_NAME = "topics.json"
 _FORMAT = 1
 
+EMPTY_TOPIC_ADVICE = (
+    "Rewrite a changelog from the state stores: 'onceflow state repair MODULE:APP --execute'. "
+    "Continue an outbox without its lost rows: 'onceflow outbox resume MODULE:APP --to earliest "
+    "--execute'. For another topic, start from scratch with empty tables: 'onceflow reset "
+    f"MODULE:APP --execute'. Then remove {FILE_NAME} from the data directories of all machines."
+)
+
 
 class TopicIdGuard:
     """Checks that the cluster id, topic ids and partition counts have not changed."""
@@ -75,9 +82,7 @@ class TopicIdGuard:
                     f"The topic {name} was deleted and recreated since this application first read "
                     f"it (topic id {known[0]}, now {seen[0]}). The committed offsets and state of "
                     f"{self._app} refer to the old topic, so records would be lost or counted "
-                    f"incorrectly. {notice} Rewrite a changelog with 'onceflow state repair "
-                    "MODULE:APP'. For another topic, reset the application with 'onceflow reset "
-                    f"MODULE:APP --execute', then remove {self._path} on every other machine. See "
+                    f"incorrectly. {notice} {EMPTY_TOPIC_ADVICE} See "
                     "'onceflow docs troubleshooting'."
                 )
             at = (rescaled or {}).get(name)

@@ -154,7 +154,8 @@ async def block_reset_if_kept_tables_are_lost(
         return plan
     refusal = (
         f"{describe_losses(losses)} Its table cannot be kept. Create the topic if it is missing, "
-        "and rewrite it from the state stores with 'onceflow state repair MODULE:APP'. Add "
-        "'--accept-loss changelog' to that command if the table is meant to be empty."
+        "and rewrite it from the state stores with 'onceflow state repair MODULE:APP --execute'. "
+        "If the table is meant to be empty, run that command with '--accept-loss changelog' and "
+        "with an empty data directory."
     )
     return replace(plan, refusals=[*plan.refusals, refusal])

@@ -222,6 +222,7 @@ def require_all_repaired(repairs: Iterable[PartitionRepair]) -> None:
         raise DataAtRisk(
             f"{describe_losses(left)} This machine has no state store that is known to be complete "
             "for these partitions, so they are not repaired. Run the command on the other "
-            "machines. If none has a complete store, reprocess the input with 'onceflow reset', or "
-            "choose an incomplete copy with --accept-loss. See 'onceflow docs disaster-recovery'."
+            "machines. If none has a complete store, reprocess the input with 'onceflow reset "
+            "MODULE:APP --execute', or choose an incomplete copy with --accept-loss. See "
+            "'onceflow docs disaster-recovery'."
         )

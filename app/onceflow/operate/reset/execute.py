@@ -283,8 +283,8 @@ class WorkerLockoutGuard:
             raise DataAtRisk(
                 f"Another reset or rescale of {self.plan.app_id} started after this command, so "
                 "this command has stopped. Let the other command finish, and then check the "
-                "application's offsets with 'onceflow lag'. If the other command is no longer "
-                "running, run this command again with --execute."
+                "application's offsets with 'onceflow lag MODULE:APP'. If the other command is no "
+                "longer running, run this command again with --execute."
             )
 
 

@@ -275,6 +275,8 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
             f"The application does not read {', '.join(unknown_topics)}. Nothing was changed. Its "
             f"input topics are: {', '.join(sorted(read)) or 'none yet'}."
         )
+    if request.tables is TableResetMode.KEPT and state.changelogs:
+        state = _discard_rewound_offsets(state)
     known = {p: at.offset for p, at in state.kept.items()}
     known |= {p: at.offset for p, at in state.committed.items() if at.offset is not None}
     known = {p: offset for p, offset in known.items() if p not in state.made_again}
@@ -316,6 +318,20 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
             for each in iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],
     )
+
+
+def _discard_rewound_offsets(state: StoppedAppState) -> StoppedAppState:
+    """Treat the offsets that another tool has moved back as expired, so that their backup counts.
+
+    The tables include all records up to the backup.
+    """
+    rewound = {
+        partition: OffsetAndMetadata(None, "")
+        for partition, at in state.committed.items()
+        if at.offset is not None and not at.metadata
+        if (backup := state.kept.get(partition)) and backup.is_rewound_to(at.offset)
+    }
+    return replace(state, committed={**state.committed, **rewound})
 
 
 def find_worker_instances_to_fence(state: StoppedAppState) -> list[Incarnation]:
@@ -500,7 +516,8 @@ def find_state_change_blockers(app_id: str, state: StoppedAppState) -> Iterable[
         yield (
             f"transactions of two-phase-commit sinks are in doubt ({len(state.in_doubt)} in total, "
             f"including {', '.join(state.in_doubt[:5])}): start a worker, which resolves them, and "
-            "stop it again, or use 'onceflow txn list --app' and 'onceflow txn resolve'"
+            "stop it again, or use 'onceflow txn list --app MODULE:APP' and 'onceflow txn resolve "
+            "MODULE:APP TRANSACTION OUTCOME'"
         )
 
 

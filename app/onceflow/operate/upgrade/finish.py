@@ -391,8 +391,8 @@ async def _find_removal_blockers(
     if removal.dead_letters and not options.accept:
         blockers.append(
             f"its dead-letter queue has {pluralize(removal.dead_letters, 'record')} not yet "
-            f"replayed: use 'onceflow dlq replay MODULE:APP --of {version}', or add --accept to "
-            "delete them"
+            f"replayed: use 'onceflow dlq replay MODULE:APP --of {version} --all --execute', or "
+            "add --accept to delete them"
         )
     return blockers
 
@@ -476,7 +476,7 @@ async def _retire_versions(
         if current.active != plan.active or {e.version for e in current.removals} - {*versions}:
             raise DataAtRisk(
                 "The roles of the versions have changed since this command started. Nothing was "
-                "changed. Check 'onceflow upgrade status', and run the command again."
+                "changed. Check 'onceflow upgrade status MODULE:APP', and run the command again."
             )
         if retiring := [each.version for each in current.removals if not each.is_resumed]:
             report(f"Retiring {', '.join(retiring)}; a rollback is then no longer possible")

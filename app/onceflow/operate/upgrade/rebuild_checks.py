@@ -80,8 +80,8 @@ _POLL_S: Final = 0.1
 _EXAMPLES_MAX: Final = 3
 
 _CARRY_ADVICE: Final = (
-    "the table over: reset the new version, and start it with upgrade_from= and without this table "
-    "in rebuild=."
+    "the table over: run 'onceflow reset MODULE:APP --execute' for the new version, and start it "
+    "with upgrade_from= and without this table in rebuild=."
 )
 
 _UNDECIDED_SUFFIX: Final = (

@@ -165,16 +165,16 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
         yield (
             f"{standby} sends to {', '.join(sorted(plan.unfed))}, but that was unknown at its "
             "start, so shadow mode has discarded those records. The tables that are computed from "
-            "them would be incomplete. List the topic in uses= of the sender, and run "
-            f"'onceflow reset' for {standby}."
+            "them would be incomplete. List the topic in uses= of the sender, and run 'onceflow "
+            f"reset MODULE:APP --execute' for {standby}."
         )
     for table, writers in _list_lost_writers(plan, progress.standby.manifest):
         names = ", ".join(map(describe_processor, writers))
         yield (
             f"In {active}, table {table} is written by {names}, but {standby} has rebuilt it "
-            "without that writer so far. If the writer still "
-            f"exists, list the table in its uses=, and run 'onceflow reset' for {standby}. "
-            "Otherwise carry the table over."
+            "without that writer so far. If the writer still exists, list the table in its uses=, "
+            f"and run 'onceflow reset MODULE:APP --execute' for {standby}. Otherwise carry the "
+            "table over."
         )
     if progress.cut_sessions:
         yield (
@@ -191,7 +191,8 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
     if paused := sorted(paused if manifest is None else paused.intersection(manifest.agents)):
         yield (
             f"These agents are paused in {active}, and would run in {standby}: "
-            f"{', '.join(paused)}. Resume them with 'onceflow agent resume' in {active}."
+            f"{', '.join(paused)}. Resume them with 'onceflow agent resume MODULE:APP AGENT' in "
+            f"{active}."
         )
 
 
@@ -214,7 +215,7 @@ def _describe_possible_renames(progress: Progress) -> Iterator[str]:
     advice = "If you renamed them, restart the workers of the new version with --renamed NEW=OLD"
     manifest, former, plan = standby.manifest, active.manifest, standby.plan
     carries_state = manifest is not None and manifest.carries_state
-    advice += ", after 'onceflow reset'." if carries_state else "."
+    advice += ", after 'onceflow reset MODULE:APP --execute' for it." if carries_state else "."
     if progress.only_active and progress.only_standby:
         yield (
             f"Only {active.name} has the windowed tables or timers "
@@ -269,8 +270,8 @@ class CutoverRiskChecker:
             (risks.warnings if may_be_old else risks.blockers).append(
                 f"{standby.name} has dead-lettered (given up on) {count:,} "
                 f"{'record' if count == 1 else 'records'} that its state lacks. Inspect the "
-                "dead-letter records with 'onceflow dlq list', fix the cause, and send them back "
-                "with 'onceflow dlq replay'."
+                "dead-letter records with 'onceflow dlq list MODULE:APP', fix the cause, and send "
+                "them back with 'onceflow dlq replay MODULE:APP --all --execute'."
             )
         plan = standby.plan
         if plan is not None and plan.computed:

@@ -99,7 +99,7 @@ def another_data_directory(folder):
     [
         ("start with an empty data directory", ("cluster-b", described()), another_data_directory),
         ("onceflow reset MODULE:APP --execute", ("cluster-a", described("id-2")), reset_here),
-        ("on every other machine", ("cluster-a", described("id-2")), remove_pins),
+        ("of all machines", ("cluster-a", described("id-2")), remove_pins),
         ("accept the change", ("cluster-a", described(partition_count=6)), remove_pins),
     ],
 )
