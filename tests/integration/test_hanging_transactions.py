@@ -12,6 +12,8 @@ import pytest
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 
+from harness.commands.command_line import find_advised_command
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder
 from harness.kafka.topics import produce
 from harness.waiting import POLL_INTERVAL_S, until
 from harness.workers.app_workers import Program
@@ -207,6 +209,24 @@ def test_a_worker_ends_a_hanging_transaction_that_blocks_only_its_metadata_recor
     confirm(cluster, writer_of(cluster, "noted"), topic, (note.key, note.value))
 
     assert sums_of_a_worker(cluster, tmp_path, "noted", 5) == [0, 1, 3, 6, 10]
+
+
+@pytest.mark.long
+def test_a_reset_succeeds_after_the_advised_repair_of_a_hanging_transaction(cluster, tmp_path):
+    changelog = "blocked-totals-changelog"
+    create(cluster, only_at_away(changelog, **{"cleanup.policy": "compact"}))
+    confirm(cluster, writer_of(cluster, "blocked"), changelog, (b'"a"', b"100"))
+    with apps_in_folder(tmp_path) as made:
+        body = SOURCE[SOURCE.index("    totals =") :]
+        made.append(shop := AppWithWorkers(tmp_path, cluster, "blocked", body, 1))
+        code, _, error = shop.run("reset", "APP", "--execute")
+        assert code == 4, error
+        shop.build_document(*find_advised_command(error.replace("MODULE:APP", "APP"), "txn"))
+        assert visible(cluster, changelog) == [b"100"]
+        shop.build_document("reset", "APP", "--execute")
+        shop.program.start("w0")
+        sums = [int(value) for *_, value in shop.program.wait_values("sums-blocked", 5)]
+    assert sums == [0, 1, 3, 6, 10]
 
 
 async def survey_of(admin, topics):

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
+from harness.commands.command_line import find_advised_command
 from harness.commands.operated_app import (
     TOTALS,
     AppWithWorkers,
@@ -19,7 +20,7 @@ from harness.commands.operated_app import (
     apps_in_folder,
     running_coordinator,
 )
-from harness.sinks.sqlite_participant import SqliteParticipant
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
 from onceflow import limits
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.engine.clients.kafka_clients import transactional_id
@@ -263,8 +264,11 @@ def test_a_prepared_branch_of_a_sink_is_in_doubt(tmp_path, kafka, unique, monkey
     with running_coordinator(shop.datadir):
         code, _, err = shop.run("reset", "APP", "--execute", "--timeout", "600")
         assert (code, "7@dead" in err, "onceflow txn resolve" in err) == (4, True, True)
-        code, _, err = shop.run("txn", "resolve", "APP", "7@dead", "abort", "--timeout", "600")
-        assert code == 0, err
+        values = {"MODULE:APP": "APP", "TRANSACTION": "7@dead", "OUTCOME": "abort"}
+        for part in ("txn list", "txn resolve"):
+            words = [values.get(word, word) for word in find_advised_command(err, part)]
+            assert "7@dead" in str(shop.build_document(*words, "--timeout", "600"))
+        assert (sink.branches(), committed_rows(rows, "rows")) == ([], [])
         assert (
             shop.build_document("reset", "APP", "--execute", "--timeout", "600")["is_executed"]
             is True

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import re
+import shlex
 from contextlib import redirect_stderr, redirect_stdout
 from typing import TYPE_CHECKING, Any
 
@@ -54,3 +56,10 @@ def run_command(*words: str) -> tuple[int, str, str]:
     with redirect_stdout(out), redirect_stderr(err), pytest.raises(SystemExit) as left:
         cli.main([*words])
     return left.value.code, out.getvalue(), err.getvalue()
+
+
+def find_advised_command(message: str, part: str) -> list[str]:
+    """Return the arguments of the first quoted command of a message that contains ``part``."""
+    found = [each for each in re.findall(r"'onceflow ([^']+)'", message) if part in each]
+    assert found, f"no command with {part!r} in: {message}"
+    return shlex.split(found[0])

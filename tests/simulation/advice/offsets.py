@@ -1,0 +1,206 @@
+"""Advice for committed offsets that are wrong or missing."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+
+from onceflow.engine.clients.kafka_clients import transactional_ids
+from onceflow.environment import env
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.kafka.producer import fence_transactional_id
+from onceflow.operate.reset import execute
+from simulation.advice.shop import CONFIG, PAYMENTS, balances, follows, interrupt, topic
+
+
+def _lose_offsets_after_a_kill(shop):
+    """Return the error, and the payments that the offset backup does not cover."""
+    shop.work()
+    shop.start()
+    before = len(shop.kafka.records("payments"))
+    shop.pay()
+    shop.pay()
+    recent = shop.kafka.records("payments")[before:]
+    shop.worker.kill()
+    shop.sleep(40)
+    shop.kafka._broker.offsets["shop"].delete_all_offsets()
+    shop.pay()
+    shop.run("lag MODULE:APP -o json", 4)
+    rows = json.loads(shop.output)["partitions"]
+    saved = {row["partition"]: row["committed"] for row in rows if row["topic"] == "payments"}
+    unsaved = [each for each in recent if each.offset >= saved[each.partition]]
+    return shop.fail_to_start(), unsaved
+
+
+@follows("the offset backup is not exact", "their error message gives the command")
+def expired_offsets_from_scratch(shop):
+    error, _ = _lose_offsets_after_a_kill(shop)
+    shop.follow(error, "APP --execute")
+    shop.work()
+
+
+@follows("the offset backup is not exact")
+def expired_offsets_with_kept_tables(shop):
+    error, unsaved = _lose_offsets_after_a_kill(shop)
+    shop.follow(error, "--keep-tables")
+    assert "takes effect twice" in error
+    for each in unsaved:
+        shop.expected[each.key.decode()] += int(each.value)
+    shop.work()
+
+
+def _lose_offsets_and_their_backup(shop):
+    shop.work()
+    stopped_ms = int(env.time() * 1000)
+    shop.kafka._broker.offsets["shop"].delete_all_offsets()
+    shop.kafka.delete_topic("shop-onceflow-positions")
+    shop.pay()
+    return shop.fail_to_start(shop.add_machine()), stopped_ms
+
+
+@follows("has run before")
+def state_without_offsets_from_scratch(shop):
+    error, _ = _lose_offsets_and_their_backup(shop)
+    shop.follow(error, "APP --execute")
+    shop.work()
+
+
+@follows("has run before")
+def state_without_offsets_with_kept_tables(shop):
+    error, stopped_ms = _lose_offsets_and_their_backup(shop)
+    shop.follow(error, "--keep-tables", TIME=stopped_ms)
+    shop.work()
+
+
+def _rewind(shop):
+    shop.work()
+    shop.commit_offsets(dict.fromkeys(PAYMENTS, 1))
+    shop.pay()
+    return shop.fail_to_start()
+
+
+@follows("Another tool has moved")
+def rewound_offsets_are_undone(shop):
+    shop.follow(_rewind(shop), "--keep-tables")
+    shop.work()
+
+
+@follows("Another tool has moved")
+def rewound_offsets_are_undone_by_an_interrupted_reset(shop):
+    error = _rewind(shop)
+    shop.before(execute, "_empty_changelogs", interrupt)
+    shop.follow(error, "--keep-tables", code=3)
+    shop.follow(error, "--keep-tables")
+    shop.work()
+
+
+@follows("Another tool has moved")
+def rewound_offsets_with_empty_tables(shop):
+    shop.follow(_rewind(shop), "--offset")
+    skipped = next(each for each in shop.kafka.records("payments") if each.partition == 0)
+    shop.expected[skipped.key.decode()] -= int(skipped.value)
+    shop.work()
+
+
+def _with_windows(app):
+    async def close(key, count):
+        await closed.send(key=key[0], value=[key[1][0], count])
+
+    balances(app)
+    closed = topic(app, "closed")
+    counts = app.Table("counts", default=int, on_window_close=close).tumbling(1, grace=0)
+
+    @app.agent(topic(app, "payments"), name="count")
+    async def count(stream):
+        async for event in stream.events():
+            counts[event.key] += 1
+
+
+def _delete_unread_input(shop):
+    lost = shop.pay()
+    shop.expected -= lost
+    for partition, end in shop.find_ends().items():
+        shop.kafka.delete_records(partition, end)
+
+
+@follows("were deleted before they were processed (by")
+def deleted_input_is_skipped_and_closed_windows_stay_closed(shop):
+    shop.kafka.create_topic("closed", 1)
+    shop.deploy(_with_windows)
+    shop.pay(timestamp_ms=(first_ms := int(env.time() * 1000)))
+    shop.work()
+    assert shop.read("closed")
+    _delete_unread_input(shop)
+    starts = shop.find_ends()
+    shop.pay(timestamp_ms=first_ms)
+    assert "kafka-consumer-groups.sh --reset-offsets" in shop.fail_to_start(shop.add_machine())
+    shop.commit_offsets(starts)
+    shop.work()
+    windows = Counter((card, start) for card, (start, _) in shop.read("closed"))
+    assert {*windows.values()} == {1}, windows
+
+
+@follows("is not in the log")
+def lag_reports_deleted_input(shop):
+    shop.work()
+    _delete_unread_input(shop)
+    starts = [f"--offset {p.topic}:{p.number}={at}" for p, at in shop.find_ends().items()]
+    shop.pay()
+    shop.follow(shop.run("lag MODULE:APP", 4), "reset", *starts)
+    shop.work()
+
+
+def _truncate_input(shop):
+    """Return the error, the processed payments that Kafka has lost, and the new end offsets."""
+    shop.pay()
+    ends, lost = shop.find_ends(), shop.pay()
+    shop.start()
+    shop.stop()
+    for partition, end in ends.items():
+        shop.kafka.truncate(partition, end)
+    return shop.fail_to_start(), lost, ends
+
+
+@follows("but its log ends at")
+def truncated_input_from_scratch(shop):
+    error, lost, _ = _truncate_input(shop)
+    shop.follow(error, "APP --execute")
+    shop.expected -= lost
+    shop.work()
+
+
+@follows("but its log ends at")
+def truncated_input_with_kept_tables(shop):
+    error, _, ends = _truncate_input(shop)
+    starts = [f"--offset {p.topic}:{p.number}={at}" for p, at in ends.items()]
+    shop.pay()
+    shop.follow(error, "--keep-tables", *starts)
+    shop.work()
+
+
+@follows("does not understand", "a damaged commit marker", "do not accept the committed offset")
+def foreign_offset_metadata(shop):
+    shop.work()
+    for metadata in ("another program", shop.kafka.committed("shop")[PAYMENTS[0]].metadata[:6]):
+        shop.commit_offsets(shop.find_ends(), metadata)
+        assert "interrupted" not in shop.follow(shop.run("lag MODULE:APP", 4), "reset")
+        shop.follow(shop.fail_to_start(), "reset")
+        shop.work()
+
+
+@follows("is not what this worker committed")
+def offsets_changed_under_a_worker(shop):
+    def change_and_fence(point):
+        if point.replace("-", "_") == "before_commit":
+            shop.simulation.environment.on_reach.remove(change_and_fence)
+            for each in transactional_ids("shop", shop.worker.runtime.context.incarnation):
+                fence_transactional_id(CONFIG, each, 10)
+            moved = dict.fromkeys(PAYMENTS, OffsetAndMetadata(1, ""))
+            shop.kafka._broker.offsets["shop"].commit_offsets(moved)
+
+    shop.start()
+    shop.pay()
+    shop.simulation.environment.on_reach.append(change_and_fence)
+    shop.pay()
+    shop.follow(shop.read_exit(), "reset")
+    shop.work()

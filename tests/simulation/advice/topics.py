@@ -1,0 +1,202 @@
+"""Advice for topics that were deleted or have lost records."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+
+from onceflow.operate import outbox
+from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
+from simulation.advice.shop import CHANGELOG, balances, follows, topic
+
+COMPACT = {"cleanup.policy": "compact"}
+
+
+def _start_with_deposits(shop):
+    shop.deploy(partial(balances, inputs=("payments", "deposits")))
+    shop.start()
+    shop.pay()
+    return shop.pay("deposits")
+
+
+@follows("reads it or stores state in it")
+def deleted_input(shop):
+    shop.start()
+    lost = shop.pay()
+    shop.kafka.delete_topic("payments")
+    error = shop.read_exit()
+    shop.kafka.create_topic("payments", 2)
+    shop.pay()
+    shop.follow(error, "reset")
+    shop.expected -= lost
+    shop.work()
+
+
+def _recreate_deposits(shop):
+    lost = _start_with_deposits(shop)
+    shop.stop()
+    shop.recreate("deposits")
+    shop.pay("deposits")
+    shop.pay()
+    return lost
+
+
+@follows("recreated since this application first read it", "Rewrite a changelog from")
+def recreated_input_on_two_machines(shop):
+    lost = _recreate_deposits(shop)
+    error = shop.fail_to_start()
+    shop.follow(error, "reset", on=shop.add_machine())
+    [file] = shop.worker.directory.rglob(re.search(r"remove (\S+) from", error)[1])
+    file.unlink()
+    shop.expected -= lost
+    shop.work()
+
+
+@follows("The committed offsets and state refer to the old topic")
+def recreated_input_from_scratch(shop):
+    lost = _recreate_deposits(shop)
+    shop.follow(shop.fail_to_start(shop.add_machine()), "APP --execute")
+    shop.expected -= lost
+    shop.work()
+
+
+@follows("The committed offsets and state refer to the old topic")
+def recreated_input_with_kept_tables(shop):
+    _recreate_deposits(shop)
+    shop.follow(
+        shop.fail_to_start(shop.add_machine()),
+        "--keep-tables",
+        "--offset deposits:0=0 --offset deposits:1=0",
+    )
+    shop.work()
+
+
+def _expire_input(shop):
+    """Make the state store the only copy of the balances."""
+    for partition, end in shop.find_ends().items():
+        shop.kafka.delete_records(partition, end)
+
+
+def _repair(shop, error, *more, **options):
+    shop.follow(error, "state repair", *more, **options)
+    shop.start(shop.add_machine())
+    shop.expect_exact()
+
+
+@follows("reads it or stores state in it")
+def deleted_changelog(shop):
+    shop.start()
+    shop.pay()
+    _expire_input(shop)
+    shop.kafka.delete_topic(CHANGELOG)
+    error = shop.read_exit()
+    shop.kafka.create_topic(CHANGELOG, 2, COMPACT)
+    _repair(shop, error)
+
+
+def _recreate_changelog(shop):
+    shop.work()
+    _expire_input(shop)
+    shop.recreate(CHANGELOG, **COMPACT)
+
+
+@follows("recreated since this application first read it", "Rewrite a changelog from")
+def recreated_changelog(shop):
+    _recreate_changelog(shop)
+    _repair(shop, shop.fail_to_start())
+
+
+@follows("may be the only complete copy")
+def recreated_changelog_on_a_new_machine(shop):
+    _recreate_changelog(shop)
+    owner = shop.worker
+    _repair(shop, shop.fail_to_start(shop.add_machine()), on=owner)
+
+
+@follows("Its table cannot be kept")
+def reset_with_a_recreated_changelog(shop):
+    _recreate_changelog(shop)
+    reset = "reset MODULE:APP --keep-tables --to kept --execute"
+    shop.follow(shop.run(reset, 4), "state repair")
+    shop.run(reset)
+    shop.work()
+    shop.recreate(CHANGELOG, **COMPACT)
+    error = shop.run(reset, 4)
+    shop.follow(error, "state repair", re.search("'(--.*?)'", error)[1], on=shop.add_machine())
+    shop.run(reset)
+    shop.expected.clear()
+    shop.work()
+
+
+def _truncate_changelog(shop):
+    """Return the payments whose changelog records are lost."""
+    shop.start()
+    shop.pay()
+    ends, lost = shop.find_ends(CHANGELOG), shop.pay()
+    shop.stop()
+    for partition, end in ends.items():
+        shop.kafka.truncate(partition, end + 1)  # after the transaction marker
+    return lost
+
+
+@follows("may be the only complete copy", "Run the command on the other machines")
+def truncated_changelog_is_repaired(shop):
+    _truncate_changelog(shop)
+    error = shop.fail_to_start()
+    shop.follow(error, "state repair", code=4, on=shop.add_machine())
+    _repair(shop, error)
+
+
+@follows("may be the only complete copy")
+def truncated_changelog_from_scratch(shop):
+    _truncate_changelog(shop)
+    shop.follow(shop.fail_to_start(), "reset")
+    shop.work()
+
+
+@follows("Run the command on the other machines")
+def truncated_changelog_without_a_store_from_scratch(shop):
+    _truncate_changelog(shop)
+    error = shop.fail_to_start(shop.add_machine())
+    shop.follow(shop.follow(error, "state repair", code=4), "reset")
+    shop.work()
+
+
+@follows("Run the command on the other machines")
+def truncated_changelog_without_a_store_is_accepted(shop):
+    lost = _truncate_changelog(shop)
+    error = shop.fail_to_start(shop.add_machine())
+    assert "--accept-loss" in shop.follow(error, "state repair", code=4)
+    shop.expected -= lost
+    _repair(shop, error, "--accept-loss changelog")
+
+
+def with_outbox(app, database, sink_class=SimulatedOutboxSink):
+    balances(app)
+
+    @app.agent(topic(app, "payments"), name="store", sink=[sink_class(database, "db")])
+    async def store(stream):
+        async for card, cents in stream.items():
+            yield {"card": card, "cents": cents}
+
+
+def expect_rows(shop, database):
+    found = sorted((row["card"], row["cents"]) for row in database.rows)
+    assert found == sorted(shop.read("payments")), found
+
+
+@follows("outbox status MODULE:APP', and follow", "does not have the new offsets")
+def deleted_outbox(shop):
+    database = SimulatedDatabase(shop.simulation.scheduler)
+    shop.deploy(partial(with_outbox, database=database))
+    shop.start()
+    shop.pay()
+    shop.kafka.delete_topic("shop-db-outbox")
+    error = shop.read_exit()
+    assert "Start a worker" in shop.follow(error, "outbox status", code=2)
+    error = shop.fail_to_start()
+    shop.before(outbox, "_write_checkpoints", partial(database.lose_last_commits, 1))
+    shop.follow(error, "outbox resume", code=4)
+    shop.follow(error, "outbox resume")
+    shop.work()
+    expect_rows(shop, database)

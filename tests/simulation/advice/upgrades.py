@@ -1,0 +1,279 @@
+"""Advice during a blue/green upgrade."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from confluent_kafka import Consumer
+
+from onceflow.environment import env
+from onceflow.operate.upgrade import cutover, finish
+from onceflow.simulation.sinks import SimulatedDatabase
+from simulation.advice.refusals import CORRECT, RESET
+from simulation.advice.shop import CARDS, CONFIG, balances, fail, follows, topic
+from simulation.advice.topics import expect_rows, with_outbox
+
+CUTOVER = "upgrade cutover MODULE:APP --execute --wait 30"
+FINISH = "upgrade finish MODULE:APP --execute"
+FAILING = partial(balances, accepts=fail, on_error="dead_letter", retries=0)
+
+
+def _start_both(shop, declare=balances, **settings):
+    """Start version 2 beside version 1, and return the worker of version 1."""
+    old = shop.start()
+    shop.pay()
+    shop.deploy(declare, 2, **settings or {"upgrade_from": "shop"})
+    shop.start(shop.add_machine(2))
+    return old
+
+
+def _cut_over(shop):
+    """Cut over; the balances must be right, and none may have been reported twice."""
+    shop.start()
+    shop.run(CUTOVER)
+    shop.sleep(3)
+    shop.expect_exact()
+    assert len(totals := shop.read("totals")) == len({*totals}), totals
+
+
+def _reset_and_cut_over(shop, error, declare, **settings):
+    shop.stop()
+    shop.deploy(declare, 2, **settings)
+    shop.follow(error, "reset")
+    _cut_over(shop)
+
+
+@follows("If you renamed them", ", after 'onceflow reset")
+def renamed_table(shop):
+    renamed = partial(balances, table="sums")
+    _start_both(shop, renamed)
+    error = shop.run(CUTOVER, 4)
+    assert "sums=balance" in error
+    _reset_and_cut_over(shop, error, renamed, upgrade_from="shop", renamed="sums=balance")
+
+
+@follows("These agents are paused")
+def paused_agent(shop):
+    old = _start_both(shop)
+    shop.run("agent pause MODULE:APP payments", on=old)
+    shop.sleep(5)
+    shop.pay()
+    shop.follow(shop.run(CUTOVER, 4), "agent resume", on=old, AGENT="payments")
+    _cut_over(shop)
+
+
+@follows("that its state lacks")
+def dead_letters_of_the_standby(shop):
+    _start_both(shop, FAILING, after="shop")
+    error = shop.run(CUTOVER, 4)
+    shop.follow(error, "dlq list")
+    assert "ValueError" in shop.output
+    shop.stop()
+    shop.deploy(balances, 2, after="shop")
+    shop.start()
+    shop.follow(error, "dlq replay")
+    _cut_over(shop)
+    assert len(shop.read("totals")) == 2 * len(CARDS)
+
+
+def _lose_a_correction(shop):
+    """Return the error, and the amount by which the correction has changed the balance."""
+    shop.work()
+    shop.run(CORRECT)
+    change = 7 - shop.expected["card0"]
+    shop.expected["card0"] = 7
+    _start_both(shop, after="shop")
+    return shop.run(CUTOVER, 4), change
+
+
+@follows("Repeat the corrections")
+def correction_is_repeated(shop):
+    error, _ = _lose_a_correction(shop)
+    shop.stop()
+    shop.follow(error, "state set", f"MODULE:APP balance card0 {shop.expected['card0']} --execute")
+    _cut_over(shop)
+
+
+@follows("and without this table")
+def correction_is_carried_over(shop):
+    error, _ = _lose_a_correction(shop)
+    _reset_and_cut_over(shop, error, balances, upgrade_from="shop")
+
+
+@follows("To proceed anyway")
+def lost_correction_is_accepted(shop):
+    _, change = _lose_a_correction(shop)
+    shop.run(f"{CUTOVER} --accept")
+    shop.expected["card0"] -= change
+    shop.expect_exact()
+
+
+def _with_hidden_send(app, **options):
+    """Forward payments to a topic whose name inspection cannot find."""
+    balances(app, table="sums", inputs=["deposits"])
+    seen = app.Table("seen", default=int)
+
+    @app.agent(topic(app, "payments"), name="forward", **options)
+    async def forward(stream):
+        async for card, cents in stream.items():
+            seen[card] += 1
+            await app.send("DEPOSITS".lower(), card.encode(), b"%d" % cents, value_serializer="raw")
+
+
+@follows("was unknown at its start")
+def unknown_send(shop):
+    _start_both(shop, _with_hidden_send, after="shop")
+    declared = partial(_with_hidden_send, uses=["seen", "deposits"])
+    _reset_and_cut_over(shop, shop.run(CUTOVER, 4), declared, after="shop")
+
+
+def _with_hidden_writer(app, uses=()):
+    balances(app)
+
+    @app.agent(topic(app, "deposits"), name="credit", uses=uses)
+    async def credit(stream):
+        async for event in stream.events():
+            getattr(event.app, "TABLES".lower())["BALANCE".lower()][event.key] += event.value
+
+
+@follows("without that writer")
+def unknown_writer(shop):
+    shop.deploy(partial(balances, inputs=("payments", "deposits")))
+    shop.pay("deposits")
+    settings = {"upgrade_from": "shop", "rebuild": ["balance"]}
+    _start_both(shop, _with_hidden_writer, **settings)
+    declared = partial(_with_hidden_writer, uses=["balance"])
+    _reset_and_cut_over(shop, shop.run(CUTOVER, 4), declared, **settings)
+
+
+def _with_sets(app):
+    amounts, totals = app.SetTable("amounts"), topic(app, "totals")
+
+    @app.agent(topic(app, "payments"), name="book")
+    async def book(stream):
+        async for card, cents in stream.items():
+            amounts[card].add(cents)
+            await totals.send(key=card, value=sum(amounts[card]))
+
+
+@follows("has members that were not copied")
+def outdated_copy_of_a_set_table(shop):
+    shop.deploy(_with_sets)
+    old = _start_both(shop, _with_sets)
+    shop.stop()
+    shop.stop(old)
+    shop.recreate("shop-amounts-changelog", **{"retention.ms": "-1"})
+    shop.run("state repair MODULE:APP --execute", on=old)
+    old.start()
+    shop.follow(shop.fail_to_start(), "reset")
+    _cut_over(shop)
+
+
+@follows("keeps a copy of the tables")
+def reset_beside_a_standby(shop):
+    old = _start_both(shop)
+    shop.stop()
+    shop.stop(old)
+    shop.worker = old
+    shop.follow(shop.run(RESET, 4), "upgrade finish")
+    shop.run(RESET)
+    shop.work()
+
+
+def _retire(shop, declare=balances):
+    old = _start_both(shop, declare)
+    shop.run(CUTOVER)
+    shop.stop(old)
+    return old
+
+
+@follows("keeps a copy of the tables")
+def reset_beside_the_former_version(shop):
+    _retire(shop)
+    shop.stop()
+    shop.follow(shop.run(RESET, 4), "upgrade finish")
+    shop.run(RESET)
+    shop.work()
+
+
+def _finish(shop, flags=""):
+    shop.run(f"{FINISH} {flags}")
+    assert "shop-balance-changelog" not in shop.kafka.topics()
+    shop.expect_exact()
+
+
+@follows("not yet replayed")
+def dead_letters_of_the_former_version_are_replayed(shop):
+    shop.deploy(FAILING)
+    _retire(shop)
+    shop.follow(shop.run(FINISH, 4), "dlq replay")
+    _finish(shop)
+
+
+@follows("not yet replayed")
+def dead_letters_of_the_former_version_are_deleted(shop):
+    shop.deploy(FAILING)
+    _retire(shop)
+    shop.run(FINISH, 4)
+    shop.expected.clear()
+    _finish(shop, "--accept")
+
+
+@follows("cannot be checked (")
+def finish_while_a_sink_is_down(shop):
+    database = SimulatedDatabase(shop.simulation.scheduler)
+    shop.deploy(declare := partial(with_outbox, database=database))
+    _retire(shop, declare)
+    database.is_available = False
+    shop.run(FINISH, 4)
+    shop.run(f"{FINISH} --accept")
+    database.is_available = True
+    shop.expect_exact()
+    shop.wait(lambda: len(database.rows) >= len(shop.read("payments")))
+    expect_rows(shop, database)
+
+
+@follows("The roles of the versions have changed")
+def rollback_during_a_finish(shop):
+    def roll_back():
+        shop.start(old)
+        shop.run("upgrade rollback MODULE:APP --execute", on=new)
+        shop.stop(new)
+
+    old, new = _retire(shop), shop.worker
+    shop.before(finish, "execute_upgrade_finish", roll_back)
+    shop.follow(shop.run(FINISH, 4), "upgrade status", on=new)
+    shop.run(FINISH, on=new)
+    assert "shop-v2-balance-changelog" not in shop.kafka.topics()
+    shop.expect_exact()
+
+
+@follows("has members, and was not deleted")
+def consumer_joins_during_a_finish(shop):
+    def join():
+        consumer.subscribe(["payments"])
+        consumer.poll(5)
+
+    _retire(shop)
+    settings = {"bootstrap.servers": CONFIG.bootstrap_servers, "group.id": "shop"}
+    consumer = env.kafka_client(Consumer, settings | {"enable.auto.commit": False})
+    shop.before(finish, "delete_group", join)
+    shop.run(FINISH, 4)
+    consumer.close()
+    _finish(shop)
+
+
+@follows("is handing over to another version", "is in progress: run the command again")
+def commands_during_a_cutover(shop):
+    def try_commands():
+        shop.run(replay, 4)
+        shop.run(f"{FINISH} --abandon", 4)
+
+    replay = "dlq replay MODULE:APP --of shop --all --execute"
+    shop.deploy(FAILING)
+    old = _start_both(shop)
+    shop.before(cutover.CutoverExecutor, "_read_progress_while_paused", try_commands)
+    shop.run(CUTOVER)
+    shop.run(replay)
+    shop.stop(old)
+    _finish(shop)

@@ -1,0 +1,23 @@
+"""The commands that an error with exit code 4 recommends lead to the right results."""
+
+import pytest
+
+from onceflow.simulation.runner import run_in_subprocesses
+from simulation.advice.run import SCENARIOS
+
+LONG = [
+    name
+    for name, (run, _) in SCENARIOS.items()
+    if run.__module__.endswith(("upgrades", "rescales"))
+]
+
+
+@pytest.mark.parametrize(
+    "scenarios",
+    [sorted(SCENARIOS.keys() - LONG), pytest.param(LONG, marks=pytest.mark.long)],
+    ids=["recoveries", "upgrades-and-rescales"],
+)
+def test_advice_gives_the_right_results(scenarios):
+    results = run_in_subprocesses("simulation.advice.run:play", scenarios)
+    failed = [f"{name}: {failure}" for name, failure in results if failure]
+    assert not failed, "\n".join(failed)
