@@ -242,8 +242,10 @@ class ColumnarSessionAggregator:
 
     # -- records --
 
-    def update(self, batch: RecordBatch) -> list[int]:
+    def update(self, batch: RecordBatch, also_behind: Iterable[int] = ()) -> list[int]:
         """Add a batch of records to the session windows, leaving out late records.
+
+        ``also_behind`` has the indexes of further records that are too old to begin a session.
 
         Returns:
             The indexes of the late records in the batch.
@@ -253,7 +255,7 @@ class ColumnarSessionAggregator:
                 batch was added. Let the error propagate out of the agent.
         """
         extracted = self._extractor.extract(batch)
-        behind = find_records_before(batch.timestamps, self._closed_until_ms + 1)
+        behind = {*find_records_before(batch.timestamps, self._closed_until_ms + 1), *also_behind}
         late = self._find_late_records(batch, behind) if behind else []
         if late:
             batch = _drop_records(batch, late)
@@ -267,11 +269,11 @@ class ColumnarSessionAggregator:
             self._aggregate_buffered_records()
         return late
 
-    def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
+    def _find_late_records(self, batch: RecordBatch, behind: set[int]) -> list[int]:
         """Return the indexes of the batch's late records.
 
-        ``behind`` lists the candidates, by index: the records with a timestamp at or before
-        ``_closed_until_ms``. A candidate is late unless it can join an open session of its key.
+        ``behind`` lists the candidates, by index: the records that are too old to begin a session.
+        A candidate is late unless it can join an open session of its key.
         """
         self._aggregate_buffered_records()
         [chunk] = self._key_extractor.extract(batch).chunks.values()
@@ -290,7 +292,7 @@ class ColumnarSessionAggregator:
             begin, end = self._windows.find_touched_sessions(
                 spans[key], at_ms, self._closed_until_ms
             )
-            if begin == end and at_ms <= self._closed_until_ms:
+            if begin == end and index in behind:
                 late.append(index)
                 continue
             first_ms = min([at_ms, *(each.first_ms for each in spans[key][begin:end])])

@@ -133,6 +133,8 @@ class _UncommittedPartitionRecords:
     chunk_records: int = 0
     sum_bound: int = 0
     latest_ms: int | None = None
+    first_open_ms: dict[bytes, int] = field(default_factory=dict[bytes, int])
+    """The start of the first open window, for keys that may be ahead of the partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,6 +243,18 @@ class ColumnarWindowAggregator:
         if pending.chunk_records >= UNFOLDED_RECORDS_MAX:
             self._aggregate_buffered_records(pending)
 
+    def set_closed_windows_of_keys(
+        self, partition: int, batch: RecordBatch, first_open_ms: Mapping[int, int]
+    ) -> None:
+        """Close further windows for the keys of some records, by index, for this transaction.
+
+        Call this after `update` with the same batch.
+        """
+        for index, start_ms in first_open_ms.items():
+            [chunk] = self._extractor.extract(batch[index : index + 1]).chunks.values()
+            [key] = chunk.keys
+            self._pending[partition].first_open_ms[key] = start_ms
+
     def latest_ms(self, partition: int) -> int | None:
         """Return the highest event time that this transaction has seen in a partition.
 
@@ -267,7 +281,11 @@ class ColumnarWindowAggregator:
         few = not pending.groups and pending.chunk_records <= self._few_records_max
         merge = self._merge_in_python if few else self._merge_with_arrow
         sealed = self._sealed.setdefault(partition, [])
-        for windows in merge(partition, pending):
+        merged = merge(partition, pending)
+        if pending.first_open_ms:
+            merged = [_filter_open_windows_by_key(each, pending.first_open_ms) for each in merged]
+            merged = [each for each in merged if each.keys]
+        for windows in merged:
             rows = self._codec.pack(windows.kind, windows.counts, windows.numbers)
             outputs = self._build_output_function_input(windows)
             folded.store_keys.extend(windows.store_keys)
@@ -492,6 +510,25 @@ class ColumnarWindowAggregator:
             windows.runs,
             {name: aggregates[name] for name in self.spec.aggregates},
         )
+
+
+def _filter_open_windows_by_key(
+    windows: Windows[list[Any]], first_open_ms: Mapping[bytes, int]
+) -> Windows[list[Any]]:
+    kept, runs = list[int](), list["WindowSlice"]()
+    for start_ms, first, end in windows.runs:
+        keys = enumerate(windows.keys[first:end], first)
+        if found := [at for at, key in keys if start_ms >= first_open_ms.get(key, start_ms)]:
+            runs.append((start_ms, len(kept), len(kept) + len(found)))
+            kept += found
+    return Windows(
+        windows.kind,
+        runs,
+        [windows.keys[at] for at in kept],
+        [windows.store_keys[at] for at in kept],
+        [windows.counts[at] for at in kept],
+        {name: [column[at] for at in kept] for name, column in windows.numbers.items()},
+    )
 
 
 @dataclass(slots=True)

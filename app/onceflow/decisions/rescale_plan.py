@@ -29,6 +29,7 @@ from enum import StrEnum
 from math import log
 from typing import Final, NamedTuple
 
+from onceflow.decisions.event_time.old_partition_times import OldPartitionTimes
 from onceflow.errors import ConfigError, invariant
 from onceflow.ids import BACKLOG_OFFSET_MAX, Partition, is_same_topic
 
@@ -172,6 +173,7 @@ class RescaleState:
         owners: The ids of the worker instances that last owned the partitions before the entries
             were moved. This field is set only after the move.
         backlogs: The latest backlog of each partition, from this rescale or an earlier one.
+        old_times: The event times before each shuffle since the tables were last emptied.
     """
 
     stage: RescaleStage
@@ -185,6 +187,7 @@ class RescaleState:
     owners: Sequence[str] = ()
     is_shuffle: bool = False
     backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
+    old_times: tuple[OldPartitionTimes, ...] = ()
 
     @property
     def old_partition_counts_in_use(self) -> dict[str, int]:

@@ -13,8 +13,10 @@ from dataclasses import asdict
 from itertools import chain
 from typing import Any, Final
 
+import msgspec
 import orjson
 
+from onceflow.decisions.event_time.old_partition_times import OldPartitionTimes
 from onceflow.decisions.rescale_plan import (
     Backlog,
     PartitionCopyProgress,
@@ -60,6 +62,7 @@ def encode_rescale_state(rescale: RescaleState) -> bytes:
             "format": _FORMAT_SHUFFLED,
             "is_shuffle": rescale.is_shuffle,
             "backlogs": [[*partition, *each] for partition, each in rescale.backlogs.items()],
+            "old_times": msgspec.to_builtins(rescale.old_times),
         }
     return orjson.dumps(content)
 
@@ -92,6 +95,7 @@ def decode_rescale_state(value: bytes) -> RescaleState:
         content.get("owners", ()),  # earlier versions do not write them
         content.get("is_shuffle", False),
         {Partition(topic, n): Backlog(*each) for topic, n, *each in content.get("backlogs", ())},
+        msgspec.convert(content.get("old_times", ()), tuple[OldPartitionTimes, ...]),
     )
 
 

@@ -13,6 +13,7 @@ from mode import Worker
 from onceflow.decisions.app_topology import AppTopology
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.decisions.compatibility import Compatibility, KeptBehavior
+from onceflow.decisions.event_time.old_partition_times import OldPartitionTimes
 from onceflow.decisions.rescale_plan import Backlog, RescaleStage, RescaleState
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -251,6 +252,10 @@ class WorkerContext:
     @property
     def backlogs(self) -> Mapping[Partition, Backlog]:
         return {} if self.rescale is None else self.rescale.backlogs
+
+    @property
+    def old_partition_times(self) -> tuple[OldPartitionTimes, ...]:
+        return () if self.rescale is None else self.rescale.old_times
 
     @property
     def is_shuffle_settling(self) -> bool:

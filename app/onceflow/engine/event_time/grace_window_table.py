@@ -110,6 +110,10 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
         """Update the cutoff for late records. Windows that this watermark closes reject writes."""
         self.late = self.grace.bounds(self.lateness_watermark_ms(watermark_ms))
 
+    def find_cutoffs(self, floor_ms: int | None) -> LatenessCutoffs:
+        """Return the cutoffs for a key whose watermark is at least ``floor_ms``."""
+        return max(self.late, self.grace.bounds(floor_ms))
+
     def clear_epoch_state(self) -> None:
         """Forget which records were reported as late, because the transaction has ended."""
         self.late_records.clear()
@@ -215,6 +219,8 @@ class GraceWindowWrapper(WindowWrapper):
             return NOTHING_LATE  # an agent under test has no watermark
         if event.batch is not part.checked_batch:
             check_write_has_single_record(self.table, event)
+            if part.floors is not None:  # The batch stays unchecked, which disables the fast path.
+                return part.find_cutoffs(part.floors.find_for_event(event))
             part.checked_batch = event.batch
         return part.late
 

@@ -447,7 +447,10 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
                 last_ms = at_ms
             elif at_ms < first_ms:
                 first_ms = at_ms
-        elif at_ms <= part.closed_until_ms:
+        elif at_ms <= part.closed_until_ms or (
+            part.floors is not None
+            and at_ms <= part.windows.closed_until_ms(part.floors.find_for_event(event))
+        ):
             divert_late_record(table, part, event, [part.session_window(at_ms, at_ms)])
             return
         value = operand

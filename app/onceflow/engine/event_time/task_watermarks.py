@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -40,6 +41,7 @@ from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.stores.state_source import StateSource
+from onceflow.engine.stores.watermark_floors import WatermarkFloors
 from onceflow.environment import env
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import metric_definitions
@@ -771,9 +773,18 @@ class TaskWatermarks(EpochListener):
         if not self._context.topology.has_event_time:
             return
         self._adopt_pending_watermarks()
+        rescale = self._context.rescale
         for task in self.tasks_with_watermarks():
             for table, part in self.event_time_tables(task):
-                part.set_watermark(self.compute_table_watermark_ms(table, task, task.watermarks))
+                at_ms = self.compute_table_watermark_ms(table, task, task.watermarks)
+                part.set_watermark(at_ms)
+                if rescale is not None and rescale.old_times:
+                    compute = partial(self.compute_table_watermark_ms, table, task)
+                    floors = WatermarkFloors(
+                        rescale, table.name, part.close_grace_ms, task.watermarks, compute
+                    )
+                    is_behind = floors.may_exceed(at_ms, self.feeding_topics(table, task))
+                    part.floors = floors if is_behind else None
 
     def _adopt_pending_watermarks(self) -> None:
         """Replace the current watermarks with those that the last transaction computed.

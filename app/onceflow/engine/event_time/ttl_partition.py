@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.engine.event_time.grace_window_table import is_part_of_batch
 from onceflow.engine.event_time.window_and_timer_callbacks import (
     CallbackBatch,
@@ -177,6 +178,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             return batch.due_ms
         now_ms = self._watermarks.get_stream_time_ms(record)
         watermark_ms = self.watermark_ms
+        if self.floors is not None:
+            watermark_ms = max_ignoring_none(watermark_ms, self.floors.find_for_event(record))
         if watermark_ms is not None and watermark_ms > now_ms:
             now_ms = watermark_ms
         record_ms = _get_event_time_ms(record)

@@ -140,9 +140,10 @@ def get_wall_clock_timers(context: WorkerContext, state: EventTimeStateView) -> 
     """Return the tables whose timers or TTL use the wall clock instead of event time.
 
     In a blue/green upgrade, only the active version of the application fires such timers.
-    Any other version gets an empty list.
+    Any other version gets an empty list. So does a worker that reads no input because of a
+    rescale: the records that cancel its timers may be waiting.
     """
-    if not context.upgrade_policy.is_active:
+    if not context.upgrade_policy.is_active or context.is_shuffle_settling:
         return []
     return [each for each in state.list_tables() if each.kind.time_source is ExpiryTimeSource.WALL]
 

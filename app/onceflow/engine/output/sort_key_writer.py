@@ -15,10 +15,12 @@ from onceflow.decisions.order.sort_state import (
     FIRST_KEY,
     NO_KEY,
     SORT_HEADER,
+    get_key_time_ms,
     get_source_id,
     pack_sort_key,
     raise_key_time,
 )
+from onceflow.engine.clients.old_partition_lookup import find_old_partition
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import RecordEvent
 from onceflow.ids import Partition
@@ -26,6 +28,7 @@ from onceflow.kafka.records import Headers, RecordRun
 
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
+    from onceflow.decisions.rescale_plan import RescaleState
 
 
 class SortKeyWriter(EpochListener):
@@ -33,6 +36,7 @@ class SortKeyWriter(EpochListener):
 
     Attributes:
         topics: The sorted topics.
+        rescale: The last rescale, if the application has had a shuffle.
         get_watermark_ms: Returns a partition's committed watermark.
         get_limits_ms: Returns the time at which keys are capped, and the highest plausible time.
     """
@@ -41,6 +45,7 @@ class SortKeyWriter(EpochListener):
         self.topics = frozenset[str]()
         self.get_watermark_ms: Callable[[Partition], int]
         self.get_limits_ms: Callable[[], tuple[int, int]]
+        self.rescale: RescaleState | None = None
         self._plan: OrderPlan
         self._committed_ms: dict[Hashable, int] = {}
         self._pending_ms: dict[Hashable, int] = {}
@@ -77,6 +82,30 @@ class SortKeyWriter(EpochListener):
         ]
 
     def _build_keys(self, sender: Hashable, run: RecordRun, start: int, stop: int) -> list[bytes]:
+        keys = self._build_rising_keys(sender, run, start, stop)
+        return keys if self.rescale is None else self._raise_keys(self.rescale, run, start, keys)
+
+    def _raise_keys(
+        self, rescale: RescaleState, run: RecordRun, start: int, keys: list[bytes]
+    ) -> list[bytes]:
+        """Sort each record after those that its key's partition had sent before a shuffle."""
+        if run.topic in self.topics or not keys:
+            return keys
+        for old in rescale.old_times:
+            if get_key_time_ms(min(keys)) > old.highest_ms.get(run.topic, -1):
+                continue
+            cap_ms = self.get_limits_ms()[0]
+            for at, key in enumerate(run.keys[start : start + len(keys)]):
+                number = find_old_partition(rescale, old.count, run.partition, key)
+                offset, _, highest_ms = old.inputs[run.topic][number]
+                source = get_source_id(Partition(run.topic, number))
+                floor = pack_sort_key(min(highest_ms, cap_ms), source, max(0, offset))
+                keys[at] = max(keys[at], floor)
+        return keys
+
+    def _build_rising_keys(
+        self, sender: Hashable, run: RecordRun, start: int, stop: int
+    ) -> list[bytes]:
         """A key stays the same in a chain of sorted topics."""
         if run.sort_keys is None and run.topic not in self.topics:
             return self._compute_keys(sender, run, start, stop)
@@ -119,11 +148,13 @@ class SortKeyWriter(EpochListener):
         elif topic in self._plan.origins:
             return self._build_keys(topic, run, index, index + 1)[0]
         else:
-            [key] = self._build_keys((topic, agent), run, index, index + 1)
+            [key] = self._build_rising_keys((topic, agent), run, index, index + 1)
         route = topic, self._plan.find_sender_group(topic, run.topic, agent), run.number
         last = self._pending_keys.get(route) or self._committed_keys.get(route, NO_KEY)
         key = self._pending_keys[route] = max(key, last)
-        return key
+        if self.rescale is None or due_ms is not None:
+            return key
+        return self._raise_keys(self.rescale, run, index, [key])[0]
 
     def on_commit(self, ended: EpochEnded) -> None:
         self._committed_ms |= self._pending_ms

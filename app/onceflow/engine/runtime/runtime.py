@@ -340,6 +340,7 @@ class EngineRuntime(EngineComponents):
         rescale = self.context.rescale = await self.offset_backup.read_rescale_state()
         if rescale is None:
             return
+        self.sender.sort_keys.rescale = rescale if rescale.old_times else None
         if rescale.stage in (RescaleStage.MOVING, RescaleStage.RETURNING):
             raise DataAtRisk(
                 f"A rescale of {self.app.conf.id} is redistributing its state. No records were "

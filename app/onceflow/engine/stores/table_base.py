@@ -27,6 +27,7 @@ from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
 from onceflow.decisions.dataflow import Access
+from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
 from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.worker_context import WorkerContext, get_context
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
@@ -629,6 +630,8 @@ class StoredTable(TableMapping[K, V]):
                 "interchangeable. No records were processed. Give the table a new name, or deploy "
                 "the previous code again. See 'onceflow docs deploying-changes'."
             )
+        shuffles = self.context.old_partition_times
+        part.resume_expiry_at(infer_stream_time_ms(shuffles, self.name, part.newest_ms))
         part.size_limit = self.sender.size_limits[str(self.changelog_topic_name)]
         part.oversized = None if self.materialized_topics else self.gate.oversized
         part.result_size_checks = self.result_size_checks

@@ -201,6 +201,7 @@ class TablePartition(ExpiringPartition):
         "dirty",
         "expired",
         "expiry",
+        "floors",
         "grace",
         "head_bytes",
         "key_warnings",
@@ -244,6 +245,7 @@ class TablePartition(ExpiringPartition):
         self.expiry = ExpiryScanner(store, codec.name)
         self.expired = ExpiredRows()
         self.grace: Any = None
+        self.floors = None
         self.closed: WindowCloseTimeStore | None = None
         self.size_limit = RecordSizeLimit(codec.name, {})
         self.oversized: OversizedEntries | None = None
@@ -782,6 +784,17 @@ class TablePartition(ExpiringPartition):
         return (
             watermark_ms if self.closed is None else self.closed.lateness_watermark_ms(watermark_ms)
         )
+
+    @property
+    def close_grace_ms(self) -> int:
+        return 0 if self.closed is None else self.closed.grace_ms
+
+    def resume_expiry_at(self, time_ms: int | None) -> None:
+        """Lower the time by which windows expire, before the first record."""
+        if time_ms != self.newest_ms:
+            time_s = float("-inf") if time_ms is None else time_ms / 1000
+            self.stream_time = self.settled_time = time_s
+            self.expiry.backlog = self.has_due_rows(time_ms)
 
     def record_closed(self, watermark_ms: int) -> None:
         """Mark the windows that are due at ``watermark_ms`` as closed, so they never reopen."""

@@ -28,6 +28,7 @@ from onceflow.state.ttl_index import unpack_index_entry
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.end_of_input import DueTimeRange
     from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+    from onceflow.engine.stores.watermark_floors import WatermarkFloors
     from onceflow.state.task_store import TaskStore
 
 
@@ -49,6 +50,13 @@ class ExpiringPartition:
     __slots__ = ()
 
     expiry: ExpiryScanner
+    floors: WatermarkFloors | None
+    """The watermarks of keys that are ahead of this partition since a shuffle, if there are any."""
+
+    @property
+    @abstractmethod
+    def close_grace_ms(self) -> int:
+        """The difference between a watermark and the close time that is stored for it."""
 
     @property
     def event_time_s(self) -> float | None:
@@ -290,7 +298,7 @@ class WindowCloseTimeStore:
         self._store = store
         self._table = table
         self._key = store_key
-        self._grace_ms = grace_ms
+        self.grace_ms = grace_ms
         self._closed_ms: int | None = None
         """The event time up to which the current transaction closes windows."""
         self._is_stored = False
@@ -312,11 +320,11 @@ class WindowCloseTimeStore:
         at that watermark, for example after the grace period was extended. The result is then
         just high enough to keep the window closed.
         """
-        return lateness_watermark_ms(self._closed_before_ms, self._grace_ms, watermark_ms)
+        return lateness_watermark_ms(self._closed_before_ms, self.grace_ms, watermark_ms)
 
     def record_closed(self, watermark_ms: int) -> None:
         """Record that the current transaction closes all windows due at ``watermark_ms``."""
-        self._closed_ms = max_ignoring_none(self._closed_ms, watermark_ms - self._grace_ms)
+        self._closed_ms = max_ignoring_none(self._closed_ms, watermark_ms - self.grace_ms)
         # The ``on_expire`` call for a late record's entry runs at an earlier watermark.
         self._closed_before_ms = max_ignoring_none(self._closed_before_ms, self._closed_ms)
         self._is_stored = False
@@ -324,7 +332,7 @@ class WindowCloseTimeStore:
     @property
     def recorded_watermark_ms(self) -> int | None:
         """The highest watermark that `record_closed` has received since the last abort."""
-        return None if self._closed_ms is None else self._closed_ms + self._grace_ms
+        return None if self._closed_ms is None else self._closed_ms + self.grace_ms
 
     @property
     def is_new(self) -> bool:
@@ -346,7 +354,7 @@ class WindowCloseTimeStore:
             return
         stored = self._read_row()
         known_ms = None if stored is None else stored.closed_ms
-        row = _ClosedWindowsRow(self._grace_ms, max_ignoring_none(known_ms, self._closed_ms))
+        row = _ClosedWindowsRow(self.grace_ms, max_ignoring_none(known_ms, self._closed_ms))
         self._is_stored = stored == row
         if not self._is_stored:
             rows.add(self._key, changelog_key, orjson.dumps([*row]))

@@ -116,6 +116,16 @@ class AggregatePartition(ExpiringPartition):
         self.store = store
         self.expiry = ExpiryScanner(store, name)
         self.grace = WindowCloseTimeStore(store, name, GRACE_KEY, grace_ms or 0)
+        self.floors = None
+
+    @property
+    def close_grace_ms(self) -> int:
+        return self.grace.grace_ms
+
+    def _find_floor_ms(self, batch: RecordBatch, index: int) -> int | None:
+        if self.floors is None:
+            return None
+        return self.floors.find_for_key((batch.topic, batch.partition), batch.keys[index])
 
     def read_stored_rows(self, keys: list[bytes]) -> Sequence[bytes | None]:
         return self.store.get_many(self.name, keys)
@@ -157,7 +167,7 @@ class FixedWindowPartition(AggregatePartition):
         self.settled_ms = None if newest is None else decode_window_start_ms(newest)
         self.stream_time_ms = self.settled_ms
         self._pane_ms = WindowTimeSlicer(fold.spec.size_ms, fold.spec.step_ms).length_ms
-        self._late_headers: dict[int, list[tuple[str, bytes]]] = {}
+        self._late_headers: dict[object, list[tuple[str, bytes]]] = {}
 
     @property
     def event_time_s(self) -> float | None:
@@ -178,16 +188,29 @@ class FixedWindowPartition(AggregatePartition):
         self.fold.update(
             self.number, batch, self.read_stored_rows, self.is_range_empty, self.stream_time_ms
         )
+        if self.floors is not None:
+            late = {
+                index: closed.first_open_ms
+                for index, at_ms in enumerate(batch.timestamps)
+                if (closed := self._find_closed_windows(batch, index)) and at_ms < closed.until_ms
+            }
+            self.fold.set_closed_windows_of_keys(self.number, batch, late)
+            return [*late]
         if self.closed is None or not len(batch):
             return []
         return find_records_before(batch.timestamps, self.closed.until_ms)
 
-    def build_late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
-        """Return the headers to add to a late record with this timestamp.
+    def _find_closed_windows(self, batch: RecordBatch, index: int) -> ClosedWindowBounds | None:
+        own = self.fold.spec.get_closed_window_bounds(self._find_floor_ms(batch, index))
+        return self.closed if own is None else max(own, self.closed or own)
+
+    def build_late_headers(self, batch: RecordBatch, index: int) -> list[tuple[str, bytes]]:
+        """Return the headers to add to a late record.
 
         The headers name the aggregate and the closed windows that the record missed.
         """
-        pane, closed = at_ms // self._pane_ms, self.closed
+        at_ms, closed = batch.timestamps[index], self._find_closed_windows(batch, index)
+        pane = at_ms // self._pane_ms, closed
         found = self._late_headers.get(pane)
         if found is None:
             missed = (
@@ -346,13 +369,19 @@ class SessionAggregatePartition(AggregatePartition):
 
     def update(self, batch: RecordBatch) -> list[int]:
         """Add a batch of records to their sessions, and return the indexes of late records."""
-        return self._fold.update(batch) if len(batch) else []
+        behind = [
+            index
+            for index, at_ms in enumerate(() if self.floors is None else batch.timestamps)
+            if at_ms <= self._windows.closed_until_ms(self._find_floor_ms(batch, index))
+        ]
+        return self._fold.update(batch, behind) if len(batch) else []
 
-    def build_late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
-        """Return the headers to add to a late record with this timestamp.
+    def build_late_headers(self, batch: RecordBatch, index: int) -> list[tuple[str, bytes]]:
+        """Return the headers to add to a late record.
 
         The headers name the aggregate and the session that the record would have started.
         """
+        at_ms = batch.timestamps[index]
         own = at_ms / 1000, (at_ms + self._windows.gap_ms) / 1000
         return build_late_headers(self.name, [own])
 

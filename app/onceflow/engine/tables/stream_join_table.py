@@ -240,6 +240,8 @@ class StreamJoinBufferTable(Table):
         run, index, results = event.batch.run, event.index, StreamJoinResults()
         stop = min(stop, index + _RECORDS_PER_STEP)
         unmatchable = {*_find_unmatchable_records(run, index, stop, part.late.late_before_s)}
+        if part.floors is not None:
+            unmatchable.update(each for each in range(index, stop) if _is_late(part, run, each))
         large = find_large_records(
             run.keys[index:stop], run.values[index:stop], part.size_limit.safe_bytes
         )
@@ -285,7 +287,7 @@ class StreamJoinBufferTable(Table):
         value, at_ms, roles = run.values[index], run.event_times[index], self._roles[run.topic]
         if value is None:
             return
-        if at_ms / 1000 < part.late.late_before_s:
+        if _is_late(part, run, index):
             missed = [((at_ms + r.first_ms) / 1000, (at_ms + r.last_ms) / 1000) for r in roles]
             late = RecordEvent(event.channel, event.batch, index, None)
             divert_late_record(self, part, late, missed)
@@ -504,6 +506,13 @@ class StreamJoinBufferTable(Table):
     def on_abort(self) -> None:
         super().on_abort()
         self._pair_count = 0
+
+
+def _is_late(part: JoinBufferPartition, run: RecordRun, index: int) -> bool:
+    late = part.late
+    if part.floors is not None:
+        late = part.find_cutoffs(part.floors.find_for_key(run.partition, run.keys[index]))
+    return run.event_times[index] / 1000 < late.late_before_s
 
 
 def _find_unmatchable_records(

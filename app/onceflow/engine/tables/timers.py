@@ -22,6 +22,7 @@ from onceflow.engine.event_time.timer_table_partition import (
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import to_unix_seconds
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
+from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_base import parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
@@ -204,6 +205,9 @@ class Timers(Table[K, Timer[V]]):
         part = cast("TimerPartition", self.part_for_write())
         cell = part.get_timer_or_session_cell(key)
         timer = self._build_stored_timer(part, round(at_s * 1000), value)
+        if part.floors is not None and (floor_ms := part.floors.find_for_event(current_record())):
+            # An earlier callback would find the key's closed windows open.
+            timer = TimerOrSession(timer.first_ms, max(timer.last_ms, floor_ms), timer.row)
         part.check_span_size(cell, timer)
         part.store_timers_or_sessions(cell, (timer,))
 

@@ -35,6 +35,7 @@ from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.clients.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition, is_part_of_batch
+from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.event_time.window_diagnostics import report_entry_used_as_value
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
@@ -214,9 +215,22 @@ class VersionedPartition(GraceWindowPartition):
         head = self._read_decoded_row(HEADS_FROM + text)
         if head is None:
             self._missed = HEADS_FROM + text
-        return find_version_at(
-            head, at_ms, self._retained_from_ms, partial(self._read_version_node, text)
-        )
+        from_ms = self._retained_from_ms if self.floors is None else self._find_history_start(text)
+        return find_version_at(head, at_ms, from_ms, partial(self._read_version_node, text))
+
+    def _find_history_start(self, text: bytes) -> float:
+        """Return the time from which a key's versions are complete, even after a shuffle."""
+        floors, record, floor_ms = self.floors, current_record(), None
+        if floors is not None:
+            if (
+                record is None
+                or isinstance(record.batch, CallbackBatch)
+                or is_part_of_batch(record)
+            ):
+                floor_ms = floors.find_for_table_key(text)
+            else:
+                floor_ms = floors.find_for_event(record)
+        return max(self._retained_from_ms, (floor_ms or -math.inf) - self._history.grace_ms)
 
     def find_committed_version(self, text: bytes, at_ms: int) -> ValueVersion | None:
         """Return the committed version that was valid at ``at_ms``. ``text`` is the key's JSON."""
@@ -230,7 +244,7 @@ class VersionedPartition(GraceWindowPartition):
             return read_stored(build_version_node_key(place, text))
 
         return find_version_at(
-            read_stored(HEADS_FROM + text), at_ms, self._retained_from_ms, read_node
+            read_stored(HEADS_FROM + text), at_ms, self._find_history_start(text), read_node
         )
 
     def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:

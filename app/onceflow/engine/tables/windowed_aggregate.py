@@ -33,6 +33,7 @@ from onceflow.columns.window_state_codec import (
     has_time_prefix,
 )
 from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
+from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
 from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.engine.api_types import Duration
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -322,7 +323,7 @@ class WindowedAggregate(LookupMixin):
                 batch.keys[index],
                 batch.values[index],
                 timestamp=InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None,
-                headers=[*filter_inherited_headers(own), *part.build_late_headers(at_ms)],
+                headers=[*filter_inherited_headers(own), *part.build_late_headers(batch, index)],
             )
 
     @property
@@ -364,6 +365,10 @@ class WindowedAggregate(LookupMixin):
         if metadata == self._metadata_rows:
             self._has_metadata.add(number)
         part = self.parts[number] = self._new_part(number, store)
+        if isinstance(part, FixedWindowPartition):
+            part.stream_time_ms = part.settled_ms = infer_stream_time_ms(
+                self._context.old_partition_times, self.name, part.settled_ms
+            )
         part.keeps_expired = self._context.is_rescale_settling
 
     @cached_property

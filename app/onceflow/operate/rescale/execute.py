@@ -173,6 +173,7 @@ async def collect_rescale_facts(
         has_more,
         is_shuffle=last is not None and last.is_shuffle and not is_new,
         backlogs={} if last is None else last.backlogs,
+        old_times=() if last is None else last.old_times,
     )
     if is_moving:
         return facts

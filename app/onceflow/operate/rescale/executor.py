@@ -144,7 +144,10 @@ class RescaleExecutor:
         facts = self.facts
         new = RescaleState(RescaleStage.SETTLING, wall_ms(), facts.topics, earlier=facts.earlier)
         self.rescale = replace(
-            facts.growth or new, is_shuffle=facts.is_shuffle, backlogs=facts.backlogs
+            facts.growth or new,
+            is_shuffle=facts.is_shuffle,
+            backlogs=facts.backlogs,
+            old_times=facts.old_times,
         )
         self.moved_rows = 0
 

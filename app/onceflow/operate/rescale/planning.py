@@ -15,6 +15,7 @@ from enum import StrEnum
 from math import gcd
 
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
+from onceflow.decisions.event_time.old_partition_times import OldPartitionTimes
 from onceflow.decisions.rescale_plan import (
     REPARTITION_ADVICE,
     REPARTITION_BACK_ADVICE,
@@ -130,7 +131,7 @@ class RescaleFacts:
             case.
         misplaced: Describes a record that is not in the partition that its key hashes to. "" if no
             such record was found.
-        backlogs: Those that the application has so far.
+        backlogs, old_times: Those that the application has so far.
     """
 
     state: StoppedAppState
@@ -149,6 +150,7 @@ class RescaleFacts:
     misplaced: str = ""
     is_shuffle: bool = False
     backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
+    old_times: tuple[OldPartitionTimes, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
@@ -31,7 +32,12 @@ from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
 from onceflow.operate.lag import read_offset_backup_topic
-from onceflow.operate.rescale.event_time_merge import merge_table_metadata, merge_watermarks
+from onceflow.operate.rescale.event_time_merge import (
+    collect_old_inputs,
+    merge_table_metadata,
+    merge_watermarks,
+    read_event_times,
+)
 from onceflow.operate.rescale.executor import RescaleExecutor
 from onceflow.operate.rescale.unread_records import UnreadRecords
 from onceflow.operate.reset.execute import WorkerLockoutGuard
@@ -52,7 +58,8 @@ class ShuffleExecutor(RescaleExecutor):
         # The most likely steps to fail come before the lockout.
         left = (self.facts.inputs | self.facts.between) - {e.topic for e in self.rescale.copied}
         topics = {each: self.facts.topics[each] for each in sorted(left)}
-        with closing(UnreadRecords(self.config, topics)) as self._unread:
+        read_times = partial(read_event_times, self.runtime)
+        with closing(UnreadRecords(self.config, topics, read_times)) as self._unread:
             self.report("sorting the unread records")
             self._unread.load(self.facts.state, self.rescale.backlogs, has_new_partitions=True)
             asyncio.run(self._create_backlog_topics())
@@ -77,6 +84,21 @@ class ShuffleExecutor(RescaleExecutor):
                     await admin.create_topic(
                         name, self.plan.count, replication_factor=replicas, config=config
                     )
+
+    def _move_tables(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
+        inputs = collect_old_inputs(guard.plan, self.facts.state.kept, self.plan.before)
+        if not any(  # An interrupted run may have replaced the times already.
+            each.count == self.plan.before and each.inputs.keys() & inputs
+            for each in self.rescale.old_times
+        ):
+            registry = self.runtime.state_registry
+            sources = [e for e in registry.list_state_sources() if e.name in self.plan.tables]
+            tables = [self._create_row_mover(each).rows for each in sources]
+            expiring = [each.name for each in registry.list_tables() if each.expires]
+            expiring += [e.name for e in registry.aggregates if e.spec.expires_ms is not None]
+            merged = merge_table_metadata(self.config, tables, expiring, inputs, self.rescale)
+            self._write_with_progress(writer, guard, *merged)
+        super()._move_tables(writer, guard)
 
     def _move_records(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
         for each in self._unread.backlogs:
@@ -128,22 +150,17 @@ class ShuffleExecutor(RescaleExecutor):
         self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
     ) -> RescaleState:
         owners = super()._move_rows_to_new_partitions(writer, guard).owners
-        sources = self.runtime.state_registry.list_state_sources()
-        tables = [self._create_row_mover(e).rows for e in sources if e.name in self.plan.tables]
-        self._write_with_progress(
-            writer, guard, *merge_table_metadata(self.config, tables, self.rescale)
-        )
         # Until now, the input may have received misplaced records.
         return replace(self.rescale, stage=RescaleStage.DONE, owners=owners, since_ms=wall_ms())
 
     def _build_final_plan(self) -> ResetPlan:
         plan = super()._build_final_plan()
-        markers = {each: parse_marker(at.marker) for each, at in plan.stays.items()}
-        watermarks, stays = merge_watermarks(markers, self.facts), dict(plan.stays)
-        for partition, marker in markers.items():
-            if marker is not None:
-                merged = replace(marker, clock=watermarks[partition.topic])
-                if partition in self.rescale.copied:
-                    merged = replace(merged, attempts=0, sort=None)
-                stays[partition] = stays[partition]._replace(marker=merged.encode())
+        copied = self.rescale.copied
+        unread = {each.partition for each in plan.moves if each.after < 0}
+        unread |= self._unread.firsts.keys() - copied.keys()
+        stays = merge_watermarks(plan, self.rescale.old_times[-1], self.facts.state.kept, unread)
+        for partition, at in stays.items():
+            if partition in copied and (marker := parse_marker(at.marker)) is not None:
+                begun = replace(marker, attempts=0, sort=None)
+                stays[partition] = at._replace(marker=begun.encode())
         return replace(plan, stays=stays)

@@ -2,15 +2,17 @@
 
 A key's records keep their offset order within a partition. Between partitions, their timestamps
 decide, and at equal timestamps the record that was placed for the lower partition count goes first.
+Different keys are interleaved by event time, so that none makes the records of another late.
 The records are sorted in a temporary SQLite database, so memory use does not grow with the lag.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing
 from itertools import chain
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -47,7 +49,7 @@ _CLOCK_SKEW_MS: Final = 60_000
 """A timestamp that is further in the future says nothing about when its record was written."""
 
 _SORT: Final = """
-    CREATE TABLE sorted AS SELECT rowid AS id, topic, target, key, source, at_ms
+    CREATE TABLE sorted AS SELECT rowid AS id, topic, target, key, source, at_ms, event_ms
     FROM records
     WINDOW earlier AS (PARTITION BY topic, source, key ORDER BY rowid)
     ORDER BY topic, target, max(at_ms) OVER earlier, placed_for, source, rowid
@@ -104,11 +106,18 @@ class UnreadRecords:
         backlogs: The topics whose unread records cannot stay where they are.
     """
 
-    def __init__(self, config: ClientConfig, topics: Mapping[str, RescaledTopic]) -> None:
+    def __init__(
+        self,
+        config: ClientConfig,
+        topics: Mapping[str, RescaledTopic],
+        read_event_times: Callable[[RecordRun], list[int]] = attrgetter("event_times"),
+    ) -> None:
+        self._read_event_times = read_event_times
         self._config, self._topics = config, topics
         self._database = sqlite3.connect("")
         self._database.execute(
-            "CREATE TABLE records (topic, source, target, placed_for, key, at_ms, content)"
+            "CREATE TABLE records "
+            "(topic, source, target, placed_for, key, at_ms, event_ms, content)"
         )
         self._last_ms: dict[Partition, int] = {}
         self._copied: set[str] = set()
@@ -143,7 +152,7 @@ class UnreadRecords:
             with closing(self._read(starts, earlier)) as runs:
                 rows = (self._to_rows(run, sorts[run.partition]) for run in runs)
                 self._database.executemany(
-                    "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?)", chain.from_iterable(rows)
+                    "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?, ?)", chain.from_iterable(rows)
                 )
             execute(_SORT)
             counts = dict(execute("SELECT topic, count(*) FROM sorted GROUP BY topic"))
@@ -188,6 +197,7 @@ class UnreadRecords:
 
     def _to_rows(self, run: RecordRun, sort: SortState | None) -> Iterator[tuple[Any, ...]]:
         topic, latest_ms = self._topics[run.topic], wall_ms() + _CLOCK_SKEW_MS
+        times_ms = self._read_event_times(run)
         for index, (sort_key, offset, key, value, at_ms, _) in enumerate(to_rows(run)):
             if sort is not None and sort.is_done(sort_key, offset):
                 continue
@@ -203,16 +213,29 @@ class UnreadRecords:
             content = msgspec.msgpack.encode((key, value, at_ms, headers))
             self.largest_bytes = max(self.largest_bytes, len(content))
             written_ms = self._last_ms.get(run.partition, 0)
-            yield run.topic, run.number, target, placed_for, key, written_ms, content
+            yield (
+                run.topic,
+                run.number,
+                target,
+                placed_for,
+                key,
+                written_ms,
+                times_ms[index],
+                content,
+            )
 
     def iter_copies(self, topic: str, destination: str) -> Iterator[list[OutgoingRecord]]:
         """Yield a topic's records in their new order, in lists that each fit a transaction."""
         query = """
-            SELECT sorted.target, content FROM sorted JOIN records ON records.rowid = id
-            WHERE sorted.topic = ? ORDER BY sorted.rowid
+            SELECT id FROM sorted WHERE topic = ?
+            ORDER BY target, max(event_ms) OVER (PARTITION BY target, key ORDER BY rowid), rowid
         """
         copies, size_bytes = list[OutgoingRecord](), 0
-        for target, content in self._database.execute(query, [topic]):
+        execute = self._database.execute
+        for row_id in execute(query, [topic]):
+            [(target, content)] = execute(
+                "SELECT target, content FROM records WHERE rowid = ?", row_id
+            )
             key, value, at_ms, headers = msgspec.msgpack.decode(content)
             pairs = [(name, each) for name, each in headers]
             copies.append(OutgoingRecord(destination, target, key, value, at_ms, pairs))

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -36,6 +36,11 @@ from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.replay_checkpoints import encode_reset_checkpoint
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
 from onceflow.engine.clients.offset_backup import encode_backup_record, encode_topic_tombstone
+from onceflow.engine.clients.rescale_state_storage import (
+    RESCALE_KEY,
+    RESCALE_PARTITION,
+    encode_rescale_state,
+)
 from onceflow.engine.clients.worker_context import (
     offset_backup_topic_name,
     replay_checkpoint_topic,
@@ -57,7 +62,12 @@ from onceflow.kafka.committed_offsets import (
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX, TOMBSTONES_MAX
-from onceflow.operate.lag import fetch_committed_offsets, load_offset_backup, open_admin_clients
+from onceflow.operate.lag import (
+    fetch_committed_offsets,
+    fetch_last_rescale,
+    load_offset_backup,
+    open_admin_clients,
+)
 from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
 from onceflow.operate.reset.planning import (
     EMPTYING_SUFFIX,
@@ -135,6 +145,7 @@ async def collect_app_state(
             Partition(replay_checkpoint_topic(app.conf.id), 0) in all_partitions,
             backup.metadata,
             await _find_compacted_topics(admin, {each.topic for each in existing}),
+            await fetch_last_rescale(config, admin, app.conf.id),
         )
 
 
@@ -320,6 +331,7 @@ def _empty_changelogs(
         writer.write(
             [
                 *backup_records,
+                *_forget_old_partition_times(plan),
                 *(
                     OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *n)
                     for n in metadata_records
@@ -327,6 +339,14 @@ def _empty_changelogs(
             ]
         )
     return emptied
+
+
+def _forget_old_partition_times(plan: ResetPlan) -> Iterator[OutgoingRecord]:
+    """Yield the record that keeps an earlier shuffle from making reprocessed records late."""
+    if plan.tables is TableResetMode.EMPTIED and plan.rescale and plan.rescale.old_times:
+        topic = offset_backup_topic_name(plan.app_id)
+        value = encode_rescale_state(replace(plan.rescale, old_times=()))
+        yield OutgoingRecord(topic, RESCALE_PARTITION, RESCALE_KEY, value)
 
 
 def build_offset_backup_records(
@@ -355,8 +375,11 @@ def build_offset_backup_records(
         )
     for partition, _, offset in plan.moves:
         if (topic_id := plan.topic_ids.get(partition.topic)) is not None:
-            tables, metadata = plan.stays[partition].tables, metadata_of(partition)
-            backup = OffsetBackupRecord(topic_id, offset, metadata, is_last=True, tables=tables)
+            kept, metadata = plan.stays[partition], metadata_of(partition)
+            backup = OffsetBackupRecord(
+                topic_id, offset, metadata, is_last=True, tables=kept.tables
+            )
+            backup = replace(backup, delay_ms=kept.delay_ms, held_ms=kept.held_ms)
             yield OutgoingRecord(
                 offset_backup_topic_name(plan.app_id), 0, *encode_backup_record(partition, backup)
             )

@@ -31,6 +31,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PartitionReleaseState,
     parse_marker,
 )
+from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.clients.offset_backup import BackupRecord, encode_backup_record
 from onceflow.engine.clients.record_id_prefixes import find_first_topic_ids, iter_first_id_records
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
@@ -211,6 +212,7 @@ class StoppedAppState:
         default_factory=dict["Partition", "OffsetBackupRecord"]
     )
     compacted: frozenset[str] = frozenset()
+    rescale: RescaleState | None = None
 
 
 class PreservedOffsetMetadata(NamedTuple):
@@ -221,10 +223,13 @@ class PreservedOffsetMetadata(NamedTuple):
             if no metadata is known.
         tables: The materialized tables that have received all records of the partition so
             far, or None if unknown. The names come from the ``OffsetBackupRecord``.
+        delay_ms, held_ms: See ``OffsetBackupRecord``. Only a rescale keeps them.
     """
 
     marker: str = ""
     tables: tuple[str, ...] | None = None
+    delay_ms: int | None = None
+    held_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +270,7 @@ class ResetPlan:
     notes: Sequence[tuple[bytes, bytes | None]] = ()
     obsolete_letters: int = 0
     first_id_records: Sequence[BackupRecord] = ()
+    rescale: RescaleState | None = None
 
 
 def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> ResetPlan:
@@ -313,6 +319,7 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
         _find_duplicated_outputs(moves, known, state),
         state.known_topics,
         state.has_past,
+        rescale=state.rescale,
         first_id_records=[
             encode_backup_record(*each)
             for each in iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
