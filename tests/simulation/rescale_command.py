@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import onceflow
 from onceflow.decisions.rescale_plan import RescaleStage
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.operate.repair.changelog_check import survey_changelogs
 from onceflow.operate.rescale.execute import collect_rescale_facts, execute_rescale
 from onceflow.operate.rescale.planning import (
@@ -33,6 +34,7 @@ def run_rescale(
 
     async def command() -> RescaleStage:
         app, in_doubt = make_app(), [*map(str, database.prepared)]
+        get_runtime(app).state_registry.declare_hidden_state()
         await asyncio.to_thread(fence_earlier_reset, app)
         facts = await collect_rescale_facts(app, request, in_doubt, str, report)
         if not is_rescale_in_progress(facts.state.committed):

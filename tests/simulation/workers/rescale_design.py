@@ -36,7 +36,7 @@ _STEP_CHOICES = (
     {"lagging partition": 0.5},
     {"workers killed": 0.1},
     {"workers while settling": 0.25},
-    {"workers after a kill": 0.15},
+    {"workers after a kill": 0.3},
     {"backlog unread": 0.35, "backlog partly read": 0.45},
 )
 _FAULTS = (

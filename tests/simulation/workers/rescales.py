@@ -166,7 +166,9 @@ class Run:
             except CommandKilled:
                 self.note(outcome := "command killed")
                 simulation.sleep(0.05)
-                if "workers after a kill" in step.features:
+                # Workers would wait a minute for a transaction that the command has left open.
+                is_open = self.kafka.has_open_transactions()
+                if "workers after a kill" in step.features and not is_open:
                     self.expected_errors = (DataAtRisk, ConfigError)
                     self.run_workers(0.3)
             except (ConfigError, DataAtRisk) as error:
