@@ -151,6 +151,7 @@ def reset(
         add_repairs_to_reset_plan,
         block_reset_if_kept_tables_are_lost,
     )
+    from onceflow.operate.rescale_aftermath import iter_reset_warnings, read_last_rescale
     from onceflow.operate.reset.execute import collect_app_state, execute_reset, fence_earlier_reset
     from onceflow.operate.reset.idempotency_keys import (
         add_unrecorded_move_to_reset_plan,
@@ -180,7 +181,9 @@ def reset(
         plan = asyncio.run(add_repairs_to_reset_plan(application, plan))
         plan = asyncio.run(add_unrecorded_move_to_reset_plan(runtime, plan, request, state))
     lost = [*iter_lost_input(plan, request, state)]
+    rescale = asyncio.run(read_last_rescale(runtime.clients.config, plan.app_id))
     for line in (
+        *iter_reset_warnings(rescale, plan.moves),
         *(each.format_warning() for each in lost),
         *format_duplicate_output_warnings(plan.again),
         *iter_key_warnings(plan, request, state),

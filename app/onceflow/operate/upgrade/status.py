@@ -29,6 +29,8 @@ from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
+from onceflow.operate.lag import fetch_last_rescale
+from onceflow.operate.rescale_aftermath import iter_cutover_blockers
 from onceflow.operate.upgrade.cutover_readiness import (
     BacklogKind,
     CutoverBacklogReader,
@@ -264,6 +266,10 @@ class CutoverRiskChecker:
         """
         active, standby = progress.active, progress.standby
         risks = CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
+        if not is_paused:  # Watermarks only rise, so the check before the pause still holds.
+            clients = self._runtime.clients
+            rescale = await fetch_last_rescale(clients.config, clients.admin, active.name)
+            risks.blockers.extend(iter_cutover_blockers(rescale, active.committed))
         if count := await self._count_shadow_failures(standby.name):
             # Failures from before the old version's own cutover look the same as new ones.
             may_be_old = progress.is_rollback and bool(standby.begun.after or not standby.manifest)

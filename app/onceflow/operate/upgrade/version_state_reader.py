@@ -300,6 +300,9 @@ class VersionPairReader:
         elif not other and active.descends_from(standby.name):
             cause = f"the upgrade to {active.name} was finished"
             advice = f"To return to the old code, deploy it as a new version after {active.name}."
+        elif any((each.offset or 0) < 0 for each in active.committed.values()):
+            cause = f"{active.name} is still reading the backlog of a rescale"
+            advice = "Run the command again when it has caught up."
         else:
             return
         raise ConfigError(
