@@ -115,6 +115,17 @@ def many_partitions(run: Run) -> None:
     run.plan_live(16)
 
 
+def grown_input(run: Run) -> None:
+    """An input grows from 6 to 8 partitions under load. One of two producers notices it late."""
+    run.set_up(partitions=6)
+    run.start_and_load()
+    run.plan_live(60)
+    run.wait(15)
+    run.grow(next(iter(run.application.INPUTS)), 6, 8)
+    run.true_warnings |= {"partitions_settling", "worker_failed"}
+    run.follow_advice()
+
+
 def slow_dependency(run: Run) -> None:
     run.set_up()
     run.start_and_load()
@@ -152,6 +163,7 @@ CONDITIONS = {
         rolling_restart,
         added_worker,
         many_partitions,
+        grown_input,
         slow_dependency,
         dependency_down,
     )

@@ -7,19 +7,24 @@ is missing if it takes `PATIENCE_S` more than in the simulation.
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 import time
 from collections import Counter
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 from confluent_kafka import Producer
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from acceptance.applications import APPLICATIONS
 from acceptance.model import DATABASE, DEAD_LETTERS, Observations, Record, Result
 from acceptance.service import CALL_S
 from harness.kafka.topics import read_committed_records
 from harness.workers.app_workers import Command
+from harness.workers.fork_server import script
 
 SCHEMA = """
 CREATE TABLE devices (key text PRIMARY KEY, status text, heartbeat bigint);
@@ -42,6 +47,7 @@ class RealDeployment:
         self._database = database
         self._directory = directory
         self._processes: dict[str, Command] = {}
+        self._operator = ThreadPoolExecutor(1)
         self._admin = AdminClient({"bootstrap.servers": bootstrap})
         self._producer = Producer(
             {
@@ -59,7 +65,7 @@ class RealDeployment:
             "ONCEFLOW_BROKER": bootstrap,
             "ONCEFLOW_HTTP": "off",
             "ONCEFLOW_LOG_FORMAT": "json",
-            "PYTHONPATH": str(Path(__file__).parents[1]),
+            "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), *sys.path]),
         }
 
     def create_topic(self, name: str, partitions: int, config: dict[str, str]) -> None:
@@ -69,12 +75,40 @@ class RealDeployment:
     def install(self, partitions: int, workers: int) -> None:
         self._database.sql(SCHEMA)
         (self._directory / "calls").touch()
-        self._environ["PARTITIONS"] = str(partitions)
+        self.set_partitions_in_code(partitions)
         self.workers = [f"worker{number}" for number in range(workers)]
+
+    def set_partitions_in_code(self, partitions: int) -> None:
+        self._environ["PARTITIONS"] = str(partitions)
+
+    def add_partitions(self, topic: str, partitions: int) -> None:
+        self._admin.create_partitions([NewPartitions(topic, partitions)])[topic].result()
+        while len(self._producer.list_topics(topic).topics[topic].partitions) < partitions:
+            time.sleep(0.05)
+
+    @contextmanager
+    def collect_data_at_risk_errors(self):
+        errors = []
+        yield errors
+        ended = [each for each in self._processes.values() if not each.running]
+        errors += [each.log_path.read_text() for each in ended if each.wait() == 4]
+
+    def start_rescale(self, topic: str, count: int, settle_s: int, same_keys: list[str]) -> Future:
+        words = [script("onceflow"), "rescale", "acceptance.real_app:app", f"{topic}={count}"]
+        words += ["--execute", f"--settle={settle_s}", "--output=json"]
+        words += [f"--record-key={each}=same" for each in same_keys]
+
+        def run() -> str:
+            place = {"cwd": self._directory, "env": os.environ | self._environ}
+            ended = subprocess.run(words, capture_output=True, text=True, check=False, **place)
+            return ended.stderr if ended.returncode else json.loads(ended.stdout)["stage"]
+
+        return self._operator.submit(run)
 
     def close(self) -> None:
         for process in self._processes.values():
             process.kill()
+        self._operator.shutdown()
         del self._admin, self._producer  # They would go on reconnecting to the stopped broker.
 
     def start(self, worker: str) -> None:
@@ -92,9 +126,10 @@ class RealDeployment:
     def is_running(self, worker: str) -> bool:
         return self._processes[worker].running
 
-    def write(self, record: Record) -> None:
+    def write(self, record: Record, partition: int | None) -> None:
         value, timestamp_ms = json.dumps(record.value), round(record.time_s * 1000)
-        self._producer.produce(record.topic, value, record.key, timestamp=timestamp_ms)
+        number = -1 if partition is None else partition
+        self._producer.produce(record.topic, value, record.key, number, timestamp=timestamp_ms)
 
     def flush(self) -> None:
         self._producer.flush()

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import math
+import re
 import time
-from collections.abc import Iterable, Sequence
-from itertools import count
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from itertools import count, cycle
 from operator import attrgetter
 
 from acceptance.model import Downtime, Record
 from acceptance.verdict import SLACK_S, find_symptoms, schedule
+from onceflow.kafka.partitioner import partition_for
 
 DAY_S = 86_400
 PARTITIONS = 4
 KEYS = tuple(map(str, range(2000)))
+
+METADATA_AGE_S = 10
+"""How long a producer may use an old partition count."""
 
 TABLE_CONFIG = {"cleanup.policy": "compact", "min.compaction.lag.ms": str(9 * DAY_S * 1000)}
 """Topics of reference data keep all versions that the oldest input can look up."""
@@ -36,6 +43,8 @@ class Run:
         self._planned: list[Record] = []
         self._numbers = count()
         self._has_loaded_tables = False
+        self._interrupted_calls: list[int] = []
+        self._choose_partition: Callable[[Record], int | None] = lambda _: None
 
     def set_up(
         self, *, partitions: int = PARTITIONS, workers: int = 2, reference_rows: int = 200
@@ -80,7 +89,7 @@ class Run:
         self._planned = planned[len(due) :]
         for record in due:
             self.deployment.sleep_until(record.written_s)
-            self.deployment.write(record)
+            self.deployment.write(record, self._choose_partition(record))
         self._written += due
         self.deployment.flush()
         self.deployment.sleep_until(end_s)
@@ -89,8 +98,7 @@ class Run:
         """Start the application for the first time, by default on all workers."""
         self.wait(0)
         self.downtimes.append(Downtime(-math.inf, time.time()))
-        for worker in workers or self.deployment.workers:
-            self.deployment.start(worker)
+        self._start(workers or self.deployment.workers)
 
     def start_and_load(self, workers: Sequence = ()) -> None:
         """Start the application, and let it load its tables before traffic begins."""
@@ -101,6 +109,71 @@ class Run:
     def restart(self, workers: Sequence, down_s: float) -> None:
         """Send SIGTERM, and start the workers ``down_s`` after their exit."""
         stopped_s = time.time()
+        self._stop(workers)
+        self.wait(down_s)
+        self.downtimes.append(Downtime(stopped_s, time.time()))
+        self._start(workers)
+
+    def grow(self, topic: str, before: int, after: int) -> None:
+        """Add partitions to a topic. For a while, every second record still uses the old count."""
+        counts, until_s = cycle((after, before)), time.time() + METADATA_AGE_S
+
+        def choose_partition(record: Record) -> int | None:
+            if record.topic != topic:
+                return None
+            known = next(counts) if record.written_s < until_s else after
+            return partition_for(record.key.encode(), known)
+
+        self.deployment.add_partitions(topic, after)
+        self._choose_partition = choose_partition
+
+    def follow_advice(self) -> None:
+        """If workers exit, run the rescale that they advise, and the steps that it then names."""
+        deployment, workers, began_s = self.deployment, self.deployment.workers, time.time()
+        with deployment.collect_data_at_risk_errors() as errors:
+            self.wait(SLACK_S)
+            if all(map(deployment.is_running, workers)):
+                return
+            self._stop(workers)
+        self._interrupted_calls = self._list_calls_without_result()
+        advice = {e for text in errors for e in re.findall(r"rescale MODULE:APP (\S+)=(\d+)", text)}
+        assert len(advice) == 1, errors
+        [(topic, partitions)] = advice
+        if self._rescale(topic, int(partitions)) == "settling":
+            self._start(workers)
+            self.wait(2 * METADATA_AGE_S)
+            self._stop(workers)
+            assert self._rescale(topic, int(partitions)) == "done"
+        deployment.set_partitions_in_code(int(partitions))
+        self.downtimes.append(Downtime(began_s, time.time()))
+        self._start(workers)
+
+    def _list_calls_without_result(self) -> list[int]:
+        """Return the latest calls, as many as lack a result. All calls take the same time."""
+        seen, expected = self.deployment.observe(), self.application.expect(self._written)
+        outputs = {each.output for each in expected if each.needs_call}
+        return [*seen.calls][sum(each.output in outputs for each in seen.results) :]
+
+    def _rescale(self, topic: str, partitions: int) -> str:
+        """Run the command while the input continues, and return its stage."""
+        same_keys: list[str] = []
+        while True:
+            outcome = self.deployment.start_rescale(topic, partitions, METADATA_AGE_S, same_keys)
+            while not outcome.done():
+                self.wait(0.5)
+            text = outcome.result()
+            if text in ("settling", "done"):
+                return text
+            asked = re.findall(r"--record-key (\S+)=same", text)
+            assert {*asked} - {*same_keys}, text
+            same_keys += asked
+
+    def _start(self, workers: Sequence) -> None:
+        for worker in workers:
+            self.deployment.start(worker)
+
+    def _stop(self, workers: Sequence) -> None:
+        stopped_s = time.time()
         for worker in workers:
             self.deployment.stop(worker)
         while any(map(self.deployment.is_running, workers)):
@@ -108,10 +181,6 @@ class Run:
                 "a worker has outlasted the recommended stop timeout"
             )
             self.wait(0.5)
-        self.wait(down_s)
-        self.downtimes.append(Downtime(stopped_s, time.time()))
-        for worker in workers:
-            self.deployment.start(worker)
 
     def finish(self) -> dict[str, list[str]]:
         """Write the remaining input, wait until all results should be there, and judge them."""
@@ -122,7 +191,9 @@ class Run:
         deadline_s = max(time.time(), *(each.due_s for each in expected)) + SLACK_S
         self.deployment.sleep_until(deadline_s)
         while True:
-            symptoms = find_symptoms(expected, self.deployment.observe(), self.true_warnings)
+            seen = self.deployment.observe()
+            seen = replace(seen, calls=seen.calls - Counter(self._interrupted_calls))
+            symptoms = find_symptoms(expected, seen, self.true_warnings)
             is_complete = not any(each.startswith("missing") for each in symptoms)
             if is_complete or time.time() >= deadline_s + self.deployment.PATIENCE_S:
                 return symptoms

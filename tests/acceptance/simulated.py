@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
+from concurrent.futures import Future
 from contextlib import contextmanager
 
 import onceflow
@@ -13,10 +14,13 @@ from acceptance.conditions import CONDITIONS
 from acceptance.model import APP_ID, DATABASE, DEAD_LETTERS, Observations, Record, Result
 from acceptance.run import PARTITIONS, Run
 from acceptance.service import Service
+from onceflow.errors import DataAtRisk
 from onceflow.observe.logs import StructuredLogMessage
+from onceflow.operate.rescale.planning import RescaleRequest
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
+from simulation.rescale_command import run_rescale
 from simulation.workers.run import print_events
 
 MARKER_S = 0.002
@@ -33,6 +37,7 @@ class SimulatedDeployment:
         self._kafka = simulation.kafka
         self._seen = Observations()
         self._is_down = False
+        self._partitions = PARTITIONS
         self._service = Service(lambda each: self._seen.calls.update([each]), lambda: self._is_down)
         self._database = SimulatedDatabase(simulation.scheduler)
         self.delay_offset_markers(
@@ -49,15 +54,40 @@ class SimulatedDeployment:
         self._kafka.create_topic(name, partitions, config)
 
     def install(self, partitions: int, workers: int) -> None:
-        def make_app():
-            app = onceflow.App(APP_ID, topic_partitions=partitions, web_enabled=False)
-            dependencies = {"database": self._database.sink("two_phase"), "service": self._service}
-            self._application.declare(app, dependencies.get(self._application.DEPENDENCY))
-            return app
-
+        self.set_partitions_in_code(partitions)
         for _ in range(workers):
-            self._simulation.add_worker(make_app)
+            self._simulation.add_worker(self._make_app)
         self._watch_rows(0)
+
+    def set_partitions_in_code(self, partitions: int) -> None:
+        self._partitions = partitions
+
+    def add_partitions(self, topic: str, partitions: int) -> None:
+        self._kafka.add_partitions(topic, partitions)
+
+    @contextmanager
+    def collect_data_at_risk_errors(self):
+        """Let workers exit with code 4 and stay down. Afterwards, the list has their errors."""
+        errors = []
+        self._simulation.is_expected_exit = lambda ended: ended.code == 4
+        for worker in self.workers:
+            worker.restart_s = None
+        yield errors
+        self._simulation.is_expected_exit = lambda _: False
+        errors += [str(e.error) for worker in self.workers for e in worker.exits if e.code == 4]
+
+    def start_rescale(self, topic: str, count: int, settle_s: int, same_keys: list[str]) -> Future:
+        """Start ``onceflow rescale``, whose result is its stage or its error message."""
+        keys = dict.fromkeys(same_keys, "same")
+        request = RescaleRequest(topic, count, settle_s, record_keys=keys)
+
+        def run() -> str:
+            try:
+                return run_rescale(self._simulation, self._make_app, request, self._database)
+            except DataAtRisk as error:
+                return str(error)
+
+        return self._simulation.spawn(run, "operator").result
 
     def start(self, worker) -> None:
         worker.start()
@@ -68,9 +98,10 @@ class SimulatedDeployment:
     def is_running(self, worker) -> bool:
         return worker.process is not None
 
-    def write(self, record: Record) -> None:
+    def write(self, record: Record, partition: int | None) -> None:
         key, value = record.key.encode(), json.dumps(record.value).encode()
-        self._kafka.append(record.topic, key, value, timestamp_ms=round(record.time_s * 1000))
+        at_ms = round(record.time_s * 1000)
+        self._kafka.append(record.topic, key, value, partition=partition, timestamp_ms=at_ms)
 
     def flush(self) -> None:
         """Do nothing, because `write` has no buffer."""
@@ -114,6 +145,12 @@ class SimulatedDeployment:
     def observe(self) -> Observations:
         self._seen.exits = [each.detail for each in self._simulation.problems]
         return self._seen
+
+    def _make_app(self) -> onceflow.App:
+        app = onceflow.App(APP_ID, topic_partitions=self._partitions, web_enabled=False)
+        dependencies = {"database": self._database.sink("two_phase"), "service": self._service}
+        self._application.declare(app, dependencies.get(self._application.DEPENDENCY))
+        return app
 
     def _add_result(self, output: str, key: str, value: object) -> None:
         self._seen.results.append(Result(output, key, value, self._simulation.scheduler.wall_s))

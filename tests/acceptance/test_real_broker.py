@@ -18,6 +18,7 @@ CELLS = (
     "orders-large_reference_data",
     "devices-week_of_history",
     "payments-week_of_history",
+    "payments-grown_input",
     "clicks-silent_partition",
     "tickets-week_of_history",
     "tickets-dependency_down",
