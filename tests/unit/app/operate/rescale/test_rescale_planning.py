@@ -163,7 +163,7 @@ def test_partitions_added_externally_are_adopted():
     assert [(at.before, at.count) for at in grown.values()] == [(2, 4), (2, 4)]
     with pytest.raises(ConfigError, match=r"\(4 in Kafka\).*Choose 4 or more"):
         select_topics_to_grow(RescaleRequest("orders", 2), None, counts, topics)
-    with pytest.raises(ConfigError, match=r"orders has 2 .*cannot remove .*Choose 6, 8, 10"):
+    with pytest.raises(ConfigError, match=r"orders has 2 .*cannot remove .*Choose 5 or more"):
         select_topics_to_grow(
             RescaleRequest("log", 4), None, counts, described({"orders": 5, "log": 2})
         )
