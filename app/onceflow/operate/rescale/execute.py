@@ -137,7 +137,7 @@ async def collect_rescale_facts(
             rescale = None  # Another tool has added yet more partitions.
     is_new = last is None or last.stage is RescaleStage.DONE
     expected = counts if last is None or is_new else {n: e.count for n, e in last.topics.items()}
-    has_more = any(present[name] > expected.get(name, inf) for name in topics)
+    has_more = any(present.get(name, 0) > expected.get(name, inf) for name in topics)
     began_s = time.monotonic()
     is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING
     tables = [
