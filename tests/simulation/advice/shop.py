@@ -129,7 +129,10 @@ class Shop:
         return paid
 
     def read(self, name):
-        return [(each.key.decode(), json.loads(each.value)) for each in self.kafka.records(name)]
+        return [
+            (each.key.decode(), json.loads(each.value or "null"))
+            for each in self.kafka.records(name)
+        ]
 
     def expect_exact(self):
         """Send a round of payments; the application must report each right balance once."""

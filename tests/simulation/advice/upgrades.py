@@ -277,3 +277,18 @@ def commands_during_a_cutover(shop):
     shop.run(replay)
     shop.stop(old)
     _finish(shop)
+
+
+@follows("has rows that were not delivered")
+def finish_with_undelivered_rows(shop):
+    database = SimulatedDatabase(shop.simulation.scheduler)
+    shop.deploy(declare := partial(with_outbox, database=database))
+    old, new = _retire(shop, declare), shop.worker
+    shop.stop()
+    while database.rows:
+        database.lose_last_commits(1)
+    shop.run(FINISH, 4)
+    shop.start(old)
+    shop.stop()
+    shop.run(FINISH, on=new)
+    expect_rows(shop, database)

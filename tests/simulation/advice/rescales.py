@@ -1,0 +1,274 @@
+"""Advice for topics that have gained partitions, and for a rescale that cannot proceed."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+
+import faust
+
+from harness.commands.command_line import find_advised_command
+from onceflow.operate.rescale.executor import RescaleExecutor
+from onceflow.simulation.sinks import SimulatedDatabase
+from simulation.advice.refusals import RESET
+from simulation.advice.shop import CHANGELOG, balances, follows, interrupt, topic
+from simulation.advice.topics import expect_rows, with_outbox
+from simulation.advice.upgrades import CUTOVER
+
+RESCALE = "rescale MODULE:APP payments=4 --execute"
+SAME = "--record-key balance=same"
+STOPPED = f"{RESCALE} {SAME} --producers-stopped"
+
+
+def _rescale(shop, error):
+    """Run the error's command and do what it prints, while the producers continue."""
+    shop.pay()
+    settle_s = re.search(r"After (\d+) s", shop.follow(error, "rescale", SAME))[1]
+    shop.start()
+    shop.pay()
+    shop.stop()
+    shop.sleep(int(settle_s))
+    assert "is complete" in shop.follow(error, "rescale", SAME)
+    shop.work()
+    assert len(shop.read("totals")) == len(shop.read("payments"))
+
+
+def _grow_under_a_worker(shop, count, name="payments"):
+    shop.start()
+    shop.pay()
+    shop.kafka.add_partitions(name, count)
+    shop.pay()
+    return shop.read_exit()
+
+
+@follows("redistribute the state with", "has too few entries")
+def grown_input(shop):
+    error = _grow_under_a_worker(shop, 3)
+    assert SAME in shop.follow(error, "rescale", code=4)
+    _rescale(shop, error)
+
+
+@follows("redistribute the state with")
+def input_grown_to_a_multiple(shop):
+    _rescale(shop, _grow_under_a_worker(shop, 4))
+
+
+@follows("is being rescaled to")
+def input_grown_during_a_rescale(shop):
+    shop.work()
+    shop.run(f"{RESCALE} {SAME}")
+    _rescale(shop, _grow_under_a_worker(shop, 5))
+
+
+@follows("partitions when this application first read it")
+def grown_changelog(shop):
+    _rescale(shop, _grow_under_a_worker(shop, 3, CHANGELOG))
+
+
+@follows("redistribute the state with")
+def grown_changelog_and_input_on_a_new_machine(shop):
+    shop.work()
+    for name in ("payments", CHANGELOG):
+        shop.kafka.add_partitions(name, 3)
+    _rescale(shop, shop.fail_to_start(shop.add_machine()))
+
+
+@follows("partitions when this application first read it")
+def grown_outbox(shop):
+    database = SimulatedDatabase(shop.simulation.scheduler)
+    shop.deploy(partial(with_outbox, database=database))
+    _rescale(shop, _grow_under_a_worker(shop, 3, "shop-db-outbox"))
+    expect_rows(shop, database)
+
+
+@follows("may use the old partition count", "Fix this, and run the command again")
+def second_run_comes_too_early(shop):
+    shop.work()
+    shop.run(f"{RESCALE} {SAME}")
+    shop.pay()
+    shop.run(f"{RESCALE} {SAME}", 4)
+    shop.run(STOPPED)
+    shop.work()
+
+
+@follows("is redistributing its state", "has moved only part", "unfinished onceflow rescale")
+def interrupted_rescale(shop):
+    shop.work()
+    shop.before(RescaleExecutor, "_move_rows_to_new_partitions", interrupt)
+    shop.run(STOPPED, 3)
+    shop.fail_to_start()
+    shop.before(RescaleExecutor, "_move_records", interrupt)
+    shop.run(STOPPED, 3)
+    shop.fail_to_start()
+    shop.run(RESET, 4)
+    shop.run(STOPPED)
+    shop.work()
+
+
+@follows("ran while the command was reading", "the last owner did not release")
+def worker_runs_during_a_rescale(shop):
+    def start_and_kill():
+        shop.start()
+        shop.pay()
+        shop.worker.kill()
+        shop.sleep(40)
+
+    shop.work()
+    shop.before(RescaleExecutor, "migrate_state", start_and_kill)
+    for _ in range(2):
+        shop.run(STOPPED, 4)
+    shop.start()
+    shop.stop()
+    shop.run(STOPPED)
+    shop.work()
+
+
+@follows("with the code that was used for the rescale")
+def undo_with_other_code(shop):
+    shop.work()
+    shop.run(STOPPED)
+    shop.deploy(partial(balances, table="sums"))
+    shop.run(f"{RESCALE} --undo", 4)
+    shop.deploy(balances)
+    shop.run(f"{RESCALE} --undo")
+    shop.run(STOPPED)
+    shop.work()
+
+
+def _read(app, name, partitions):
+    """Return a topic; with ``partitions``, repartition it by its own keys."""
+    source = topic(app, name)
+    if partitions is None:
+        return source
+    return app.group_by(
+        source, lambda _: faust.current_event().key, name="key", partitions=partitions
+    )
+
+
+def _balances(app, *, prefix="", partitions=None):
+    balance, totals = app.Table("balance", default=int, partitions=partitions), topic(app, "totals")
+
+    @app.agent(_read(app, "payments", partitions), name="book")
+    async def book(stream):
+        async for card, cents in stream.items():
+            balance[prefix + card] += cents
+            await totals.send(key=card, value=balance[prefix + card])
+
+
+def card_of(key):
+    return key.removeprefix("eur:")
+
+
+@follows("so its keys differ from the record keys")
+def table_with_other_keys(shop):
+    shop.deploy(partial(_balances, prefix="eur:"))
+    shop.work()
+    command = f"{RESCALE} --producers-stopped"
+    option = re.search(r"(--record-key \w+=)module:function", shop.run(command, 4))[1]
+    shop.run(f"{command} {option}{__name__}:card_of")
+    shop.work()
+
+
+@follows("is not in the partition that murmur2", "to any partition count with app.group_by")
+def input_with_another_partitioner(shop):
+    shop.deploy(_balances)
+    shop.pay(partition=0)
+    shop.start()
+    shop.stop()
+    *_, option, _ = find_advised_command(shop.run(STOPPED, 4), "worker")
+    shop.start()
+    shop.deploy(partial(_balances, partitions=4), 2, **{option.removeprefix("--"): "shop"})
+    shop.start(shop.add_machine(2))
+    shop.run(CUTOVER)
+    shop.sleep(3)
+    shop.expect_exact()
+
+
+def _joined_tables(app, *, partitions=None):
+    payments = app.Table("last-payment").follow(_read(app, "payments", partitions))
+    deposits = app.Table("last-deposit").follow(topic(app, "deposits"))
+    totals = topic(app, "totals")
+
+    @app.agent(payments.join(deposits), name="report")
+    async def report(stream):
+        async for card, pair in stream.items():
+            await totals.send(key=card, value=pair and [*pair])
+
+
+@follows("is part of a table-table", "keep the state where it is")
+def grown_input_of_a_table_join(shop):
+    def expect_latest_pairs():
+        left, right = dict(shop.read("payments")), dict(shop.read("deposits"))
+        wanted = {key: left[key] and [left[key], right[key]] for key in left}
+        found = shop.read("totals")
+        assert dict(found) == wanted, (found, wanted)
+        assert len(found) == len({*map(str, found)}), found
+
+    shop.deploy(_joined_tables)
+    for name in ("payments", "deposits"):
+        shop.kafka.append(name, b"quiet", b"1")
+    shop.pay("deposits")
+    shop.follow(_grow_under_a_worker(shop, 3), "rescale", code=4)
+    shop.deploy(partial(_joined_tables, partitions=2))
+    shop.start()
+    shop.sleep(5)
+    expect_latest_pairs()
+    shop.kafka.append("deposits", b"quiet", b"2")
+    for name in ("deposits", "payments"):
+        shop.pay(name)
+        expect_latest_pairs()
+    shop.kafka.append("payments", b"card0", None)
+    shop.sleep(3)
+    expect_latest_pairs()
+
+
+def _outer_join(app):
+    payments, deposits, totals = (topic(app, name) for name in ("payments", "deposits", "totals"))
+
+    @app.agent(app.join(payments, deposits, within=(0, 20), grace=1, how="left", name="both"))
+    async def report(stream):
+        async for card, (cents, _) in stream.items():
+            await totals.send(key=card, value=cents)
+
+
+@follows("holds unmatched records of an outer join", "wait until the workers have no lag")
+def unmatched_records_of_an_outer_join(shop):
+    def wait_for_all_results():
+        shop.wait(lambda: len(shop.read("totals")) >= len(shop.read("payments")), 150)
+        shop.stop()
+        assert sorted(shop.read("totals")) == sorted(shop.read("payments"))
+
+    shop.deploy(_outer_join)
+    shop.start()
+    shop.pay()
+    shop.stop()
+    shop.run(command := f"{RESCALE} --record-key both=same", 4)
+    shop.start()
+    wait_for_all_results()
+    shop.run(f"{command} --producers-stopped")
+    shop.start()
+    shop.pay()
+    wait_for_all_results()
+
+
+@follows("while no state was known to depend on it")
+def grown_input_is_forwarded_by_partition_number(shop):
+    def declare(app, partitions=None):
+        balances(app)
+        payments = topic(app, "payments")
+
+        @app.agent(_read(app, "deposits", partitions), name="credit")
+        async def credit(stream):
+            async for event in stream.events():
+                number = event.message.partition
+                await payments.send(key=event.key, value=event.value, partition=number)
+
+    shop.deploy(declare)
+    shop.work()
+    shop.kafka.add_partitions("deposits", 3)
+    shop.start()
+    shop.pay()
+    shop.pay("deposits")
+    count = re.search(r"partitions=(\d+)", shop.read_exit())[1]
+    shop.deploy(partial(declare, partitions=int(count)))
+    shop.work()
