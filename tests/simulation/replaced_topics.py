@@ -69,7 +69,6 @@ class Shop(Upgrade):
         """Process a new payment on a new machine."""
         self.start(1, declare or self.declare, settings)
         self.pay()
-        self.workers[1].restart_s = None
         self.workers[1].shut_down()
         self.simulation.sleep(15)
 

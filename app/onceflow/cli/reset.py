@@ -274,7 +274,9 @@ def build_reset_document(
         "fenced": plan.to_fence,
         "untouched": UNCHANGED_BY_RESET,
         "again": plan.again._asdict(),
-        "lost_input": [each._asdict() for each in lost],
+        "lost_input": [
+            {"topic": topic, "cause": cause, "tables": tables} for topic, cause, tables in lost
+        ],
     }
 
 

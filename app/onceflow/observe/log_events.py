@@ -416,6 +416,10 @@ class LogEvent(StrEnum):
     Action: Check the name if you did not expect this, because a misspelt name creates a new
     topic."""
 
+    TOPIC_RELEASED = "topic_released"
+    """info: A rejected start had recorded ``topic`` with ``partitions`` partitions, but never used
+    it. The worker accepts the changed input topic, or replaces the empty internal topic."""
+
     TOPIC_MISSING = "topic_missing"
     """warning or error: A topic does not exist. This is a warning if the worker is not
     allowed to create topics, and an error if creating or writing to it failed. If the line has

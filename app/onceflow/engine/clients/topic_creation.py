@@ -262,6 +262,12 @@ class TopicCreator:
         self.safe_age_ms: dict[str, int] = {}
         self._pending: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._declared: set[str] = set()
+        self.unused: set[str] = set()
+        """The empty internal topics of a rejected start, which may be replaced."""
+        self.replanned: set[str] = set()
+        """The unused topics that get the partition count of a new topic."""
+        self.delete_unused_topic: Callable[[str, int], Awaitable[None]]
+        """Deletes an unused topic that lacks the given count. It is set with `unused`."""
         self.inherited_counts: Mapping[str, int] = {}
         """The partition counts that internal topics inherit in a blue/green upgrade.
 
@@ -445,9 +451,7 @@ class TopicCreator:
         if not self._app.conf.topic_allow_declare:
             await self.require_topics(missing)
         counts = {
-            table: {
-                topic: known.get(topic) or self.planned_partition_count(topic) for topic in topics
-            }
+            table: {topic: self.predict_partition_count(topic) for topic in topics}
             for table, topics in sources.items()
         }
         check_joins_copartitioned(
@@ -474,13 +478,18 @@ class TopicCreator:
 
         ``sources`` maps each table's name to its input topics.
         """
-        plans, known = self.plans, self.partition_counts
-        default = self._app.conf.topic_partitions
+        plans, default = self.plans, self._app.conf.topic_partitions
         counts = {
-            table: {topic: known.get(topic) or plans[topic].partitions for topic in topics}
+            table: {
+                topic: self._find_kept_count(topic) or plans[topic].partitions for topic in topics
+            }
             for table, topics in sources.items()
         }
         listed = list(tables)
+        for each in listed:
+            name, fed = str(each.changelog_topic_name), counts.get(each.name, {}).values()
+            if name in self.unused and fed and all(fed) and self.partition_counts[name] not in fed:
+                self.replanned |= self.unused & {name, *each.alike}
         self._needed = {
             str(each.changelog_topic_name): infer_table_partitions(
                 counts.get(each.name, {}), default
@@ -493,6 +502,23 @@ class TopicCreator:
             {each.name: each.partition_count for each in leading}, counts, default
         )
         self._needed |= {name: each.partition_count for each in listed for name in each.alike}
+
+    def _find_kept_count(self, name: str) -> int | None:
+        """Return the count of an existing topic; None if the program chooses its count anew."""
+        plan = self.plans.get(name)
+        if name in self.unused and plan and (plan.partitions or plan.like):
+            return self.planned_partition_count(name)
+        return None if name in self.replanned else self.partition_counts.get(name)
+
+    def predict_partition_count(self, name: str) -> int:
+        """Return the count that a topic will have once the worker has declared its topics."""
+        return self._find_kept_count(name) or self.planned_partition_count(name)
+
+    async def predict_partition_counts(self, names: Collection[str]) -> dict[str, int]:
+        """Look up these topics, and return the counts that they will have. Nothing is created."""
+        for name, description in (await self._clients.admin.describe_topics(names)).items():
+            self.partition_counts[name] = description.partition_count
+        return {name: self.predict_partition_count(name) for name in names}
 
     def _has_inferred_partition_count(self, name: str) -> bool:
         """Return whether a topic's partition count was inferred rather than configured.
@@ -519,6 +545,12 @@ class TopicCreator:
             if name in found:
                 self.mark_topic_existing(name, found[name])
         count, wanted = self.partition_counts.get(name), self.planned_partition_count(name)
+        if name in self.unused and count not in (None, wanted):
+            await self.delete_unused_topic(name, wanted)
+            found = await self._clients.admin.describe_topics([name])
+            count = None
+            if name in found:
+                count = self.partition_counts[name] = found[name].partition_count
         if count is None:
             await self._create_topic(name)
         elif count != wanted:
@@ -551,7 +583,7 @@ class TopicCreator:
             return self.partition_counts[name]  # It has outgrown its declaration.
         return int(
             (plan.partitions if plan else None)
-            or self.partition_counts.get(name)
+            or self._find_kept_count(name)
             or self.inherited_counts.get(name)
             or self._needed.get(name)
             or self._app.conf.topic_partitions

@@ -202,6 +202,16 @@ class PartitionGrowthGuard:
         accepted = self._context.settings.accept_added_partitions or ""
         return topic in map(str.strip, accepted.split(","))
 
+    def find_tables_keyed_like(self, topic: str) -> list[str]:
+        """Return the tables that would depend on a topic if they had its partition count."""
+        sources = self.dependence.state.list_state_sources()
+        equal = {str(each.changelog_topic_name): 1 for each in sources}
+        return (
+            []
+            if self._is_accepted(topic)
+            else self.dependence.find_dependent_state(topic, 1, equal)
+        )
+
     def _find_dependence(
         self, topic: str, before: int, present: Mapping[str, int]
     ) -> DataAtRisk | None:

@@ -129,6 +129,11 @@ class TableWaitTracker:
         awaited = self.waits[topic].materializers if topic in self.waits else ()
         return max([self.get_depth(each) + 1 for each in awaited if each != topic], default=0)
 
+    @property
+    def joined_topics(self) -> set[str]:
+        """The topics that wait for a table, and the topics of those tables."""
+        return {*self.waits}.union(*[each.materializers for each in self.waits.values()])
+
     def check_copartitioning(self, partition_counts: Mapping[str, int]) -> None:
         """Raise `TopologyError` if a stream-table join is not co-partitioned.
 

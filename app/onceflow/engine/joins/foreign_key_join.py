@@ -24,7 +24,7 @@ continue it on any worker.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import islice
 from operator import attrgetter
@@ -407,8 +407,8 @@ class ForeignKeyJoin(TableJoin):
             self.left.app.agent(topic, name=f"{self.name}-{purpose}")(agent)
             self.parts.append(f"agent:{self.name}-{purpose}")
 
-    async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Check that the join can locate the right table's keys, and create the join's topics.
+    def check_tables(self) -> None:
+        """Check that the join can locate the right table's keys.
 
         The join computes a key's partition from the key alone. The right table must therefore be
         materialized from a topic that is partitioned by that key.
@@ -442,7 +442,7 @@ class ForeignKeyJoin(TableJoin):
                 "Forward the results to a topic with send() in an agent, and have the table follow "
                 "that topic."
             )
-        await super().create_topics(sources)
+        super().check_tables()
 
     def has_pending_output(self) -> bool:
         return super().has_pending_output() or self.subscribers.is_dirty()

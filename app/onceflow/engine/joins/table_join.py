@@ -304,15 +304,17 @@ class TableJoin(ABC):
         self.parts.append(f"table:{name}")
         return table
 
+    def check_tables(self) -> None:
+        """Raise `ConfigError` if the tables cannot be joined, as after a later ``tumbling()``."""
+        check_tables_joinable(self.name, self.left, self.right)
+
     async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
         """Create the join's internal topics, and record which input topics feed them.
 
         ``sources`` maps each table name to that table's input topics. The input topics of the
         two joined tables determine the watermarks of the internal topics.
         """
-        check_tables_joinable(
-            self.name, self.left, self.right
-        )  # they may have become windowed since
+        self.check_tables()
         self.sources = {*sources.get(self.left.name, ()), *sources.get(self.right.name, ())}
         self._has_unknown_sources = not {self.left.name, self.right.name} <= sources.keys()
         names = [str(topic) for topic in self.topics]
@@ -445,8 +447,8 @@ class PrimaryKeyJoin(TableJoin):
         if self._is_checking_all:
             self._set_checked_writes(is_checking_all=False)
 
-    async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Validate the key types and partition counts, and create the join's topic."""
+    def check_tables(self) -> None:
+        """Also validate the key types and partition counts."""
         left, right = self.left.materialized_key_type, self.right.materialized_key_type
         if {left, right} <= PLAIN_KEYS and (left is str) != (right is str):
             raise ConfigError(
@@ -455,7 +457,7 @@ class PrimaryKeyJoin(TableJoin):
                 "were processed. Set the same key_type on the topics that the tables follow."
             )
         check_copartitioned(self.name, self.left, self.right)
-        await super().create_topics(sources)
+        super().check_tables()
 
     async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
         """Emit a result for each key whose joined pair changed in this epoch."""

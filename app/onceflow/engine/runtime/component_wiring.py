@@ -68,6 +68,7 @@ from onceflow.engine.pending.table_contention import TableContention
 from onceflow.engine.runtime.agent_set_up import AgentSetUpWaiter
 from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
 from onceflow.engine.runtime.fatal_error_handler import exit_on_fatal_error
+from onceflow.engine.runtime.rejected_start import RejectedStartCleaner
 from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
 from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
@@ -84,7 +85,7 @@ from onceflow.engine.upgrade.planner import StandbyPlanner
 from onceflow.engine.upgrade.role_watcher import UpgradeRoleWatcher
 from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 from onceflow.environment import env
-from onceflow.errors import DataAtRisk
+from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import AttemptId, new_worker_instance_id
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, replace_logged_incarnation_id
@@ -154,6 +155,8 @@ class EngineComponents:
         try:
             if isinstance(error, DataAtRisk):
                 self.stores.flush_open_stores()  # They may have state that Kafka has lost.
+            if isinstance(error, ConfigError):
+                self.rejected_start.record_rejection()
             if not isinstance(error, MemoryError):  # A poison pill may have exhausted the memory.
                 self.exits.record_exit()
         finally:
@@ -230,6 +233,13 @@ class EngineComponents:
             is_replica=lambda store: any(r.store is store for r in self.replicas.by_table.values()),
         )
         self.stores.on_store_failed = self.store_failures.on_store_failed
+        self.rejected_start = RejectedStartCleaner(
+            context=context,
+            clients=clients,
+            topic_creator=self.topic_creator,
+            offset_backup=self.offset_backup,
+            stores=self.stores,
+        )
         self.exits = ExitRecorder(
             context=context,
             clients=clients,

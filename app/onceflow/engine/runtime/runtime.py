@@ -223,6 +223,7 @@ class EngineRuntime(EngineComponents):
         await self.compatibility.load()
         self.edge_observer.load()
         await choose_stream_topic_names(self, self.offset_backup.known_topics)
+        await self.rejected_start.release_unused_topics(self.growth)
         await self.growth.check_declared_inputs()
         await check_pending_records(self)
         await check_stored_state(self)
@@ -450,7 +451,13 @@ class EngineRuntime(EngineComponents):
             source.changelog_topic_name: source
             for source in self.state_registry.list_state_sources()
         }
-        for name in sorted(changelogs.keys() & topic_creator.existing):
+        waits = self.intake.waits
+        waits.check_copartitioning(
+            await topic_creator.predict_partition_counts(waits.joined_topics)
+        )
+        for join in self.state_registry.table_joins:
+            join.check_tables()
+        for name in sorted(changelogs.keys() & topic_creator.existing - topic_creator.unused):
             # Check existing changelogs first, so that a mismatch fails before any creation.
             await changelogs[name].changelog_topic.maybe_declare()
 
@@ -462,6 +469,11 @@ class EngineRuntime(EngineComponents):
 
         topic_creator.plans[self.context.dead_letter_topic] = DEAD_LETTER_PLAN
         if self.app.conf.topic_allow_declare:
+            unused = sorted(topic_creator.unused & topic_creator.plans.keys())
+            await self.clients.retry_transient_errors(
+                lambda: run_concurrently(*map(topic_creator.declare_internal_topic, unused)),
+                self.clients.retry_until_s,
+            )
             await run_concurrently(
                 *map(topic_creator.declare_internal_topic, self._leader_topics),
                 declare_changelogs(),

@@ -467,9 +467,9 @@ class StoredTable(TableMapping[K, V]):
                 f"partitions, but the changelog topic {self.changelog_topic_name!r} has "
                 f"{self.partition_count}, so a key's state and its records would be on different "
                 "workers. The current transaction was not committed. Repartition the stream with "
-                f"group_by(..., partitions={self.partition_count}), or start with an empty table "
-                f"by giving it a new name and partitions={source_count}. See "
-                "'onceflow docs repartitioning'."
+                f"a new group_by(..., partitions={self.partition_count}), or start with an empty "
+                f"table by giving it a new name and partitions={source_count}. A table that has "
+                "never had an entry can keep its name. See 'onceflow docs repartitioning'."
             )
         return source_count
 

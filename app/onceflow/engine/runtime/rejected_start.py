@@ -1,0 +1,279 @@
+"""Removes what a rejected start has left behind, so that the corrected program can start.
+
+Partition counts are checked before any topic is created. But some mismatches show only when a
+record uses a table, and by then the internal topics exist and the ids of all topics are recorded.
+The rejected worker cannot undo that, because others may still run. It only lists its topics in a
+metadata record. For a later start, such a topic is not binding as long as it is unused:
+
+- An internal topic that has never had a record is replaced, if it has the wrong partition count.
+- An input from which no state was built may have been recreated, or have gained partitions.
+
+Both are *released*: the recorded id is deleted, and a metadata record makes every worker delete it
+from its data directory too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
+from onceflow.engine.clients.changelog_inspection import find_checkpoint
+from onceflow.engine.clients.offset_backup import (
+    OffsetBackup,
+    encode_backup_record,
+    encode_topic_tombstone,
+)
+from onceflow.engine.clients.state_origin_records import find_first_offset
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, TopicCreator
+from onceflow.engine.clients.upgrade_metadata import build_json_record, read_json_record
+from onceflow.engine.stores.topic_id_check import read_pinned_topics, unpin_topics
+from onceflow.environment import env
+from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
+from onceflow.ids import Partition, is_same_topic
+from onceflow.kafka.admin import MetadataCache, TopicDescription
+from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.committed_offsets import OffsetsPending
+from onceflow.kafka.partitioner import partition_for
+from onceflow.observe.health import HeartbeatSource
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
+    from onceflow.engine.stores.store_manager import StoreManager
+
+log = EventLogger(__name__)
+
+_REJECTED: Final = Partition("rejected start", 0)
+_RELEASED: Final = "released "
+
+_WRITE_S_MAX: Final = 3.0
+"""How long the record of a rejection may delay the exit."""
+
+_SESSION_S_MAX: Final = 60.0
+"""How long a rejected worker may stay in the group. Kafka's default session timeout is 45 s."""
+
+_GROUP_POLL_S: Final = 1.0
+
+_DELETION_S: Final = 5.0
+"""The wait before a deleted topic is created again.
+
+Kafka deletes by name. Other workers may also have seen the old topic, and must not hit the new one.
+"""
+
+
+class _Rejection(msgspec.Struct):
+    """The setting ``topic_partitions`` of a rejected worker, and the counts of its topics."""
+
+    default_count: int
+    internal: dict[str, int]
+    inputs: dict[str, int]
+
+
+@dataclass(eq=False, kw_only=True)
+class RejectedStartCleaner:
+    """Records that a start was rejected, and releases its unused topics in a later start."""
+
+    context: WorkerContext
+    clients: KafkaClients
+    topic_creator: TopicCreator
+    offset_backup: OffsetBackup
+    stores: StoreManager
+
+    def record_rejection(self) -> None:
+        """List this worker's topics for the next start. This call blocks."""
+        backup, clients, creator = self.offset_backup, self.clients, self.topic_creator
+        if not backup.is_enabled:
+            return
+        counts, read = creator.partition_counts, self.context.topology.partition_counts
+        own = {name for name, plan in creator.plans.items() if plan.is_internal} - {backup.topic}
+        rejection = _Rejection(
+            self.context.app.conf.topic_partitions,
+            {name: count for name, count in counts.items() if name in own},
+            {name: count for name, count in read.items() if name not in own},
+        )
+        record = encode_backup_record(*build_json_record(_REJECTED, rejection))
+        with suppress(OnceflowError):  # The worker must still report the rejection.
+            clients.factories.send_record(
+                clients.config, Partition(backup.topic, 0), record, _WRITE_S_MAX
+            )
+
+    async def release_unused_topics(self, growth: PartitionGrowthGuard) -> None:
+        """Release changed inputs, and tell the `TopicCreator` which topics it may replace."""
+        rejection = read_json_record(self.offset_backup.cached_records, _REJECTED, _Rejection)
+        if rejection is None:
+            return
+        self._unpin_released_topics()
+        if self.context.is_rescale_settling:
+            return
+        # The ACLs of a topic that the program no longer uses may have been revoked.
+        found: dict[str, TopicDescription] = {}
+        for name in (*rejection.internal, *rejection.inputs):
+            with suppress(ConfigError):
+                found |= await self.clients.admin.describe_topics([name])
+        empty = await self._find_never_written([found[n] for n in rejection.internal if n in found])
+        counts = rejection.internal | {
+            n: found[n].partition_count for n in found.keys() & rejection.internal
+        }
+        used = {name: count for name, count in counts.items() if name not in empty}
+        creator, default = self.topic_creator, rejection.default_count
+        if self.context.app.conf.topic_allow_declare:
+            creator.unused = {name for name in empty if counts[name] == rejection.internal[name]}
+        creator.delete_unused_topic = self._delete_topic
+        if default not in (self.context.app.conf.topic_partitions, *used.values()):
+            creator.replanned = {name for name in creator.unused if counts[name] == default}
+        for name, count in sorted(rejection.inputs.items()):
+            if name in found and self._has_changed_unread(found[name], count):
+                await self._release_input(found[name], used, growth)
+
+    async def _find_never_written(self, topics: Sequence[TopicDescription]) -> set[str]:
+        """Return the names of the empty topics, without those that have lost their records."""
+        known, metadata = self.offset_backup.known_topics, self.offset_backup.cached_records
+        partitions = [
+            Partition(each.name, number)
+            for each in topics
+            if is_same_topic(known.get(each.name, each).topic_id, each.topic_id)
+            for number in range(each.partition_count)
+        ]
+        admin = self.clients.admin
+        try:
+            ends = await admin.fetch_end_offsets(partitions) if partitions else {}
+        except ConfigError:  # Another worker may be replacing one of the topics.
+            admin.cache = MetadataCache()
+            unchanged = [each for each in topics if await self._is_unchanged(each)]
+            if len(unchanged) == len(topics):
+                raise
+            await self._read_releases()
+            return await self._find_never_written(unchanged)
+        return {each.topic for each in partitions} - {
+            each.topic
+            for each in partitions
+            if ends[each] or ((checkpoint := find_checkpoint(metadata, each)) and checkpoint.offset)
+        }
+
+    async def _is_unchanged(self, topic: TopicDescription) -> bool:
+        now = (await self.clients.admin.describe_topics([topic.name])).get(topic.name)
+        return now is not None and (now.topic_id, now.partition_count) == (
+            topic.topic_id,
+            topic.partition_count,
+        )
+
+    def _has_changed_unread(self, topic: TopicDescription, before: int) -> bool:
+        """Return whether an input has got another count, while its backups show no progress."""
+        known = self.offset_backup.known_topics.get(topic.name)
+        if known is None or known.partition_count != before or topic.partition_count == before:
+            return False
+        metadata = self.offset_backup.cached_records
+        return all(
+            at.offset == find_first_offset(metadata, each)
+            for each, at in metadata.items()
+            if each.topic == topic.name
+        )
+
+    async def _release_input(
+        self, topic: TopicDescription, used: Mapping[str, int], growth: PartitionGrowthGuard
+    ) -> None:
+        """Release a changed input, unless state may have been built from it.
+
+        Offset backups can be behind, so the internal topics decide that. ``used`` has the
+        partition counts of those that have had records.
+        """
+        name, count = topic.name, topic.partition_count
+        topic_id, before = self.offset_backup.known_topics[name]
+        if before in used.values():
+            return
+        moved = (self._has_moved_keys(Partition(name, n), count) for n in range(min(before, count)))
+        if not is_same_topic(topic_id, topic.topic_id):
+            if not any(each.endswith(REPARTITION_SUFFIX) for each in used):
+                await self._release(name, topic_id, before)
+        elif not await asyncio.to_thread(any, moved):
+            await self._release(name, topic_id, before)
+        elif tables := growth.find_tables_keyed_like(name):
+            raise DataAtRisk(
+                f"The topic {name} had {before} partitions and has {count} now, so its earlier "
+                f"records would use other partitions of {', '.join(tables)} than new records with "
+                "the same keys. No records were processed. Repartition the topic by its key with "
+                "group_by(). See 'onceflow docs repartitioning#co-partitioning'."
+            )
+
+    def _has_moved_keys(self, partition: Partition, count: int) -> bool:
+        with closing(read_to_end(self.clients.config, partition)) as pieces:
+            keys = (key for runs, _ in pieces for run in runs for key in run.keys)
+            return any(partition_for(key, count) not in (None, partition.number) for key in keys)
+
+    async def _delete_topic(self, name: str, wanted: int) -> None:
+        """Delete an unused topic that lacks the ``wanted`` count, unless workers are running."""
+        admin, app_id = self.clients.admin, self.context.app.conf.id
+        admin.cache = MetadataCache()
+        session_s = self.context.settings.session_timeout_ms / 1000
+        until_s, is_released = env.monotonic() + _SESSION_S_MAX + session_s, False
+        while env.monotonic() < until_s:
+            self.context.health.record_heartbeat(HeartbeatSource.POLL)  # Nothing polls yet.
+            group = await self.clients.features.describe_group(app_id)
+            topic = (await admin.describe_topics([name])).get(name)
+            if topic is None or topic.partition_count == wanted:  # Another worker was faster.
+                break
+            if group is None:
+                return
+            if group.members:
+                await asyncio.sleep(_GROUP_POLL_S)
+            elif not await self._find_never_written([topic]):
+                break
+            elif not is_released:  # That takes time, so everything is checked once more.
+                await self._release(name, topic.topic_id, topic.partition_count)
+                is_released = True
+            elif await self._is_unchanged(topic):
+                await self._request_deletion(topic, wanted)
+                break
+        await asyncio.sleep(_DELETION_S)
+        await self._read_releases()
+
+    async def _request_deletion(self, topic: TopicDescription, wanted: int) -> None:
+        try:
+            await self.clients.admin.delete_topics([topic.name])
+        except Unreachable:
+            raise
+        except OnceflowError as error:
+            raise TopologyError(
+                f"A rejected start has left the topic {topic.name} with {topic.partition_count} "
+                f"partitions, but {wanted} are now required. The topic has never had a record. No "
+                f"records were processed. Delete it, which this worker could not do: {error}"
+            ) from error
+
+    async def _release(self, name: str, topic_id: str, count: int) -> None:
+        log.info(LogEvent.TOPIC_RELEASED, topic=name, partitions=count)
+        released = encode_backup_record(
+            Partition(f"{_RELEASED}{name} {topic_id}", count),
+            OffsetBackupRecord("", 0, "", is_last=False),
+        )
+        topic = self.offset_backup.topic
+        for key, value in (released, encode_topic_tombstone(name)):
+            await self.clients.get_plain_producer(topic).send(topic, value, key, 0)
+        await self._read_releases()
+
+    async def _read_releases(self) -> None:
+        while True:
+            try:
+                await self.offset_backup.read_metadata()
+            except OffsetsPending as error:
+                self.context.transient_errors.record(error)
+            else:
+                self._unpin_released_topics()
+                return
+
+    def _unpin_released_topics(self) -> None:
+        directory, metadata = self.stores.directory, self.offset_backup.cached_records
+        released = [
+            name
+            for name, (topic_id, count) in read_pinned_topics(directory).items()
+            if Partition(f"{_RELEASED}{name} {topic_id}", count) in metadata
+        ]
+        unpin_topics(directory, released)
