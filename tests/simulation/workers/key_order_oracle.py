@@ -216,6 +216,8 @@ class CallOracle:
             ]
         is_across = design.has("totals across")
         conflicts = CONFLICTS_MAX * any(self.has_rival(e, shares_totals=is_across) for e in peers)
+        if design.has("awaiting second") and any(agent != job[0] for agent, _ in peers):
+            conflicts = CONFLICTS_MAX  # Its effects wait for that agent, which writes the total.
         rejections = (RETRIES + 1) * sum(map(self.oracle.is_rejected, self.oracle.jobs))
         events = 2 * len(design.faults) + self.has_rebalances + rejections
         # An event can also take the last attempt, whose dead letter was not committed yet.

@@ -484,6 +484,7 @@ class EpochDriver:
     async def _pause_delivery_for_commit(self) -> None:
         await self._cancel_wait_task()
         self._closed_at_s = self.closed_s = env.monotonic()
+        self.intake.waits.on_commit_begun()
         read = [at.partition for at in self.intake.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
         if self.gate.is_drained():

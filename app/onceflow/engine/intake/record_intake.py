@@ -441,6 +441,7 @@ class RecordIntake(EpochListener):
         """
         self.records = self.size_bytes = 0
         self.size_limiter.on_epoch_opened()
+        self.waits.on_epoch_opened()
         self.merged.reset()
         self._disorder.check_plan(self.context)
         self.watch_positions()

@@ -44,9 +44,8 @@ log = EventLogger(__name__)
 _POLL_MS: Final = 2_000
 """The time in which polls show that a table without lag has caught up."""
 
-
-def _monotonic_ms() -> int:
-    return int(env.monotonic() * 1000)
+_COMMIT_S_MAX: Final = 1.0
+"""How much of one commit counts towards a timeout. No table can catch up during a commit."""
 
 
 class TableWaitRule(NamedTuple):
@@ -84,7 +83,9 @@ class TableWaitTracker:
         because waiting records may then be ready for delivery.
         """
         self.waits: dict[str, TableWaitRule] = {}
-        self.process_ms: Callable[[], int] = _monotonic_ms
+        self.process_ms: Callable[[], int] = self._read_clock_ms
+        self._paused_s: float | None = None
+        self._uncounted_s = 0.0
         self.count_exempt: Callable[[RecordRun, Partition, str], int] = lambda *_: 0
         """How many records of a run need not wait for a table, because of a merge."""
         self.global_waits: dict[str, dict[str, float]] = {}
@@ -151,6 +152,20 @@ class TableWaitTracker:
                         "the records first with group_by(..., topic=...), through a topic whose "
                         f"partition count is {there}. See 'onceflow docs joins'."
                     )
+
+    def _read_clock_ms(self) -> int:
+        now_s = env.monotonic()
+        if self._paused_s is not None:
+            now_s = min(now_s, self._paused_s + _COMMIT_S_MAX)
+        return int((now_s - self._uncounted_s) * 1000)
+
+    def on_commit_begun(self) -> None:
+        self._paused_s = self._paused_s or env.monotonic()
+
+    def on_epoch_opened(self) -> None:
+        if self._paused_s is not None:
+            self._uncounted_s += max(0, env.monotonic() - self._paused_s - _COMMIT_S_MAX)
+            self._paused_s = None
 
     def get_arrival_time(self) -> ArrivalTime:
         """Return the current time as an `ArrivalTime`, to mark when records began to wait."""
