@@ -107,7 +107,6 @@ def test_an_outage_changes_no_result(seeds):
 )
 def test_agents_in_key_order_give_the_results_of_a_sequential_program(seeds: int):
     named = [101_007, 101_023, 102_297, 103_763]  # reservations, and rejected rows
-    named.append(107_935)  # A commit takes longer than the wait for a table.
     outcomes = run_requests({"seed": e, "scenario": "key_order"} for e in (*range(seeds), *named))
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 

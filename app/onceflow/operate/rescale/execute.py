@@ -112,9 +112,7 @@ async def collect_rescale_facts(
     reset_request = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
     state = await execute.collect_app_state(app, reset_request, [*in_doubt])
     read = {each.topic for each in state.bounds if not each.topic.endswith(LEADER_SUFFIX)}
-    internal_topics = {
-        each for each in read if each in state.between or each.endswith(REPARTITION_SUFFIX)
-    }
+    internal_topics = {e for e in read if e in state.between or e.endswith(REPARTITION_SUFFIX)}
     sinks = _map_outbox_sinks(app)
     own = f"{app.conf.id}-"
     changelogs = {each.topic for each in state.changelogs if each.topic.startswith(own)}

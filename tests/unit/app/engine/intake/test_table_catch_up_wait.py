@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from types import SimpleNamespace
 
 import duckdb
 import pyarrow as pa
@@ -11,7 +12,9 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
+from onceflow.engine.intake import table_catch_up_wait
 from onceflow.engine.intake.record_intake import DeliveryWaitReason
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -199,3 +202,14 @@ async def test_a_record_waits_for_a_backdated_change(tmp_path):
         intake.set_paused_agents(frozenset())
         await driver.settle()
         assert found(driver) == [[1, 10], [2, 20]]
+
+
+def test_a_slow_commit_counts_as_one_second_of_a_wait(monkeypatch):
+    waits, times_s = get_runtime(onceflow.App("slow")).intake.waits, [100]
+    monkeypatch.setattr(table_catch_up_wait, "env", SimpleNamespace(monotonic=lambda: times_s[-1]))
+    waits.on_commit_begun()
+    times_s.append(112)
+    assert waits.process_ms() == 101_000
+    waits.on_epoch_opened()
+    times_s.append(115)
+    assert waits.process_ms() == 104_000
