@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 
 from simulation.workers.directed_catalogue import SCENARIOS
+from simulation.workers.directed_growth import GROWTH_SCENARIOS
 from simulation.workers.sweep import run_requests
 
 LONG = [pytest.param(range(n, n + 4), marks=pytest.mark.long) for n in range(2, 30, 4)]
@@ -17,5 +18,8 @@ LONG = [pytest.param(range(n, n + 4), marks=pytest.mark.long) for n in range(2, 
 @pytest.mark.parametrize("seeds", [range(2), *LONG])
 def test_every_scenario_gives_exact_results(seeds: range):
     requests = [{"seed": seed, "scenario": name} for name in SCENARIOS for seed in seeds]
+    if not seeds.start:  # These take longer, so the regular run alternates their two seeds.
+        skipped = [{"seed": n % 2, "scenario": name} for n, name in enumerate(GROWTH_SCENARIOS)]
+        requests = [each for each in requests if each not in skipped]
     outcomes = zip(requests, run_requests(requests), strict=True)
     assert [(request, outcome.problems) for request, outcome in outcomes if outcome.problems] == []

@@ -16,8 +16,10 @@ import onceflow
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.environment import env
 from onceflow.errors import Unreachable
+from onceflow.operate.rescale.planning import InputProducerRunState, RescaleRequest
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
+from simulation.rescale_command import run_rescale
 from simulation.workers.model import APP_ID
 from simulation.workers.oracle import compare
 
@@ -38,10 +40,10 @@ class Growth:
         self.sent: list[tuple[str, int]] = []
         for topic in ("in", "other", "hop", "out"):
             self.kafka.create_topic(topic, BEFORE)
-        self.workers = [simulation.add_worker(self._make_app) for _ in range(2)]
+        self.workers = [simulation.add_worker(self.make_app) for _ in range(2)]
         self.start()
 
-    def _make_app(self) -> Any:
+    def make_app(self) -> Any:
         app = onceflow.App(
             APP_ID,
             topic_partitions=BEFORE,
@@ -78,14 +80,14 @@ class Growth:
     def have_exited(self) -> bool:
         return not any(each.process for each in self.workers)
 
-    def send(self, rounds: int = 1, partition: int | None = None) -> None:
+    def send(self, rounds: int = 1, partition: int | None = None, pause_s: float = 0.4) -> None:
         for _ in range(rounds):
             number = len(self.sent) // len(KEYS) + 1
             for key in KEYS:
                 self.sent.append((key, number))
                 value = json.dumps({"key": key, "round": number}).encode()
                 self.kafka.append("in", key.encode(), value, partition=partition)
-            self.simulation.sleep(0.4)
+            self.simulation.sleep(pause_s)
 
     def grow(self, count: int = AFTER) -> None:
         self.kafka.add_partitions("in", count)
@@ -313,6 +315,80 @@ def growth_during_metadata_outage(simulation: Simulation) -> None:
     growth.expect_results(growth.sent)
 
 
+def _rescale(
+    growth: Growth, topic: str, count: int, producers=InputProducerRunState.STOPPED
+) -> None:
+    request = RescaleRequest(
+        topic, count, 0, producers, {"counts": "same"} if growth.program is table else {}
+    )
+    run_rescale(growth.simulation, growth.make_app, request, growth.databases["two_phase"])
+
+
+def growth_needs_one_rescale(simulation: Simulation) -> None:
+    """Workers that stop in the middle of their work leave nothing for a second run."""
+    growth = _start_with_state(simulation, table)
+    growth.send(pause_s=simulation.scheduler.get_random("growth").uniform(0.002, 0.1))
+    growth.grow()
+    growth.send(2)
+    growth.expect_exits(RESCALE)
+    _rescale(growth, "in", AFTER)
+    growth.start()
+    growth.expect_results(growth.sent)
+
+
+def growth_beyond_a_rescale(simulation: Simulation) -> None:
+    """The input outgrows a rescale that is settling."""
+    growth = _start_with_state(simulation, table)
+    growth.stop()
+    _rescale(growth, "in", 2 * BEFORE, InputProducerRunState.RUNNING)
+    growth.start()
+    growth.grow(count := 2 * BEFORE + 1)
+    growth.send(2)
+    growth.expect_exits(advice := f"in={count} --execute")
+    growth.start()
+    growth.expect_exits(advice)
+    _rescale(growth, "in", count)
+    growth.start()
+    growth.expect_results(growth.sent)
+
+
+def growth_between_rescales(simulation: Simulation) -> None:
+    """An input outgrows its rescale. The next one makes its internal topics larger than it."""
+    growth = Growth(simulation, key_order)
+    for count in (2 * BEFORE, 4 * BEFORE):
+        growth.stop()
+        _rescale(growth, "other", count)
+        growth.start()
+        growth.grow(growth.kafka.topics()["in"] + 1)
+        growth.send()
+        growth.expect_results(growth.sent)
+    growth.expect("input records", [len(growth.kafka.records("in"))], [len(growth.sent)])
+
+
+def growth_with_faults(simulation: Simulation) -> None:
+    """Workers are killed or paused, or the broker restarts, while they adopt two growths."""
+    random, network = simulation.scheduler.get_random("growth"), simulation.kafka.network
+    program = random.choice([sinks, key_order, stream_group_by, sorted_group_by])
+    growth = Growth(simulation, program, consumer_auto_offset_reset="latest")
+    for count in (AFTER, AFTER + 1):
+        growth.send(pause_s=random.uniform(0.002, 0.2))
+        growth.grow(count)
+        growth.send(pause_s=random.uniform(0.002, 2))
+        worker = random.choice(growth.workers)
+        begin, end = random.choice(
+            [
+                (worker.kill, worker.start),
+                (worker.lose_disk, worker.start),
+                (worker.pause, worker.resume),
+                (network.stop_broker, network.start_broker),
+            ]
+        )
+        begin()
+        growth.send(pause_s=random.uniform(0.002, 8))
+        end()
+    growth.expect_results(growth.sent)
+
+
 def growth_before_first_access(simulation: Simulation) -> None:
     """A read that the graph does not show stops the workers, unless the user accepts it."""
 
@@ -386,7 +462,8 @@ GROWTH_SCENARIOS = {
         each.__name__: each
         for each in (
             *(growth_during_metadata_outage, growth_before_first_access),
-            *(growth_stops_idle_windows, growth_keeps_grouped_windows),
+            *(growth_needs_one_rescale, growth_beyond_a_rescale, growth_between_rescales),
+            *(growth_with_faults, growth_stops_idle_windows, growth_keeps_grouped_windows),
         )
     },
 }

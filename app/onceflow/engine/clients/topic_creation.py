@@ -574,13 +574,14 @@ class TopicCreator:
         If the app declares no count for an existing topic, return the topic's current count.
         """
         plan = self.plans.get(name)
+        if self.earlier_counts and (kept := self.find_kept_count(name, plan.like if plan else ())):
+            return kept
         if plan and plan.like:
             counts = [*map(self.planned_partition_count, plan.like)]
+            # An input may have more partitions than it declares, for example after a rescale.
+            counts += filter(None, map(self.partition_counts.get, plan.like))
             existing = self.partition_counts.get(name, 0)
-            earlier = [n for each in plan.like for n in self.earlier_counts.get(each, ())]
-            return existing if existing in counts + earlier else max(counts)
-        if name in self.earlier_counts and name in self.partition_counts:
-            return self.partition_counts[name]  # It has outgrown its declaration.
+            return existing if existing in counts else max(counts)
         return int(
             (plan.partitions if plan else None)
             or self._find_kept_count(name)
@@ -588,6 +589,11 @@ class TopicCreator:
             or self._needed.get(name)
             or self._app.conf.topic_partitions
         )
+
+    def find_kept_count(self, name: str, sources: Iterable[str]) -> int | None:
+        """Return the count of a topic if it, or an input that it was sized for, has grown."""
+        has_grown = not self.earlier_counts.keys().isdisjoint([name, *sources])
+        return self.partition_counts.get(name) if has_grown else None
 
     async def _create_missing_topic(self, name: str) -> None:
         try:

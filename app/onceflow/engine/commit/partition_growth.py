@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
@@ -35,7 +35,6 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.record_event import RecordEvent
@@ -68,7 +67,7 @@ class PartitionGrowthGuard:
     topic_creator: TopicCreator
     stores: StoreManager
     outbox_sinks: OutboxSinks
-    get_epochs: Callable[[], EpochDriver]
+    stop_epochs: Callable[[float], Awaitable[None]]
 
     def __post_init__(self) -> None:
         self._context, self._clients = self.membership.context, self.membership.clients
@@ -86,8 +85,8 @@ class PartitionGrowthGuard:
         edges = self.dependence.graph.map_edges_to_origins()
         await self.admit({each.target for each in edges if each.access is Access.READS})
 
-    async def admit(self, names: Collection[str]) -> dict[str, int]:
-        """Return the partition counts with which to subscribe to topics.
+    async def admit(self, names: Collection[str]) -> None:
+        """Look up the partition counts with which to read topics, for the `TopicCreator`.
 
         Raises:
             DataAtRisk: A topic has grown since the application last ran, and state depends on it.
@@ -109,7 +108,7 @@ class PartitionGrowthGuard:
                 self._record_growth(name, topic.topic_id, before, topic.partition_count)
             elif topic.topic_id != NO_TOPIC_ID and name not in settling:
                 counts[name] = before  # This broker may not know of the last growth yet.
-        return counts
+            self.topic_creator.partition_counts[name] = counts[name]
 
     def _load_last_count(self, topic: TopicDescription) -> int:
         """Load the earlier growths of a topic, and return the count that the application used."""
@@ -220,8 +219,8 @@ class PartitionGrowthGuard:
             return None
         return DataAtRisk(
             f"The topic {topic} had {before} partitions and has {present[topic]} now, so keys no "
-            f"longer map to the partitions that hold their state in {state}. This "
-            "worker has committed no record that it fetched after the change. "
+            f"longer map to the partitions that hold their state in {state}. "
+            "No record that was fetched after the change was committed. "
             f"{advise_rescale(topic, present[topic])}"
         )
 
@@ -268,7 +267,7 @@ class PartitionGrowthGuard:
         try:
             membership.intake.calls.cancel(membership.assigned)
             with suppress(OnceflowError):
-                await self.get_epochs().stop(self._context.settings.record_bound_s)
+                await self.stop_epochs(self._context.settings.record_bound_s)
                 await self.outbox_sinks.drain()
                 await membership.stop(must_leave=True)
         finally:

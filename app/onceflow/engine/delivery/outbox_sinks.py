@@ -115,14 +115,15 @@ class OutboxSinks(EpochListener):
         topic_creator = self.sender.topic_creator
         for applier in self.appliers.values():
             source = self._choose_source_topic(applier.sink.name)
-            count = source.partition_count
-            if source.topic in self.context.topology.earlier_counts:  # The outbox does not grow.
-                found = await self.clients.admin.describe_topics([applier.topic])
-                count = min([count, *[each.partition_count for each in found.values()]])
-            applier.set_source_topic(source.topic, count)
+            inputs = self._topics[applier.sink.name]
+            if inputs & topic_creator.earlier_counts.keys():  # The outbox does not grow with them.
+                for found in (await self.clients.admin.describe_topics([applier.topic])).values():
+                    topic_creator.mark_topic_existing(applier.topic, found)
+            count = topic_creator.find_kept_count(applier.topic, inputs) or source.partition_count
             plan = TopicCreationPlan(count, None, OUTBOX_CONFIG, is_internal=True)
             topic_creator.plans[applier.topic] = plan
             await topic_creator.declare_internal_topic(applier.topic)
+        self.choose_source_topics()
         names = [applier.topic for applier in self.appliers.values()]
         if names:
             configs = await self.clients.features.fetch_topic_configs(names)
@@ -132,9 +133,11 @@ class OutboxSinks(EpochListener):
         return names
 
     def choose_source_topics(self) -> None:
-        """Choose the source topics again after an input has grown, as a restarted worker would."""
+        """Tell each writer which input decides the outbox partitions that it applies."""
         for name, applier in self.appliers.items():
-            applier.set_source_topic(self._choose_source_topic(name).topic, applier.partition_count)
+            source = self._choose_source_topic(name)
+            count = self.sender.topic_creator.partition_counts[applier.topic]
+            applier.set_source_topic(source.topic, min(count, source.partition_count))
 
     def _choose_source_topic(self, name: str) -> _OutboxAssignmentTopic:
         """Choose the input topic whose assignment decides which worker delivers to a sink.

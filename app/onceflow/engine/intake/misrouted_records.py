@@ -68,7 +68,9 @@ class MisroutedRecordHandler:
         """
         rescale = self.context.rescale
         at = None if rescale is None else rescale.completed_topics.get(run.topic)
-        return at if at is not None and (at.is_shuffled or run.number < at.before) else None
+        if at is None or at.count in self.context.topology.earlier_counts.get(run.topic, ()):
+            return None  # A topic can outgrow its rescale only if no state depends on it.
+        return at if at.is_shuffled or run.number < at.before else None
 
     def split_out_special_records(self, run: RecordRun) -> Iterator[RecordRun]:
         """Split ``run`` into shorter runs, so that each special record is in a run of its own.

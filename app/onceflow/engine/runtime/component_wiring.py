@@ -481,7 +481,7 @@ class EngineComponents:
             topic_creator=self.topic_creator,
             stores=self.stores,
             outbox_sinks=self.outbox_sinks,
-            get_epochs=self.get_epochs,
+            stop_epochs=lambda timeout_s: self.epochs.stop(timeout_s),  # noqa: PLW0108
         )
         self.gate.on_partition_access = self.growth.on_partition_access
         self.membership.explain_assignment = self.growth.explain_assignment

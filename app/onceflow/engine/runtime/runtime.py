@@ -507,9 +507,9 @@ class EngineRuntime(EngineComponents):
         if self.failures.policy.writes_dead_letters or self.outbox_sinks.writes_dead_letters:
             await topic_creator.require_dead_letter_topic(self.context.dead_letter_topic)
         added = [name for name in names if name not in self.context.topology.partition_counts]
-        counts = topic_creator.partition_counts | await self.growth.admit(added)
+        await self.growth.admit(added)
         for name in added:
-            self.context.topology.set_partition_count(name, counts[name])
+            self.context.topology.set_partition_count(name, topic_creator.partition_counts[name])
             self.context.metrics.update(metric_definitions.RECORD_FAILURES, 0, name)
             self.context.metrics.update(metric_definitions.DEAD_LETTERS, 0, name)
         self.intake.waits.check_copartitioning(self.context.topology.partition_counts)

@@ -426,7 +426,9 @@ class _TopologyBuilder:
         return TopicNode(
             name,
             tuple(role for role in TopicRole if role in roles),
-            (plan and plan.partitions) or self._runtime.topic_creator.planned_partition_count(name),
+            self._runtime.topic_creator.find_kept_count(name, ())
+            or (plan and plan.partitions)
+            or self._runtime.topic_creator.planned_partition_count(name),
             self._runtime.topic_creator.replication_factor(plan.replicas if plan else None),
             config,
         )
@@ -493,13 +495,15 @@ class _TopologyBuilder:
         """Add each outbox topic, which carries rows from agents to a sink, to the topology."""
         for sink in [each for each in self._sinks.values() if each.delivery == "outbox"]:
             agents = {edge.start for edge in self._edges if edge.end == f"sink:{sink.name}"}
-            counts = [
-                self._build_topic_node(edge.start.partition(":")[2]).partitions
+            sources = [
+                edge.start.partition(":")[2]
                 for edge in self._edges
                 if edge.kind is EdgeKind.READS and edge.end in agents
             ]
-            plan = TopicCreationPlan(max(counts), None, OUTBOX_CONFIG, is_internal=True)
             name = outbox_topic_name(self._app.conf.id, sink.name)
+            counts = [self._build_topic_node(each).partitions for each in sources]
+            count = self._runtime.topic_creator.find_kept_count(name, sources) or max(counts)
+            plan = TopicCreationPlan(count, None, OUTBOX_CONFIG, is_internal=True)
             topic = self._add_topic(name, TopicRole.OUTBOX, plan)
             for agent in agents:
                 self._edges.add(TopologyEdge(agent, topic, EdgeKind.SENDS))

@@ -243,6 +243,7 @@ class DataflowGraph:
             return read.difference(*[self.origins[each] for each in own])
         # The agent may not have reached its group_by() yet.
         is_starting = processor.removeprefix(AGENT) in self._topology.starting_agents
+        is_starting |= processor.startswith(AGENT) and not self._topology.partition_counts
         has_repartitioned = any(
             each.endswith(REPARTITION_SUFFIX)
             and Edge(processor, Access.READS, each) not in self.expected.origins

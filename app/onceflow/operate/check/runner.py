@@ -55,6 +55,7 @@ from onceflow.operate.check.broker_features import (
 from onceflow.operate.check.compatibility import check_compatibility
 from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
+from onceflow.operate.check.partition_growth import check_partition_growth
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
 from onceflow.operate.check.standby_replicas import check_standby_replicas
@@ -356,6 +357,8 @@ class _PreflightCheckRunner:
         runtime.topic_creator.partition_counts.update(
             {name: each.partition_count for name, each in topics.items() if not each.is_denied}
         )
+        if runtime.offset_backup.topic in configs:
+            self.findings += await check_partition_growth(runtime, self.timeout_s)
         topology = describe_topology(runtime)
         may_make_topics = bool(self.target.app.conf.topic_allow_declare)
         missing = names - topics.keys() if may_make_topics else frozenset[str]()

@@ -14,6 +14,7 @@ from itertools import count, islice
 from typing import NamedTuple
 
 from simulation.workers.mutations import (
+    growth_variants,
     key_order_variants,
     lake_variants,
     past_faults,
@@ -27,6 +28,7 @@ from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 MUTATIONS = {
     each.name: each
     for module in (
+        growth_variants,
         key_order_variants,
         lake_variants,
         past_faults,

@@ -1,0 +1,28 @@
+"""Shows in ``onceflow check`` whether workers accept the partitions that an input has gained."""
+
+from __future__ import annotations
+
+from onceflow.decisions.rescale_plan import RescaleStage
+from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.errors import DataAtRisk, OnceflowError
+from onceflow.operate.check.rules import CheckFindingFactory, Finding
+
+
+async def check_partition_growth(runtime: EngineComponents, timeout_s: float) -> list[Finding]:
+    """Run a worker's check, which also finds the internal topics that keep their count."""
+    report = CheckFindingFactory("co-partitioning")
+    runtime.clients.admin.timeout_s = timeout_s
+    try:
+        rescale = runtime.context.rescale = await runtime.offset_backup.read_rescale_state()
+        if rescale is None or rescale.stage is RescaleStage.DONE:
+            await runtime.offset_backup.read_stable_metadata()
+            runtime.edge_observer.load()
+            await runtime.growth.check_declared_inputs()
+    except DataAtRisk as error:
+        return [report.from_error(error)]
+    except OnceflowError as error:
+        return [report.skipped(f"earlier partition counts could not be read: {error}")]
+    finally:
+        await runtime.clients.stop()
+        runtime.clients.discard_closed_admin_client()
+    return []
