@@ -34,7 +34,6 @@ LEVELS_KEPT = {
         data_file_damaged ambiguous_key implausible_window_time
         records_reordered retry_overtaken retry_blocks_table ttl_time_ahead
         order_not_guaranteed partition_waiting
-        partitions_added
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
         changelog_truncated
         value_changes_in_transit
@@ -57,6 +56,7 @@ LEVELS_KEPT = {
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """
+        partitions_added
         epoch_size_limited task_deferred warming_up store_deleted
         compatibility_kept calls_draining
         topic_released

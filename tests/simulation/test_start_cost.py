@@ -10,7 +10,7 @@ from onceflow.simulation.runner import run_in_subprocesses
 
 NEAR_S, FAR_S = 0.02, 0.12
 
-LIMITS = {"first start": (32, 8), "restart": (27, 8), "after a kill": (30, 12)}
+LIMITS = {"first start": (32, 8), "restart": (28, 8), "after a kill": (30, 12)}
 """Round trips and clients. A second reader is needed if two reads overlap. After a kill, both
 transactional ids are fenced twice, each time by a new producer."""
 

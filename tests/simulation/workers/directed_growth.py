@@ -105,6 +105,7 @@ class Growth:
 
     def expect_results(self, expected: list[tuple]) -> None:
         self.wait(lambda: len(self.read_results()) >= len(expected))
+        self.simulation.sleep(0.5)  # for duplicates
         self.expect("results", self.read_results(), expected)
         for name, database in self.databases.items():
             self.wait(lambda database=database: len(database.rows) >= len(expected))
@@ -356,6 +357,7 @@ def growth_between_rescales(simulation: Simulation) -> None:
     """An input outgrows its rescale. The next one makes its internal topics larger than it."""
     growth = Growth(simulation, key_order)
     for count in (2 * BEFORE, 4 * BEFORE):
+        growth.wait(lambda: not growth.kafka.lag(APP_ID, [f"{APP_ID}-pay-pending-repartition"]))
         growth.stop()
         _rescale(growth, "other", count)
         growth.start()

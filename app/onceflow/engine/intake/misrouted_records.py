@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.rescale_plan import RescaledTopic
+from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.output_timestamp_policy import prepare_resend_time
@@ -70,6 +71,8 @@ class MisroutedRecordHandler:
         at = None if rescale is None else rescale.completed_topics.get(run.topic)
         if at is None or at.count in self.context.topology.earlier_counts.get(run.topic, ()):
             return None  # A topic can outgrow its rescale only if no state depends on it.
+        if run.topic.endswith(PENDING_SUFFIX):
+            return None  # Its records are placed by their input partition, not by their key.
         return at if at.is_shuffled or run.number < at.before else None
 
     def split_out_special_records(self, run: RecordRun) -> Iterator[RecordRun]:

@@ -169,9 +169,9 @@ class OutputRecordSender(EpochListener):
         self.ended: ApplicationEnded | None = None
         self.in_worker = False
         self.produced: dict[str, int] = {}
-        self.on_send_waiting: Callable[[], None] = _noop_send_waiting_callback
+        self.on_send_waiting: Callable[[], None] = lambda: None
         self.announce: Callable[..., None] | None = None
-        self.on_send_lost: Callable[[BaseException], None] = _noop_send_lost_callback
+        self.on_send_lost: Callable[[BaseException], None] = lambda _: None
         self._plain = plain
         self._accepted = AcceptedSendCache()
         self._delivery: ContextVar[str] = ContextVar("delivery")
@@ -885,19 +885,6 @@ def _record_finished_error(topic: str) -> OutsideRecord:
         "in a task that the agent did not await. Nothing was sent, because the record may already "
         "be committed. Await the work inside the agent, or send with delivery='at_least_once'."
     )
-
-
-def _noop_send_lost_callback(error: BaseException) -> None:
-    """Do nothing. This is the ``on_send_lost`` callback until a worker starts.
-
-    A worker installs a callback that stops the worker when a send is lost. Without a worker
-    there is nothing to stop. The caller of the send still gets the error.
-    """
-    del error
-
-
-def _noop_send_waiting_callback() -> None:
-    """Do nothing. This is the default ``on_send_waiting`` when the process runs no worker."""
 
 
 _SINGLE_SENDS_MAX = 1_000
