@@ -482,6 +482,8 @@ class GroupMembership:
         If the commit takes longer than ``timeout_s``, the transaction is aborted instead.
         """
         inbox = self.inbox
+        while self._is_suspended and self._revokes:  # `release_all` and the group take turns.
+            await self._revokes[0][1].wait()
         if inbox.stopped.is_set():
             return
         requested, revoked = ev.RevokeRequested(partitions), asyncio.Event()
