@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import onceflow
+from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.environment import env
 from onceflow.errors import Unreachable
@@ -367,6 +368,26 @@ def growth_between_rescales(simulation: Simulation) -> None:
     growth.expect("input records", [len(growth.kafka.records("in"))], [len(growth.sent)])
 
 
+def growth_adopted_but_not_claimed(simulation: Simulation) -> None:
+    """Workers are killed before a claim has stored the growth, so their successors must find it."""
+    growth = Growth(simulation, stream_group_by, consumer_auto_offset_reset="latest")
+
+    def hang_before_claim(point: str) -> None:
+        if point == CrashPoint.BEFORE_CLAIM:
+            simulation.sleep(PATIENCE_S)
+
+    growth.stop()
+    growth.grow()
+    growth.send()
+    simulation.environment.on_reach.append(hang_before_claim)
+    growth.start()
+    simulation.environment.on_reach.remove(hang_before_claim)
+    for worker in growth.workers:
+        worker.kill()
+    growth.start()
+    growth.expect_results(growth.sent)
+
+
 def growth_with_faults(simulation: Simulation) -> None:
     """Workers are killed or paused, or the broker restarts, while they adopt two growths."""
     random, network = simulation.scheduler.get_random("growth"), simulation.kafka.network
@@ -465,6 +486,7 @@ GROWTH_SCENARIOS = {
         for each in (
             *(growth_during_metadata_outage, growth_before_first_access),
             *(growth_needs_one_rescale, growth_beyond_a_rescale, growth_between_rescales),
+            growth_adopted_but_not_claimed,
             *(growth_with_faults, growth_stops_idle_windows, growth_keeps_grouped_windows),
         )
     },

@@ -129,7 +129,9 @@ class TopicChangeWatcher:
         self._require_topic_ids(found)
         topics = {name: self._with_count_in_use(found[name]) for name in pinned}
         rescaled = None if rescale is None else rescale.completed_topics
-        pins.check(cluster_id, topics, rescaled, self._read)
+        known = self.offset_backup.known_topics
+        claimed = {name: known[name].partition_count if name in known else 0 for name in self._read}
+        pins.check(cluster_id, topics, rescaled, claimed)
         self.offset_backup.topics = {
             name: RecordedTopicIdentity(topics[name].topic_id, topics[name].partition_count)
             for name in self._read | list_non_global_changelogs(self.state_registry)

@@ -54,13 +54,14 @@ class TopicIdGuard:
         cluster_id: str,
         topics: Mapping[str, TopicDescription],
         rescaled: Mapping[str, RescaledTopic] | None = None,
-        inputs: Collection[str] = (),
+        inputs: Mapping[str, int] | None = None,
     ) -> None:
         """Raise `DataAtRisk` if the cluster, a topic id or a partition count has changed.
 
         The ids of new topics are stored for later checks. The topics in ``rescaled`` may have
         gained partitions, because a rescale has redistributed their state. So may ``inputs``,
-        whose growth `PartitionGrowthGuard` checks.
+        whose growth `PartitionGrowthGuard` checks. It maps each to the count that a claim has
+        stored in Kafka, or 0. The file must not get ahead of that, or a crash would hide a growth.
         """
         notice = "No records were processed." if self._pinned is None else _STOPPING_NOTICE
         pinned = self._pinned or _read_stored_topic_ids(self._path)
@@ -87,8 +88,9 @@ class TopicIdGuard:
                 )
             at = (rescaled or {}).get(name)
             is_rescaled = at is not None and at.matches_topic(*seen)
-            is_adopted = name in inputs and seen[1] > known[1]
-            if known[1] != seen[1] and not (is_rescaled or is_adopted):
+            if inputs and name in inputs and seen[1] > known[1] and not is_rescaled:
+                seen = seen if inputs[name] >= seen[1] else (seen[0], known[1])
+            elif known[1] != seen[1] and not is_rescaled:
                 raise DataAtRisk(
                     self._format_partition_count_error(name, known[1], seen[1], notice)
                 )
