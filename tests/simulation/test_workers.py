@@ -111,6 +111,15 @@ def test_agents_in_key_order_give_the_results_of_a_sequential_program(seeds: int
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 
+@pytest.mark.parametrize(
+    "seeds", [5, pytest.param(400, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
+def test_a_rescale_to_any_count_changes_no_result(seeds: int):
+    named = [15, 16]  # ahead= for a forwarded record; a second rescale during a backlog
+    outcomes = run_requests({"seed": e, "scenario": "rescales"} for e in (*range(seeds), *named))
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+
+
 def test_an_outage_changes_results_in_arrival_order():
     [outcome] = run_requests([{"seed": 9, "order": "arrival"}], OUTAGE_TARGET)
     assert "wrong result" in str(outcome.problems)

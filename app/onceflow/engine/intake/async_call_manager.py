@@ -22,6 +22,7 @@ from onceflow.engine.execution.record_event import (
     RecordEvent,
 )
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
+from onceflow.engine.intake.misrouted_records import is_misrouted
 from onceflow.environment import env
 from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
@@ -218,12 +219,15 @@ class AsyncCallManager(EpochListener):
     def is_record_for_other_agents(self, agent: str, run: RecordRun, index: int) -> bool:
         """Return whether ``agent`` must skip the record at ``index``.
 
-        There are two possible reasons:
+        There are three possible reasons:
 
+        - The record is misrouted, so the agent gets a copy of it in another partition.
         - The record's `READERS` header addresses it to other agents or another application.
         - The same agent has already dead-lettered the record: in the other version of a
           blue/green upgrade, or in the original run of a point-in-time replay.
         """
+        if is_misrouted(self.context, run, index):
+            return True
         left_out = self.context.upgrade.left_out.get(run.partition)
         if left_out and agent in left_out.get(run.offsets[index], ()):
             return True

@@ -159,6 +159,13 @@ class MisroutedRecordHandler:
             )
 
 
+def is_misrouted(context: WorkerContext, run: RecordRun, index: int) -> bool:
+    """Return whether a record will be forwarded to another partition instead of being processed."""
+    at = None if context.rescale is None else context.rescale.completed_topics.get(run.topic)
+    number = run.number
+    return at is not None and _compute_correct_partition(run.keys[index], number, at) != number
+
+
 def route_shuffled_record(key: bytes | None, number: int, topic: RescaledTopic) -> tuple[int, int]:
     """Return where a record of partition ``number`` belongs, and the count it was placed for.
 
