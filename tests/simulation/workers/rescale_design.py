@@ -151,4 +151,5 @@ def _draw_step(rng: Random, before: int, after: int) -> Step:
         Fault(kind, round(rng.uniform(0, 0.3), 3), rng.randrange(2), 0.1, rng.choice(_POINTS))
         for kind in rng.choices(_FAULTS, k=rng.choice((0, 0, 0, 1, 1, 2)))
     ]
+    features += _draw_features(rng, ({"last kill in the copy": 0.4},))
     return Step(before, grown, after, features, tuple(kills), tuple(faults))

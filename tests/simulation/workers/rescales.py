@@ -14,6 +14,7 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.operate.rescale.planning import InputProducerRunState, RescaleRequest
 from onceflow.simulation.faults import inject_faults
+from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.scheduler import SimulatedProcess
 from onceflow.simulation.simulation import CommandKilled, Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
@@ -47,6 +48,8 @@ class Run:
         self.partitions = design.steps[0].before
         """The partition count in the program's code."""
         self.kills: list[int] = []
+        self.kills_in_copy: list[int] = []
+        """Those that count from the first commit to a backlog topic, near the command's end."""
         self.record_keys: dict[str, str] = {}
         self.expected_errors: tuple[type, ...] = ()
         for topic in (*design.inputs, "out", "late"):
@@ -56,7 +59,7 @@ class Run:
         simulation.is_expected_exit = self.is_expected_exit
         self.kafka.network.session_s_max = _SESSION_S
         self.kafka.network.on_request.append(self.kill_command)
-        self.kafka.on_commit.append(self.oracle.add_commit)
+        self.kafka.on_commit.extend([self.oracle.add_commit, self.arm_kills_in_copy])
 
     def make_app(self):
         app = make_app(self.design, self.partitions, self.service, self.database)
@@ -72,6 +75,10 @@ class Run:
             if self.kills[0] < 0:
                 del self.kills[0]
                 self.simulation.scheduler.call_later(0, process.kill)
+
+    def arm_kills_in_copy(self, transaction: CommittedTransaction) -> None:
+        if self.kills_in_copy and any(e.topic.endswith("-backlog") for e in transaction.records):
+            self.kills, self.kills_in_copy = self.kills_in_copy, []
 
     def note(self, event: str, *details: object) -> None:
         self.simulation.scheduler.trace("operator", event, *details)
@@ -152,6 +159,8 @@ class Run:
             self.simulation.sleep(self.rng.uniform(0, 1.5))
             state, self.producers.is_running = InputProducerRunState.STOPPED, False
         self.kills, self.producers.stale_count = [*step.kills], 0
+        is_aimed = self.kills and "last kill in the copy" in step.features
+        self.kills_in_copy = [self.kills.pop() % 10] if is_aimed else []
         request = RescaleRequest(INPUT, step.after, SETTLE_S, state, self.record_keys)
         self.repeat_command(step, request)
         self.partitions = step.after
