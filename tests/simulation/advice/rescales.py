@@ -266,9 +266,7 @@ def grown_input_is_forwarded_by_partition_number(shop):
     shop.deploy(declare)
     shop.work()
     shop.kafka.add_partitions("deposits", 3)
-    shop.start()
-    shop.pay()
     shop.pay("deposits")
-    count = re.search(r"partitions=(\d+)", shop.read_exit())[1]
+    count = re.search(r"partitions=(\d+)", shop.fail_to_start())[1]
     shop.deploy(partial(declare, partitions=int(count)))
     shop.work()

@@ -76,7 +76,12 @@ class PartitionDependence:
 
     def find_accessed_state(self, topic: str, before: int, counts: Mapping[str, int]) -> list[str]:
         """Return the part of `find_dependent_state` that records have accessed in this process."""
-        found = self._find_state(topic, before, counts, self._observed)
+        accesses = [*self._observed]
+        if any(each.topic == topic and each.access is Access.SENDS for each in accesses):
+            # The send commits before its records reach the state, possibly on another worker.
+            known = (*self._iter_expected_accesses(), *self._iter_stored_accesses())
+            accesses += [each for each in known if each.topic != topic]
+        found = self._find_state(topic, before, counts, accesses)
         sources = self.state.list_state_sources()
         return [
             each.name for each in sources if each.name in found and each.partition_count == before
