@@ -379,6 +379,8 @@ def growth_adopted_but_not_claimed(simulation: Simulation) -> None:
     growth.stop()
     growth.grow()
     growth.send()
+    for worker in growth.workers:
+        worker.lose_disk()
     simulation.environment.on_reach.append(hang_before_claim)
     growth.start()
     simulation.environment.on_reach.remove(hang_before_claim)

@@ -113,8 +113,9 @@ class PartitionGrowthGuard:
     def _load_last_count(self, topic: TopicDescription) -> int:
         """Load the earlier growths of a topic, and return the count that the application used."""
         name, rescale = topic.name, self._context.rescale
-        pinned = read_pinned_topics(self.stores.directory)
-        known = [*filter(None, [self._backup.known_topics.get(name), pinned.get(name)])]
+        # A new data directory can have a count that no claim has stored, so Kafka's comes first.
+        recorded = {**read_pinned_topics(self.stores.directory), **self._backup.known_topics}
+        known = [recorded[name]] if name in recorded else []
         if rescale is not None and (rescaled := rescale.completed_topics.get(name)):
             known.append((rescaled.topic_id, rescaled.count))
         for (key, before), at in self._backup.cached_records.items():
