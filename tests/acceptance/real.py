@@ -21,6 +21,7 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from acceptance.applications import APPLICATIONS
 from acceptance.model import DATABASE, DEAD_LETTERS, Observations, Record, Result
+from acceptance.run import METADATA_AGE_S
 from acceptance.service import CALL_S
 from harness.kafka.topics import read_committed_records
 from harness.workers.app_workers import Command
@@ -54,6 +55,7 @@ class RealDeployment:
                 "bootstrap.servers": bootstrap,
                 "partitioner": "murmur2_random",
                 "enable.idempotence": True,
+                "topic.metadata.refresh.interval.ms": METADATA_AGE_S * 1000 // 2,
                 "max.in.flight": 1,
                 "queue.buffering.max.messages": 0,
             }

@@ -114,7 +114,7 @@ def draw_design(rng: Random) -> Design:
     if rng.random() < 0.25:
         agents.append(_draw_agent(rng, GROUPED, "plain", timed[: 2 + ("sorted" in features)]))
     settings = {
-        "record_bound_s": 2,
+        "record_bound_s": 9,  # Timers pause if a backlog delays a commit by a third of it.
         "commit_interval_ms": rng.choice((100, 300, 300, 500)),
         "group_protocol": rng.choice(("classic", "consumer")),
     }
