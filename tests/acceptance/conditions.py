@@ -119,11 +119,14 @@ def grown_input(run: Run) -> None:
     """An input grows from 6 to 8 partitions under load. One of two producers notices it late."""
     run.set_up(partitions=6)
     run.start_and_load()
+    end_s = now_s() + 60
     run.plan_live(60)
     run.wait(15)
     run.grow(next(iter(run.application.INPUTS)), 6, 8)
     run.true_warnings |= {"partitions_settling", "worker_failed"}
     run.follow_advice()
+    if now_s() > end_s:  # On a busy machine. Without new records, the input would look delayed.
+        run.plan_live(30)
 
 
 def slow_dependency(run: Run) -> None:

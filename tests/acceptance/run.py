@@ -136,6 +136,8 @@ class Run:
                 return
             self._stop(workers)
         self._interrupted_calls = self._list_calls_without_result()
+        # The last transaction, which is aborted, may have written a key in a second partition.
+        self.true_warnings |= {"table_key_split"} & deployment.observe().warnings.keys()
         advice = {e for text in errors for e in re.findall(r"rescale MODULE:APP (\S+)=(\d+)", text)}
         assert len(advice) == 1, errors
         [(topic, partitions)] = advice
