@@ -147,5 +147,6 @@ async def test_an_assignment_that_splits_the_topics_of_agents_stops_the_worker(t
         membership = get_runtime(shop.app).membership
         torn = membership.assigned - {Partition("refunds", 0)}
         membership.on_assigned(PartitionAssignment(9, torn, frozenset(), "member", "member"))
+        await until(lambda: membership.context.health.is_fatal)  # It first rules out a growth.
         with pytest.raises(WorkerFailed, match=r"refunds.* is split between workers"):
             await driver.settle()
