@@ -398,16 +398,18 @@ class PollThread:
         # A commit from another thread would block during a poll.
         self._commands.submit(commit_on_poll_thread, "commit an offset outside a transaction")
 
-    def rejoin(self, why: str) -> None:
+    def rejoin(self, why: str | None) -> None:
         """Treat all partitions as lost, and join the group with a new client. Thread-safe.
 
         With KIP-848, librdkafka learns that its session has expired only from the response to a
         heartbeat. A client that can no longer send heartbeats would keep its assignment forever.
+        ``why`` describes the failure, if there was one.
         """
         if self._subscribed and not self._needs_new_client:
             self._needs_new_client = True
-            failure = Unreachable(f"{why}. No data is lost; the worker rejoins the consumer group")
-            self._post_to_loop(self._on_failure, failure)
+            if why is not None:
+                message = f"{why}. No data is lost; the worker rejoins the consumer group"
+                self._post_to_loop(self._on_failure, Unreachable(message))
 
     async def leave_group(self) -> None:
         """Leave the consumer group, so that it rebalances immediately.

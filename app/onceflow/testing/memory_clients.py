@@ -755,7 +755,7 @@ class MemoryConsumer:
         """Schedule ``call(argument)``. All records that were read are already delivered."""
         self._loop.call_soon(call, argument)
 
-    def rejoin(self, why: str) -> None:
+    def rejoin(self, why: str | None) -> None:
         """Do nothing: there is no consumer group that could have dropped this consumer."""
 
     async def leave_group(self) -> None:

@@ -413,7 +413,8 @@ class OffsetBackupRecord:
 
     def is_rewound_to(self, offset: int) -> bool:
         """Whether an offset that was committed without a marker precedes processed records."""
-        return bool(self.metadata) and offset < self.offset
+        # Other tools cannot see a position in the backlog of a rescale.
+        return bool(self.metadata) and (offset < self.offset or self.offset < 0)
 
 
 def restore_offsets_from_backup(

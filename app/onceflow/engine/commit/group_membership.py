@@ -336,7 +336,7 @@ class GroupMembership:
         self._is_suspended = False
         if (poll := self.intake.poll) is not None:
             poll.is_outdated = lambda _: True  # A static member gets its previous assignment.
-            poll.rejoin("Partitions were added to an input topic")
+            poll.rejoin(None)
 
     def _omit_added_partitions(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
         """Return ``partitions`` without those beyond the partition counts that the worker uses.

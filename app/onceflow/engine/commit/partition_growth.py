@@ -305,4 +305,11 @@ class PartitionGrowthGuard:
         self._adopted_s, self.membership.has_new_counts = env.monotonic(), True
         if before not in (earlier := self._topology.earlier_counts.setdefault(name, set())):
             earlier.add(before)
-            log.info(LogEvent.PARTITIONS_ADDED, topic=name, before=before, partitions=count)
+            log.info(
+                LogEvent.PARTITIONS_ADDED,
+                topic=name,
+                before=before,
+                partitions=count,
+                meaning="some keys have moved, so their unread records in the old partition may "
+                "be processed after newer ones",
+            )

@@ -60,21 +60,6 @@ class MisroutedRecordHandler:
         self._has_warned = False
         self._app_id = str(self.context.app.conf.id)
 
-    def _get_rescale(self, run: RecordRun) -> RescaledTopic | None:
-        """Return the old and new partition counts if ``run`` may contain misrouted records.
-
-        A misrouted record was partitioned with the count from before a rescale. Return None if
-        the topic was not rescaled. Also return None if a split added this partition,
-        because a producer that uses the old count never writes to it.
-        """
-        rescale = self.context.rescale
-        at = None if rescale is None else rescale.completed_topics.get(run.topic)
-        if at is None or at.count in self.context.topology.earlier_counts.get(run.topic, ()):
-            return None  # A topic can outgrow its rescale only if no state depends on it.
-        if run.topic.endswith(PENDING_SUFFIX):
-            return None  # Its records are placed by their input partition, not by their key.
-        return at if at.is_shuffled or run.number < at.before else None
-
     def split_out_special_records(self, run: RecordRun) -> Iterator[RecordRun]:
         """Split ``run`` into shorter runs, so that each special record is in a run of its own.
 
@@ -94,7 +79,7 @@ class MisroutedRecordHandler:
             yield slice_record_run(run, start, len(run))
 
     def _find_special_records(self, run: RecordRun) -> list[int]:
-        rescaled = self._get_rescale(run)
+        rescaled = _get_rescale(self.context, run)
         found = (
             find_records_with_recipients(self.context.accepted_app_ids, run) if run.headers else []
         )
@@ -117,7 +102,7 @@ class MisroutedRecordHandler:
             return None
         if run.headers and is_for_other_app(self.context.accepted_app_ids, run):
             return _FORWARDED
-        rescaled = self._get_rescale(run)
+        rescaled = _get_rescale(self.context, run)
         if rescaled is None:
             return None
         target = _compute_correct_partition(run.keys[0], run.number, rescaled)
@@ -155,14 +140,30 @@ class MisroutedRecordHandler:
                 meaning="the record's producer still used the old partition count, so the record "
                 "is forwarded to the correct partition. It is processed once, but possibly after "
                 "later records with the same key; consumers that do not use onceflow see it twice",
-                action="restart producers that still use the old partition count",
+                action="restart producers that still use the old partition count. After a reset "
+                "or a replay of dead letters, this is expected",
             )
+
+
+def _get_rescale(context: WorkerContext, run: RecordRun) -> RescaledTopic | None:
+    """Return the old and new partition counts if ``run`` may contain misrouted records.
+
+    A misrouted record was partitioned with the count from before a rescale. Return None if
+    the topic was not rescaled. Also return None if a split added this partition,
+    because a producer that uses the old count never writes to it.
+    """
+    rescale = context.rescale
+    at = None if rescale is None else rescale.completed_topics.get(run.topic)
+    if at is None or at.count in context.topology.earlier_counts.get(run.topic, ()):
+        return None  # A topic can outgrow its rescale only if no state depends on it.
+    if run.topic.endswith(PENDING_SUFFIX):
+        return None  # Its records are placed by their input partition, not by their key.
+    return at if at.is_shuffled or run.number < at.before else None
 
 
 def is_misrouted(context: WorkerContext, run: RecordRun, index: int) -> bool:
     """Return whether a record will be forwarded to another partition instead of being processed."""
-    at = None if context.rescale is None else context.rescale.completed_topics.get(run.topic)
-    number = run.number
+    at, number = _get_rescale(context, run), run.number
     return at is not None and _compute_correct_partition(run.keys[index], number, at) != number
 
 

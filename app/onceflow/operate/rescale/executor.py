@@ -182,7 +182,7 @@ class RescaleExecutor:
         # Internal topics grow too. With unequal counts, the consumer group would not assign
         # partition N of every topic to the same worker.
         read = self.facts.inputs | self.facts.between
-        self.report(f"adding partitions to {', '.join(sorted(read))}")
+        self.report(f"ensuring {self.plan.count} partitions in {', '.join(sorted(read))}")
         self._increase_partition_counts(read)
 
     def _create_transactional_writer(self) -> CliTransactionWriter:
