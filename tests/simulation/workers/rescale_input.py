@@ -57,6 +57,11 @@ class Producers:
         self._previous_tick_s = scheduler.now
         scheduler.call_later(rng.choice(gaps_s), self.tick)
 
+    def write_initial_load(self) -> None:
+        """Write a price. In an empty table, the first changes may go ahead of older records."""
+        event = Event(len(self.events), self._keys[0], self._now_ms - 1, "prices")
+        self._write(event, self._kafka.topics()["prices"])
+
     def write_sentinels(self) -> None:
         """Advance the watermarks of all partitions beyond all windows and timers."""
         for topic in self._design.inputs:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from onceflow.decisions.rescale_plan import RescaleStage
+from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.operate.rescale.planning import InputProducerRunState, RescaleRequest
@@ -196,7 +197,13 @@ class Run:
         raise _RunFailedError
 
     def follow_advice(self, refusal: str, attempts: int) -> None:
-        if re.search(r"(?i)(start|let) the workers", refusal):
+        if "until the pending topic has no lag" in refusal:
+            pending = [each for each in self.kafka.topics() if each.endswith(PENDING_SUFFIX)]
+            self.start_workers()
+            self.simulation.sleep(SETTLE_S * max(1, attempts))
+            self.wait_for(lambda: self.kafka.lag(APP_ID, pending), idle_s=60)
+            self.stop_workers()
+        elif re.search(r"(?i)(start|let) the workers", refusal):
             self.run_workers(SETTLE_S * max(1, attempts))
         elif "run the command after that" in refusal:
             self.simulation.sleep(SETTLE_S)
@@ -226,8 +233,9 @@ class Run:
 
     def run(self) -> None:
         *earlier, last = steps = self.design.steps
+        if self.design.has("prices"):
+            self.producers.write_initial_load()
         self.start_workers()
-        self.simulation.sleep(0.5 * self.design.has("prices"))  # The initial load ignores time.
         self.producers.start()
         self.producers.tick()
         self.build_lag(steps[0])
