@@ -644,7 +644,7 @@ async def test_invariants_of_offsets_are_checked_before_anything_is_sent(make, u
     producer.begin()
     with pytest.raises(InvariantViolation, match="must include offsets"):
         producer.send_offsets([], None)
-    with pytest.raises(InvariantViolation, match="negative"):
+    with pytest.raises(InvariantViolation, match="must be explicit"):
         producer.send_offsets([(partition, -1, "m")], None)
     with pytest.raises(InvariantViolation, match="marker must fit"):
         producer.send_offsets([(partition, 0, "m" * 257)], None)

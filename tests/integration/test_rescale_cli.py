@@ -181,10 +181,8 @@ def test_partitions_that_others_added_get_their_state(shop):
     shop.admin.create_partitions([NewPartitions(shop.source, 4)])[shop.source].result()
     assert (worker.stop(), f"{shop.source}=4 --execute" in worker.log()) == (4, True)
 
-    # The worker has not handed its partitions over: it has to come back before rows move.
-    assert shop.rescale("--producers-stopped", "--execute")["stage"] == "settling"
+    # The worker has released its partitions, so one run is enough.
     shop.publish([3], 2)
-    assert shop.work("a") == shop.expected()
     assert shop.rescale("--producers-stopped", "--execute")["stage"] == "done"
     shop.publish([4, 1], 6)
     assert shop.work("a", "b") == shop.expected()
