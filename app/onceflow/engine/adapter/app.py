@@ -267,6 +267,7 @@ class App(faust.App):
         warm_up_timeout_s: float = 600,
         state_cleanup_delay_s: float = 600,
         accept_added_partitions: str | None = None,
+        idempotency_keys: Literal["auto", "topic_id"] = "auto",
         strict: bool = False,
         ignore_diagnostics: Iterable[str] = (),
         log_format: Literal["auto", "json", "console"] = "auto",
