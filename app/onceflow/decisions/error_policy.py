@@ -725,12 +725,14 @@ class FailurePolicy:
 
         When a batch fails, its offsets become a suspect range. The range is narrowed down until
         one record is left, and that record is then retried alone. These attempts are counted per
-        agent, and the result is the highest count.
+        agent, and the result is the highest count. It is 0 for the later records of the range.
 
         Return None if ``offset`` is not in a suspect range.
         """
         for suspect in self._suspects.get(partition, ()):
             if suspect.offset <= offset < suspect.end_offset:
+                if not suspect.is_isolated_record(offset):
+                    return 0
                 return max(suspect.attempts.values(), default=0) + suspect.transient_failures
         return None
 

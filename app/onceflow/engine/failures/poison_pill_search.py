@@ -107,6 +107,7 @@ class PoisonPillIsolator:
         """How many records of the plan's partition the current epoch has delivered."""
         self._records_max: dict[Partition, int] = {}
         """How many records an epoch may read of a partition whose search has timed out."""
+        self._postponement: asyncio.TimerHandle | None = None
 
     def delay_retry(self, partition: Partition, after_s: float) -> None:
         """Delay the next retry of a partition's suspected poison pill.
@@ -143,6 +144,9 @@ class PoisonPillIsolator:
 
     def _on_delay_ended(self, at: InputPartition) -> None:
         at.cancel_retry_timer()
+        self._plan_again()
+
+    def _plan_again(self) -> None:
         if self.inbox.is_open:
             self.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
 
@@ -186,6 +190,8 @@ class PoisonPillIsolator:
         ``next_offsets`` maps each partition to the offset of its first queued record.
         """
         self.gate.targets.clear()
+        if self._postponement is not None:
+            self._postponement.cancel()
         self._update_isolation_time()
         failing = self.policy.partitions_with_failing_records
         self._records_max = {p: most for p, most in self._records_max.items() if p in failing}
@@ -231,15 +237,22 @@ class PoisonPillIsolator:
         )
         if not is_next or self.lost_s <= _LOST_S_MAX:
             return plan
+        failing = self.policy.partitions_with_failing_records
+        has_other_work = any(at.partition not in failing for at in self.inputs.busy)
         match self.policy.plan_isolation(committed, next_offsets, frozenset(committed)):
-            case PauseSuspectPartitions(held, _) if any(
-                at.partition not in held for at in self.inputs.busy
+            case PauseSuspectPartitions(held, _) if has_other_work:
+                plan = PauseSuspectPartitions(held, frozenset())
+            case ReadUntilSuspectRecord(partition) as others if (
+                has_other_work or partition in next_offsets
             ):
-                return PauseSuspectPartitions(held, frozenset())
-            case ReadUntilSuspectRecord() as others:
-                return others
+                plan = others
             case _:
                 return plan
+        # The other records may be waiting themselves, and then nothing else ends the epoch.
+        self._postponement = asyncio.get_running_loop().call_later(
+            (self.lost_s - _LOST_S_MAX) * BACKOFF_FACTOR, self._plan_again
+        )
+        return plan
 
     def count_deliverable(self, at: InputPartition, run: RecordRun) -> int:
         """Return how many records at the start of ``run`` may be delivered to agents now.
