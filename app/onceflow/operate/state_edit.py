@@ -58,7 +58,7 @@ from onceflow.operate.reset.planning import (
     StoppedAppState,
     find_state_change_blockers,
     find_worker_instances_to_fence,
-    strip_offset_guard,
+    iter_unfinished_blockers,
 )
 from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
 from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
@@ -287,9 +287,7 @@ def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> Non
     """
     runtime, app_id = get_runtime(app), app.conf.id
     config = runtime.clients.config
-    blockers = [*find_state_change_blockers(app_id, state)]
-    if any(strip_offset_guard(each.metadata) != each.metadata for each in state.committed.values()):
-        blockers.append("a reset or a rescale was interrupted: run it again to complete it")
+    blockers = [*find_state_change_blockers(app_id, state), *iter_unfinished_blockers(state)]
     committed = {p: each for p, each in state.committed.items() if each.offset is not None}
     if not committed:
         blockers.append("the application has no committed offsets yet: start it once")

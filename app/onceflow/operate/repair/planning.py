@@ -121,8 +121,8 @@ async def read_last_owners(app: Any) -> dict[Partition, Incarnation]:
         )
     if any(strip_offset_guard(at.metadata) != at.metadata for at in found.values()):
         raise DataAtRisk(
-            f"A reset or a rescale of {app.conf.id} was interrupted. No changelog was changed. Run "
-            "that command again to complete it."
+            f"A reset, rescale, restore or import of {app.conf.id} was interrupted. No changelog "
+            "was changed. Run that command again to complete it."
         )
     return {p: last.incarnation for p, at in found.items() if (last := parse_marker(at.metadata))}
 

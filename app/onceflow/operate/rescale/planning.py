@@ -34,6 +34,7 @@ from onceflow.operate.reset.planning import (
     RESCALE_GUARD,
     StoppedAppState,
     find_state_change_blockers,
+    iter_unfinished_blockers,
     strip_offset_guard,
 )
 
@@ -275,6 +276,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
     is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING
     # Rows do not move yet in the first of two runs. Workers restart, and resolve open transactions.
     move_blockers = [*find_state_change_blockers(app_id, replace(facts.state, members=()))]
+    move_blockers += iter_unfinished_blockers(facts.state, (RESCALE_GUARD,))
     if not is_moving:
         move_blockers += [
             *_find_unclean_stop_blockers(facts),
@@ -289,6 +291,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
     }
     rows = sum(each.placing.rows for each in facts.tables if each.placing is not None)
     blockers = [*find_state_change_blockers(app_id, StoppedAppState({}, {}, facts.state.members))]
+    blockers += iter_unfinished_blockers(facts.state, (RESCALE_GUARD,))
     if not is_moving:
         blockers += [
             *_find_missing_offset_blockers(facts),
@@ -465,6 +468,7 @@ def _plan_rescale_undo(
     """
     before, count = next((each.before, each.count) for each in rescale.topics.values())
     blockers = [*find_state_change_blockers(app_id, facts.state)]
+    blockers += iter_unfinished_blockers(facts.state, (RESCALE_GUARD,))
     markers = [
         parse_marker(strip_offset_guard(at.metadata))
         for partition, at in facts.state.committed.items()

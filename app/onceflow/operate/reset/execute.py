@@ -16,7 +16,8 @@ can be killed at any time:
    (``topics.json``).
 5. Replace the guard with the new offsets, in one request.
 
-All steps are idempotent, so an interrupted reset is simply run again.
+All steps are idempotent, so an interrupted reset is simply run again. A restore and an import
+use the same sequence, `lock_out_workers`, with another step 3.
 
 A reset may be suspended while a second reset starts. To detect this, each reset puts a
 unique id in its guard. A reset stops as soon as it finds that its own guard is gone.
@@ -24,8 +25,8 @@ unique id in its guard. A reset stops as soon as it finds that its own guard is 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -53,7 +54,11 @@ from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
-from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import (
+    CliTransactionWriter,
+    OutgoingPartitionBatch,
+    OutgoingRecord,
+)
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetReadConsistency,
@@ -71,7 +76,6 @@ from onceflow.operate.lag import (
 from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
 from onceflow.operate.reset.planning import (
     EMPTYING_SUFFIX,
-    RESET_GUARD,
     ChangelogInfo,
     OffsetBounds,
     ResetPlan,
@@ -85,8 +89,9 @@ from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
 
 async def collect_app_state(
-    app: Any, request: ResetRequest, in_doubt: Sequence[str]
+    app: Any, request: ResetRequest, in_doubt: Sequence[str], inputs: Iterable[str] = ()
 ) -> StoppedAppState:
+    """Return the facts for a plan. ``inputs`` adds topics that the application has yet to read."""
     runtime = get_runtime(app)
     config = runtime.clients.config
     async with open_admin_clients(config) as (admin, offsets):
@@ -96,7 +101,7 @@ async def collect_app_state(
         found, is_pending = await fetch_committed_offsets(
             offsets, app.conf.id, all_partitions, OFFSETS_S_MAX, ADMIN_S_MAX
         )
-        topics = _list_input_topics(app) | {each.topic for each in backup.positions}
+        topics = _list_input_topics(app) | {each.topic for each in backup.positions} | {*inputs}
         committed = {
             partition: at
             for partition, at in found.items()
@@ -228,16 +233,33 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
     Raises:
         OutcomeUnknown, Unreachable: Kafka did not respond. Run the command again.
     """
+    with lock_out_workers(app, plan, report) as writer:
+        return _empty_changelogs(app, writer, report)
+
+
+@contextmanager
+def lock_out_workers(app: Any, plan: ResetPlan, report: PrintLine) -> Generator[GuardedWriter]:
+    """Keep workers from running while the block writes state, and then commit the plan's offsets.
+
+    If the block raises, the workers stay locked out. This call does blocking I/O.
+    """
     config = get_runtime(app).clients.config
     for incarnation in plan.to_fence:
         # The guard will replace the markers that name these incarnations, so fence them first.
         report(f"fencing worker instance {incarnation}, which did not release its partitions")
         for each in transactional_ids(plan.app_id, incarnation):
             fence_transactional_id(config, each, FENCE_S_MAX)
-    report("locking the committed offsets, so that no worker can start during the reset")
-    guard = WorkerLockoutGuard(config, plan, f"{RESET_GUARD} ({uuid4()})")
+    report("locking the committed offsets, so that no worker can start meanwhile")
+    guard = WorkerLockoutGuard(config, plan, f"{plan.guard} ({uuid4()})")
     guard.install()
-    emptied = _empty_changelogs(app, plan, guard, report)
+    with CliTransactionWriter(config, transactional_id(plan.app_id, RESET_WRITER_NAME)) as kafka:
+        writer = GuardedWriter(plan, guard, kafka)
+        # Needed even without rows: it fences another reset that was suspended in the middle.
+        take_over_reset_transactional_id(kafka, guard)
+        writer.write(build_offset_backup_records(plan, guard.build_guard_metadata))
+        yield writer
+        plan = writer.plan
+        writer.write([*_iter_final_records(plan)])
     guard.check_still_held()
     for directory in plan.directories:
         report(f"removing the state stores in {directory}")
@@ -248,7 +270,6 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
     guard.check_still_held()
     moved = {move.partition: (move.after, plan.stays[move.partition].marker) for move in plan.moves}
     commit_as_non_member(config, plan.app_id, moved)
-    return emptied
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,46 +320,51 @@ class WorkerLockoutGuard:
             )
 
 
-def _empty_changelogs(
-    app: Any, plan: ResetPlan, guard: WorkerLockoutGuard, report: PrintLine
-) -> dict[str, int]:
-    runtime = get_runtime(app)
-    decoders = {
-        each.name: create_row_decoder(each) for each in runtime.state_registry.list_state_sources()
-    }
+@dataclass(slots=True)
+class GuardedWriter:
+    """Writes transactions for a command that has locked out the workers.
+
+    The command may replace ``plan``, whose offsets and notes are written last.
+    """
+
+    plan: ResetPlan
+    guard: WorkerLockoutGuard
+    transactions: CliTransactionWriter
+
+    @property
+    def config(self) -> ClientConfig:
+        return self.guard.config
+
+    def write(self, records: Iterable[OutgoingRecord | OutgoingPartitionBatch]) -> None:
+        """Commit one transaction, unless a later command has taken over."""
+        if not self.transactions.holds_transactional_id:
+            take_over_reset_transactional_id(self.transactions, self.guard)
+        self.transactions.write(records)
+
+
+def _empty_changelogs(app: Any, writer: GuardedWriter, report: PrintLine) -> dict[str, int]:
+    sources = get_runtime(app).state_registry.list_state_sources()
+    decoders = {each.name: create_row_decoder(each) for each in sources}
     emptied: dict[str, int] = {}
-    with CliTransactionWriter(
-        runtime.clients.config, transactional_id(plan.app_id, RESET_WRITER_NAME)
-    ) as writer:
-        # Needed even without rows: it fences another reset that was suspended in the middle.
-        take_over_reset_transactional_id(writer, guard)
-        writer.write(build_offset_backup_records(plan, guard.build_guard_metadata))
-        for table, topic, partitions, _ in plan.changelogs:
-            report(f"emptying {table} ({topic})")
-            on_progress = create_progress_reporter(f"reading {topic}", report)
-            rows = ChangelogRowAccessor(table, topic, decoders[table], seen=on_progress)
-            emptied[table] = sum(
-                _tombstone_changelog_partition(guard, writer, rows, partition.number, report)
-                for partition in partitions
+    for table, topic, partitions, _ in writer.plan.changelogs:
+        report(f"emptying {table} ({topic})")
+        on_progress = create_progress_reporter(f"reading {topic}", report)
+        rows = ChangelogRowAccessor(table, topic, decoders[table], seen=on_progress)
+        emptied[table] = sum(
+            _tombstone_changelog_partition(
+                writer.guard, writer.transactions, rows, partition.number, report
             )
-        if not writer.holds_transactional_id:
-            take_over_reset_transactional_id(writer, guard)
-        backup_records = build_offset_backup_records(
-            plan, lambda partition: plan.stays[partition].marker
-        )
-        # Without topic ids, the application has no offset backup topic.
-        metadata_records = plan.notes if plan.topic_ids else ()
-        writer.write(
-            [
-                *backup_records,
-                *_forget_old_partition_times(plan),
-                *(
-                    OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *n)
-                    for n in metadata_records
-                ),
-            ]
+            for partition in partitions
         )
     return emptied
+
+
+def _iter_final_records(plan: ResetPlan) -> Iterator[OutgoingRecord]:
+    yield from build_offset_backup_records(plan, lambda partition: plan.stays[partition].marker)
+    yield from _forget_old_partition_times(plan)
+    # Without topic ids, the application has no offset backup topic.
+    for note in plan.notes if plan.topic_ids else ():
+        yield OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *note)
 
 
 def _forget_old_partition_times(plan: ResetPlan) -> Iterator[OutgoingRecord]:

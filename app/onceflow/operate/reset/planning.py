@@ -18,7 +18,7 @@ time. The plan lists the affected topics and sinks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -80,6 +80,21 @@ RESCALE_GUARD = "unfinished onceflow rescale: run it again with --execute"
 
 See `RESET_GUARD` for the format.
 """
+
+RESTORE_GUARD = "unfinished onceflow restore: run 'savepoint restore' again with --execute"
+"""The prefix that locks out workers while a savepoint is restored; see `RESET_GUARD`."""
+
+IMPORT_GUARD = "unfinished onceflow import: run 'state import' again with --execute"
+"""The prefix that locks out workers while a file is imported; see `RESET_GUARD`."""
+
+_UNFINISHED_ADVICE: Mapping[str, str] = {
+    RESET_GUARD: "a reset was interrupted: run it again to complete it",
+    RESCALE_GUARD: "a rescale has moved only part of the state: finish it with 'onceflow rescale'",
+    RESTORE_GUARD: "a restore has written only part of the state: finish it with 'onceflow "
+    "savepoint restore'",
+    IMPORT_GUARD: "an import has written only part of its file: finish it with 'onceflow state "
+    "import'",
+}
 
 EMPTYING_SUFFIX = "emptying tables"
 """The suffix that marks a reset as one that empties the tables.
@@ -252,6 +267,7 @@ class ResetPlan:
         obsolete_letters: The number of dead-letter records that can no longer be replayed from the
             DLQ, because the reset reprocesses the original records.
         first_id_records: The records that preserve the topic ids on which idempotency keys depend.
+        guard: The guard prefix of the command that executes this plan.
     """
 
     app_id: str
@@ -271,9 +287,12 @@ class ResetPlan:
     obsolete_letters: int = 0
     first_id_records: Sequence[BackupRecord] = ()
     rescale: RescaleState | None = None
+    guard: str = RESET_GUARD
 
 
-def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> ResetPlan:
+def plan_reset(
+    app_id: str, request: ResetRequest, state: StoppedAppState, guard: str = RESET_GUARD
+) -> ResetPlan:
     read = {partition.topic for partition in state.bounds}
     unknown_topics = sorted((request.at_end - read) | {p.topic for p in request.offsets} - read)
     if unknown_topics:
@@ -305,9 +324,9 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
         find_worker_instances_to_fence(state),
         [
             *find_state_change_blockers(app_id, state),
-            *_find_unfinished_run_blockers(request, state),
+            *_find_unfinished_run_blockers(request, state, guard),
         ],
-        any(each.metadata.startswith(RESET_GUARD) for each in state.committed.values()),
+        any(each.startswith(guard) for each in find_guards(state)),
         {
             p: _get_preserved_metadata(p, state)
             if request.tables is TableResetMode.KEPT
@@ -320,6 +339,7 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
         state.known_topics,
         state.has_past,
         rescale=state.rescale,
+        guard=guard,
         first_id_records=[
             encode_backup_record(*each)
             for each in iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
@@ -453,10 +473,10 @@ def _check_start_offsets(
 def strip_offset_guard(metadata: str) -> str:
     """Return offset metadata without its guard prefix, if it has one.
 
-    A reset or rescale adds the prefix to keep workers from starting until the operation has
+    A command adds the prefix to keep workers from starting until the operation has
     finished. See `RESET_GUARD` for the format.
     """
-    is_guarded = metadata.startswith((RESET_GUARD, RESCALE_GUARD))
+    is_guarded = metadata.startswith(tuple(_UNFINISHED_ADVICE))
     return metadata.partition(") ")[2] if is_guarded else metadata
 
 
@@ -528,14 +548,31 @@ def find_state_change_blockers(app_id: str, state: StoppedAppState) -> Iterable[
         )
 
 
-def _find_unfinished_run_blockers(request: ResetRequest, state: StoppedAppState) -> Iterable[str]:
-    guards = [each.metadata for each in state.committed.values()]
-    if any(each.startswith(RESCALE_GUARD) for each in guards):
-        yield "a rescale has moved only part of the state: finish it with 'onceflow rescale'"
-    if (
-        any(each.endswith(EMPTYING_SUFFIX) for each in guards)
-        and request.tables is TableResetMode.KEPT
-    ):
+def find_guards(state: StoppedAppState) -> set[str]:
+    """Return the guards of interrupted commands, also if Kafka has expired the offsets."""
+    found = {p: at.metadata for p, at in state.kept.items()}
+    found |= {p: at.metadata for p, at in state.committed.items() if at.metadata}
+    return {each for each in found.values() if strip_offset_guard(each) != each}
+
+
+def iter_unfinished_blockers(
+    state: StoppedAppState, finishes: Collection[str] = ()
+) -> Iterator[str]:
+    """Yield a reason for each interrupted command whose guard prefix is not in ``finishes``."""
+    guards = find_guards(state)
+    for prefix, advice in _UNFINISHED_ADVICE.items():
+        if prefix not in finishes and any(each.startswith(prefix) for each in guards):
+            yield advice
+
+
+def _find_unfinished_run_blockers(
+    request: ResetRequest, state: StoppedAppState, guard: str
+) -> Iterable[str]:
+    if request.tables is TableResetMode.EMPTIED:
+        yield from iter_unfinished_blockers(state, (RESET_GUARD, RESTORE_GUARD, IMPORT_GUARD))
+        return
+    yield from iter_unfinished_blockers(state, (guard,))
+    if any(e.startswith(guard) and e.endswith(EMPTYING_SUFFIX) for e in find_guards(state)):
         yield (
             "an interrupted reset has already emptied some tables: run the reset without "
             "--keep-tables"

@@ -1,0 +1,1 @@
+"""``onceflow savepoint``: copies a consistent cut of the state to files, and writes it back."""
