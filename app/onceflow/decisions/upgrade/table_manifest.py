@@ -92,6 +92,11 @@ class StoredEdge(NamedTuple):
     observed_ms: int
     uses: tuple[str, ...] | None = None
 
+    @property
+    def key(self) -> str:
+        """The key of the edge's record. It has the time, so that the first use is not replaced."""
+        return f"{' '.join(self.edge)} {self.observed_ms}"
+
 
 class Manifest(Struct, frozen=True):
     """A description of the tables, topics, edges and defaults of one application version.

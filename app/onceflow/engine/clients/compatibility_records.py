@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.engine.clients.offset_backup import WORKER_PREFIX
 from onceflow.engine.clients.upgrade_metadata import RELEASE_KEY, MetadataRecords
+from onceflow.engine.metadata.values import KeyFormatRecord
 from onceflow.ids import Partition
 
 _KEY_FORMAT_KEY: Final = Partition("typed keys", 0)
@@ -43,18 +44,6 @@ class ReleaseSource(Enum):
     def is_assumption(self) -> bool:
         """Whether the application may in fact have run another release."""
         return self in (ReleaseSource.UNRECORDED, ReleaseSource.NO_BACKUP)
-
-
-class KeyFormatRecord(NamedTuple):
-    """The form of the keys under which an application's state is partitioned and stored.
-
-    Attributes:
-        is_quoted: Whether typed keys, such as UUIDs, are written with JSON quotes.
-        is_inherited: Whether the application has run on a release before 0.2.0.
-    """
-
-    is_quoted: bool
-    is_inherited: bool
 
 
 class ReleaseHistory(NamedTuple):

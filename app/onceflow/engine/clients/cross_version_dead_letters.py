@@ -28,8 +28,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, TypeAlias
 
-from msgspec import Struct
-
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecord,
@@ -37,6 +35,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     build_json_record,
     read_json_record,
 )
+from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.ids import Partition
 
 AgentNames: TypeAlias = Mapping[str, str]
@@ -56,30 +55,6 @@ _FAILURES_PER_RECORD: Final = 1_000
 
 The limit keeps the metadata record far below Kafka's size limit of 1 MB.
 """
-
-
-class DeadLetterLocation(Struct, frozen=True, array_like=True):
-    """A reference to a dead-letter record and its original, without the record's content.
-
-    Attributes:
-        version: The id of the application version whose dead-letter queue holds the record.
-        queue_id: The topic id of that queue.
-        place: The record's partition number and offset in that queue.
-        source, offset: The partition and offset of the original input record.
-        agents: The agents that failed on the record, by their names in ``version``.
-        is_shadow: Whether the agents failed while the version was in shadow mode.
-        was_replayed: Whether the record has been replayed from the queue. Only CLI commands set
-            this field.
-    """
-
-    version: str
-    queue_id: str
-    place: tuple[int, int]
-    source: Partition
-    offset: int
-    agents: tuple[str, ...]
-    is_shadow: bool = False
-    was_replayed: bool = False
 
 
 class VersionLineage:

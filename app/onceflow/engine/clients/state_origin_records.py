@@ -25,25 +25,11 @@ from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecords,
     build_json_record,
 )
+from onceflow.engine.metadata.values import StateCorrection
 from onceflow.ids import Partition
 
 _FIRST_OFFSET: Final = "first offset "
 _CORRECTION: Final = "correction "
-
-
-class StateCorrection(msgspec.Struct, frozen=True):
-    """Describes the last time that an operator manually changed a table entry.
-
-    Attributes:
-        key: The entry's key in the state store.
-        at_ms: The Unix time of the change.
-        role_number: The application's count of blue/green role changes (`UpgradeRole.number`) at
-            the time of the change.
-    """
-
-    key: bytes
-    at_ms: int
-    role_number: int = 0
 
 
 def build_first_offset_record(partition: Partition, offset: int) -> MetadataRecord:

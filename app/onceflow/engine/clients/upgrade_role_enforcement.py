@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import orjson
 
@@ -28,6 +28,7 @@ from onceflow.decisions.upgrade.cutover import (
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition, Manifest, StandbyPlan
 from onceflow.engine.clients.cross_version_dead_letters import VersionLineage
+from onceflow.engine.metadata.values import AppVersionInfo, WorkerUpgradeReport
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.idempotent_producer import DeliveryReport
 
@@ -42,41 +43,6 @@ _REPORT = "report "
 
 The records are stored in the offset backup topic. See `offset_backup`.
 """
-
-
-class WorkerUpgradeReport(NamedTuple):
-    """One worker's report of its progress in a blue/green upgrade.
-
-    Fields:
-        incarnation: The id of the worker instance.
-        number: The sequence number of the role that the worker has adopted (`UpgradeRole.number`).
-        is_done: Whether the worker has completed the work that this role requires.
-        between: The topics through which the application sends records only to itself.
-        closed: Maps each table to how far its windows are closed.
-    """
-
-    incarnation: str
-    number: int
-    is_done: bool
-    between: tuple[str, ...] = ()
-    closed: Mapping[str, WindowClosingProgress] = {}
-
-
-class AppVersionInfo(NamedTuple):
-    """Describes an application version for the other version in a blue/green upgrade.
-
-    A worker publishes the description whenever it takes ownership of partitions.
-
-    Fields:
-        after: The application id of the version that this version replaces, or "" if there is no
-            predecessor.
-        sends: The topics to which this version's code sends.
-        renamed: Maps this version's renamed tables and agents to their names in the predecessor.
-    """
-
-    after: str = ""
-    sends: frozenset[str] = frozenset()
-    renamed: Mapping[str, str] = {}
 
 
 def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from msgspec import Struct, structs
+from msgspec import structs
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.decisions.upgrade.cutover import UpgradeStage
@@ -29,9 +29,10 @@ from onceflow.engine.clients.upgrade_metadata import (
     read_json_record,
 )
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.metadata.values import SinkBaseline
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, ParticipantUnavailable
-from onceflow.ids import Incarnation, Partition
+from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.participant import new_takeover_row_id
@@ -50,20 +51,6 @@ _NO_PARTITION: Final = -1
 _RENEWALS_MAX: Final = 16
 _ROLE_POLL_S: Final = 0.5
 _CHECK_INTERVAL_S: Final = 5.0
-
-
-class SinkBaseline(Struct, frozen=True):
-    """The record of a sink's baseline. This is a stored format.
-
-    Fields:
-        scope: The scope of the rows. It is empty if a reset has requested a new baseline.
-        role: The `UpgradeRole.number` at that time. It is the offset in an outbox sink's row.
-        rows: The ids of a two-phase sink's marker rows, oldest first. Any one of them suffices.
-    """
-
-    scope: str = ""
-    role: int = 0
-    rows: tuple[Incarnation, ...] = ()
 
 
 def build_baseline_requests(

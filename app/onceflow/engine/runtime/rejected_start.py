@@ -20,8 +20,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.engine.clients.changelog_inspection import find_checkpoint
 from onceflow.engine.clients.offset_backup import (
@@ -32,6 +30,7 @@ from onceflow.engine.clients.offset_backup import (
 from onceflow.engine.clients.state_origin_records import find_first_offset
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, TopicCreator
 from onceflow.engine.clients.upgrade_metadata import build_json_record, read_json_record
+from onceflow.engine.metadata.values import StartRejection
 from onceflow.engine.stores.topic_id_check import read_pinned_topics, unpin_topics
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
@@ -70,14 +69,6 @@ Kafka deletes by name. Other workers may also have seen the old topic, and must 
 """
 
 
-class _Rejection(msgspec.Struct):
-    """The setting ``topic_partitions`` of a rejected worker, and the counts of its topics."""
-
-    default_count: int
-    internal: dict[str, int]
-    inputs: dict[str, int]
-
-
 @dataclass(eq=False, kw_only=True)
 class RejectedStartCleaner:
     """Records that a start was rejected, and releases its unused topics in a later start."""
@@ -95,7 +86,7 @@ class RejectedStartCleaner:
             return
         counts, read = creator.partition_counts, self.context.topology.partition_counts
         own = {name for name, plan in creator.plans.items() if plan.is_internal} - {backup.topic}
-        rejection = _Rejection(
+        rejection = StartRejection(
             self.context.app.conf.topic_partitions,
             {name: count for name, count in counts.items() if name in own},
             {name: count for name, count in read.items() if name not in own},
@@ -108,7 +99,7 @@ class RejectedStartCleaner:
 
     async def release_unused_topics(self, growth: PartitionGrowthGuard) -> None:
         """Release changed inputs, and tell the `TopicCreator` which topics it may replace."""
-        rejection = read_json_record(self.offset_backup.cached_records, _REJECTED, _Rejection)
+        rejection = read_json_record(self.offset_backup.cached_records, _REJECTED, StartRejection)
         if rejection is None:
             return
         self._unpin_released_topics()

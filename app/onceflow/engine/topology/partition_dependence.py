@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
@@ -22,6 +22,7 @@ from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.dataflow import AGENT, STREAM, Access, Edge, find_transitive_closure
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, get_topic_plans
+from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.ids import Partition
 
@@ -30,14 +31,6 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph, TableAndAggregateProvider
 
 _PREFIX: Final = "partitioned "
-
-
-class PartitionAccess(NamedTuple):
-    """Says that records of ``topic`` use the same partition number of a table or topic."""
-
-    topic: str
-    access: Access
-    target: str
 
 
 @dataclass(eq=False)

@@ -1,0 +1,95 @@
+"""Builds the records with which commands apply the fates in the table of `kinds`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from onceflow.decisions.progress.initial_load import InitialLoad
+from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import Fate, Kind, MetadataRecord
+from onceflow.engine.metadata.renaming import Renaming
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.ids import Partition
+
+_RESTORED: Final = Fate.COPIED, Fate.MERGED, Fate.MERGED_IF_SAME_ID
+_READ_BY_RESTORE: Final = (
+    kinds.POSITION,
+    kinds.TOPIC,
+    kinds.FIRST_TOPIC_ID,
+    kinds.MANIFEST,
+    kinds.VERSION_INFO,
+)
+
+
+def build_reset_tombstones(
+    metadata: MetadataRecords, *, empties_tables: bool, is_standby: bool
+) -> list[MetadataRecord]:
+    applies = {
+        Fate.DELETED: True,
+        Fate.DELETED_WITH_TABLES: empties_tables,
+        Fate.DELETED_WITH_STANDBY: empties_tables and is_standby,
+    }
+    return _build_tombstones(metadata, [each for each in kinds.ALL if applies.get(each.reset)])
+
+
+def build_rescale_tombstones(metadata: MetadataRecords) -> list[MetadataRecord]:
+    return _build_tombstones(metadata, [each for each in kinds.ALL if each.rescale is Fate.DELETED])
+
+
+def iter_cutover_records(active: MetadataRecords, plan: StandbyPlan) -> Iterator[MetadataRecord]:
+    """Yield the records that a standby inherits with the tables that it has copied."""
+    merged = [each for each in kinds.ALL if each.cutover is Fate.MERGED]
+    for name, table in plan.carried.items():
+        renaming = Renaming(tables={table.source: name}, copied_tables={table.source})
+        yield from _iter_copies(active, merged, renaming)
+
+
+def select_records_kept_after_retirement(metadata: MetadataRecords) -> MetadataRecords:
+    """Return the records that ``upgrade finish`` moves to the active version."""
+    return metadata.select(*[each for each in kinds.ALL if each.cutover is Fate.MERGED_AT_FINISH])
+
+
+def select_saved_records(metadata: MetadataRecords) -> MetadataRecords:
+    """Return the records that belong in a savepoint: those that a restore copies or reads."""
+    restored = [each for each in kinds.ALL if each.restore in _RESTORED]
+    return metadata.select(*restored, *_READ_BY_RESTORE)
+
+
+def build_restore_records(
+    saved: MetadataRecords, target: MetadataRecords, renaming: Renaming
+) -> list[MetadataRecord]:
+    """Return the records that a restore writes, after those of a reset, in one transaction."""
+    fates = _RESTORED if renaming.is_same_app_id else (Fate.COPIED, Fate.MERGED)
+    copies = [*_iter_copies(saved, [e for e in kinds.ALL if e.restore in fates], renaming)]
+    deleted = [each for each in kinds.ALL if each.restore in (Fate.DELETED, Fate.COPIED)]
+    return [*{each.key: each for each in (*_build_tombstones(target, deleted), *copies)}.values()]
+
+
+def find_unfinished_loads(
+    saved: MetadataRecords, offsets: Mapping[Partition, int]
+) -> list[Partition]:
+    """Return the partitions whose initial load goes on at their first unprocessed ``offsets``.
+
+    Such a load can be restored only if the partition and its sources keep their offsets.
+    """
+    ends = saved.scan(kinds.INITIAL_LOAD)
+    return sorted(p for p, at in offsets.items() if InitialLoad(ends.get(p, 0)).extends_to(at))
+
+
+def _build_tombstones(
+    metadata: MetadataRecords, deleted: Iterable[Kind[Any, Any]]
+) -> list[MetadataRecord]:
+    return [MetadataRecord(key, None) for key, _ in metadata.select(*deleted)]
+
+
+def _iter_copies(
+    source: MetadataRecords, copied: Iterable[Kind[Any, Any]], renaming: Renaming
+) -> Iterator[MetadataRecord]:
+    for kind in copied:
+        if kind.rename is None:
+            yield from source.select(kind)
+        else:
+            renamed = [kind.rename(renaming, *each) for each in source.scan(kind).items()]
+            yield from (kind.encode(*each) for each in renamed if each is not None)

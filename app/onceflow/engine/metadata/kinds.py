@@ -1,0 +1,302 @@
+"""The table of all kinds of record in partition 0 of the offset backup topic.
+
+A row has the key prefix and the codecs, which are a stored format. Its second line has the fates at
+a reset, a rescale, a cutover and a restore, in that order. `fates` applies them.
+
+At a restore, what describes the saved state comes from the savepoint. What describes the target's
+workers, topics, sinks or versions stays, because a restore does not take those back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogRepair
+from onceflow.decisions.commit.sink_commit_history import SinkCommitHistory
+from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
+from onceflow.decisions.upgrade.table_manifest import (
+    ChangelogCopyPosition,
+    Deactivation,
+    Manifest,
+    StandbyPlan,
+    StoredEdge,
+)
+from onceflow.engine.metadata import key_codecs as keys
+from onceflow.engine.metadata import value_codecs as values
+from onceflow.engine.metadata.records import Fate, Kind
+from onceflow.engine.metadata.renaming import Renaming
+from onceflow.engine.metadata.values import (
+    DeadLetterLocation,
+    SinkBaseline,
+    StartRejection,
+    StateCorrection,
+)
+
+# fmt: off
+
+# -- offsets and topics --
+
+POSITION = Kind(
+    "", keys.PARTITION, values.POSITION,
+    Fate.REWRITTEN, Fate.REWRITTEN, Fate.KEPT, Fate.REWRITTEN,
+)
+"""The backup of a committed offset."""
+
+TOPIC = Kind(
+    "topic ", keys.NAME, values.IDENTITY,
+    Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.DELETED,
+)
+"""The id and partition count of a topic in use. Without it, workers accept the topic as it is."""
+
+FIRST_TOPIC_ID = Kind(
+    "first topic id ", keys.NAME, values.NAME,
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
+)
+"""The id of the first topic of a name, on which idempotency keys depend; see `first_topic_ids`."""
+
+GROWTH = Kind(
+    "grown ", keys.NUMBERED, values.IDENTITY,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED, Renaming.adapt_growth,
+)
+"""An input's id and new partition count, by its name and old count. No command undoes a growth."""
+
+REJECTED_START = Kind(
+    "rejected start", keys.SINGLE, values.json(StartRejection),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The topics of a worker that was rejected for their partition counts."""
+
+RELEASED_TOPIC = Kind(
+    "released ", keys.IDENTITY, values.FLAG,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""A topic of a rejected start, which data directories must forget."""
+
+# -- workers --
+
+WORKER = Kind(
+    "worker ", keys.NAME, values.WORKER,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""A worker's addresses, by its name."""
+
+EXITS = Kind(
+    "exits ", keys.NAME, values.WORDS,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The instances of a worker that have ended without a crash."""
+
+PAUSED_AGENT = Kind(
+    "paused ", keys.NAME, values.NAME,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""Who has paused an agent. Only an operator resumes it."""
+
+# -- state --
+
+KEY_FORMAT = Kind(
+    "typed keys", keys.SINGLE, values.KEY_FORMAT,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED,
+)
+"""The form of typed keys, which must stay with the state. A new version adopts it at its start."""
+
+RELEASE = Kind(
+    "compatibility release", keys.SINGLE, values.RELEASE,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED,
+)
+"""The release under whose behaviour the state was built. A new version adopts it at its start."""
+
+MANIFEST = Kind(
+    "manifest ", keys.SINGLE, values.json(Manifest),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The main record of the manifest. It describes the deployed code, and every claim replaces it."""
+
+SCATTERED_TABLE = Kind(
+    "table ", keys.NAME, values.FLAG,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_table,
+)
+"""A table that is not partitioned by its keys, so that a query must search all partitions."""
+
+PARTITION_ACCESS = Kind(
+    "partitioned ", keys.ACCESS, values.FLAG,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_access,
+)
+"""An observed dependence of state on a topic's partitioning, with the processor that has it."""
+
+FIRST_OFFSET = Kind(
+    "first offset ", keys.PARTITION, values.NUMBER,
+    Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_offset,
+)
+"""The offset from which the tables have seen a partition without a gap. It may be unknown."""
+
+CORRECTION = Kind(
+    "correction ", keys.ENTRY, values.json(StateCorrection),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.MERGED, Fate.COPIED, Renaming.adapt_entry,
+)
+"""The last manual edit of an entry, by table and key. It goes wherever the entry goes."""
+
+CHANGELOG_CHECKPOINT = Kind(
+    "changelog checkpoint ", keys.PARTITION, values.json(ChangelogCheckpoint),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""What a changelog partition must contain. Commands only append, so it stays true."""
+
+CHANGELOG_REPAIR = Kind(
+    "changelog repair ", keys.PARTITION, values.json(ChangelogRepair),
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
+)
+"""Declares a changelog partition complete again, as it is once all its rows are replaced."""
+
+# -- event time and order --
+
+EDGE = Kind(
+    "manifest edge ", keys.NAME, values.json(StoredEdge),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED, Renaming.adapt_edge,
+)
+"""An observed edge, by `StoredEdge.key`.
+
+A restore keeps the edges that were observed after the cut. Their records come again in a backlog,
+where a second observation could be too late.
+"""
+
+HORIZON = Kind(
+    "manifest horizon ", keys.LINK, values.json(int),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_horizon,
+)
+"""The time that a table partition reached without waiting for a link; see `edge_guard`."""
+
+OTHER_KEYS = Kind(
+    "manifest other keys ", keys.NAME, values.json(int),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_table,
+)
+"""Is 1 for a table whose timers or entries are not keyed like its records."""
+
+RESUMED_EMPTY = Kind(
+    "manifest resumed empty ", keys.PARTITION, values.json(int),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_partition,
+)
+"""The last time at which a partition was resumed before its first record."""
+
+INITIAL_LOAD = Kind(
+    "manifest load ", keys.PARTITION, values.json(int),
+    Fate.KEPT, Fate.REWRITTEN, Fate.KEPT, Fate.COPIED, Renaming.adapt_offset,
+)
+"""`InitialLoad.end` of a followed partition. Without the record, the load is finished.
+
+Workers begin a new load where an offset has no commit marker, as after a reset.
+"""
+
+LOAD_SOURCES = Kind(
+    "manifest load sources ", keys.PARTITION, values.json(list[tuple[int, int]]),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_offset,
+)
+"""`InitialLoad.source_ends`, which matters only until the load is finished."""
+
+# -- sinks --
+
+SINK_COMMITS = Kind(
+    "sink commits ", keys.PARTITION, values.json(SinkCommitHistory),
+    Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.DELETED,
+)
+"""The commits that two-phase sinks must have. It is tied to the offsets of an input partition."""
+
+SINK_BASELINE = Kind(
+    "sink baseline ", keys.SINK, values.json(SinkBaseline),
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
+)
+"""The row that proves that a sink has all earlier rows. A reset or restore requests a new one."""
+
+OUTBOX_CHECKPOINT = Kind(
+    "outbox ", keys.PARTITION, values.json(OutboxCheckpoint),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""How far an outbox partition is delivered. A sink's progress is never restored."""
+
+OUTBOX_DEAD_LETTERS = Kind(
+    "outbox-dead-letters ", keys.BLOCK, values.BITMAP,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The dead-lettered messages of an outbox, by partition and block of offsets."""
+
+OUTBOX_REMOVAL = Kind(
+    "outbox-removed ", keys.PARTITION, values.json(str),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The topic id of an outbox whose sink the application no longer declares."""
+
+# -- upgrades --
+
+ROLE = Kind(
+    "role ", keys.SINGLE, values.ROLE,
+    Fate.KEPT, Fate.KEPT, Fate.REWRITTEN, Fate.KEPT,
+)
+"""The version's role. A restored copy must not take part in the upgrades of its original."""
+
+VERSION_INFO = Kind(
+    "after ", keys.SINGLE, values.VERSION_INFO,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""What the other version must know. Claims rewrite it, so it is separate from the role."""
+
+UPGRADE_REPORT = Kind(
+    "report ", keys.NAME, values.REPORT,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""A worker's progress in its role, by the worker's name."""
+
+STANDBY_PLAN = Kind(
+    "standby plan ", keys.SINGLE, values.json(StandbyPlan),
+    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""How a standby builds its state. A later deactivation outdates it."""
+
+DEACTIVATION = Kind(
+    "deactivation ", keys.SINGLE, values.json(Deactivation),
+    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.REWRITTEN, Fate.KEPT,
+)
+"""The last cutover that made the version inactive."""
+
+COPY_POSITION = Kind(
+    "copy ", keys.PARTITION, values.json(ChangelogCopyPosition),
+    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.REWRITTEN, Fate.KEPT,
+)
+"""How far a standby has copied a changelog partition of the active version."""
+
+STANDBY_RESETS = Kind(
+    "standby resets ", keys.SINGLE, values.json(int),
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""How often the version was reset as a standby."""
+
+FORMER_VERSION = Kind(
+    "former version ", keys.NAME, values.json(Mapping[str, str]),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED_IF_SAME_ID,
+)
+"""Maps the agents of a version that was active to this one's, for its replayed dead letters.
+
+Under another id, it would let ``upgrade finish`` remove the versions of the original application.
+"""
+
+RETIRED_VERSION = Kind(
+    "retired ", keys.NAME, values.json(str),
+    Fate.KEPT, Fate.KEPT, Fate.MERGED_AT_FINISH, Fate.MERGED_IF_SAME_ID,
+)
+"""The version that was active when ``upgrade finish`` removed the version in the key."""
+
+RETIRED_DEAD_LETTERS = Kind(
+    "left out ", keys.NUMBERED, values.json(list[DeadLetterLocation]),
+    Fate.KEPT, Fate.KEPT, Fate.MERGED_AT_FINISH, Fate.KEPT,
+)
+"""One part of the dead letters of a removed version. Their offsets apply only to this cluster."""
+
+OBSOLETE_DEAD_LETTERS = Kind(
+    "obsolete ", keys.RANGE, values.FLAG,
+    Fate.REWRITTEN, Fate.KEPT, Fate.MERGED_AT_FINISH, Fate.REWRITTEN,
+)
+"""Dead letters that must not be replayed, because their input is read again."""
+
+# fmt: on
+
+ALL: Final[list[Kind[Any, Any]]] = [each for each in globals().values() if isinstance(each, Kind)]

@@ -1,0 +1,108 @@
+"""The stored formats of metadata values. A new kind uses `json`."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+import orjson
+
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.decisions.upgrade.cutover import (
+    UpgradeRole,
+    UpgradeStage,
+    WindowClosingProgress,
+    Windows,
+)
+from onceflow.engine.metadata.records import ValueCodec
+from onceflow.engine.metadata.values import (
+    AppVersionInfo,
+    DeadLetterBitmap,
+    KeyFormatRecord,
+    StoredRelease,
+    WorkerRecord,
+    WorkerUpgradeReport,
+)
+
+V = TypeVar("V")
+
+
+def _pack(
+    name: str = "", number: int = 0, text: str = "", tables: tuple[str, ...] | None = None
+) -> OffsetBackupRecord:
+    return OffsetBackupRecord(name, number, text, is_last=False, tables=tables)
+
+
+def json(value_type: type[V]) -> ValueCodec[V]:
+    """Return the codec that stores a value as JSON."""
+    return ValueCodec(
+        lambda value: _pack(text=msgspec.json.encode(value, order="deterministic").decode()),
+        lambda at: msgspec.json.decode(at.metadata, type=value_type),
+    )
+
+
+def _decode_worker(at: OffsetBackupRecord) -> WorkerRecord:
+    url, _, web_url = at.metadata.partition(" ")
+    return WorkerRecord(at.topic_id, url, web_url, at.tables, at.offset)
+
+
+def _decode_version_info(at: OffsetBackupRecord) -> AppVersionInfo:
+    sends, renamed = orjson.loads(at.metadata or "[[],{}]")
+    return AppVersionInfo(at.topic_id, frozenset(sends), renamed)
+
+
+def _encode_report(report: WorkerUpgradeReport) -> OffsetBackupRecord:
+    closed = {
+        table: [[*each.windows], each.partitions, [*each.clocks_ms.items()]]
+        for table, each in report.closed.items()
+    }
+    text = orjson.dumps([report.is_done, report.between, closed]).decode()
+    return _pack(report.incarnation, report.number, text)
+
+
+def _decode_report(at: OffsetBackupRecord) -> WorkerUpgradeReport:
+    is_done, between, tables = orjson.loads(at.metadata)
+    closed = {
+        name: WindowClosingProgress(Windows(*windows), count, dict(clocks_ms))
+        for name, (windows, count, clocks_ms) in tables.items()
+    }
+    return WorkerUpgradeReport(at.topic_id, at.offset, is_done, tuple(between), closed)
+
+
+POSITION = ValueCodec[OffsetBackupRecord](lambda at: at, lambda at: at)
+FLAG = ValueCodec[bool](lambda _: _pack(), lambda _: True)
+"""The value is always True: the key says it all."""
+NAME = ValueCodec[str](_pack, lambda at: at.topic_id)
+NUMBER = ValueCodec[int](lambda number: _pack(number=number), lambda at: at.offset)
+WORDS = ValueCodec[list[str]](
+    lambda words: _pack(text=" ".join(words)), lambda at: at.metadata.split()
+)
+IDENTITY = ValueCodec[RecordedTopicIdentity](
+    lambda topic: _pack(*topic), lambda at: RecordedTopicIdentity(at.topic_id, at.offset)
+)
+WORKER = ValueCodec[WorkerRecord](
+    lambda at: _pack(at.incarnation, at.revision, f"{at.url} {at.web_url}", at.tables),
+    _decode_worker,
+)
+RELEASE = ValueCodec[StoredRelease](
+    lambda stored: _pack(stored.release, int(stored.is_assumption)),
+    lambda at: StoredRelease(at.topic_id, bool(at.offset)),
+)
+KEY_FORMAT = ValueCodec[KeyFormatRecord](
+    lambda keys: _pack("quoted" if keys.is_quoted else "plain", int(keys.is_inherited)),
+    lambda at: KeyFormatRecord(at.topic_id == "quoted", bool(at.offset)),
+)
+ROLE = ValueCodec[UpgradeRole](
+    lambda role: _pack(role.other, role.number, role.stage),
+    lambda at: UpgradeRole(UpgradeStage(at.metadata), at.topic_id, at.offset),
+)
+VERSION_INFO = ValueCodec[AppVersionInfo](
+    lambda info: _pack(info.after, 0, orjson.dumps([sorted(info.sends), info.renamed]).decode()),
+    _decode_version_info,
+)
+REPORT = ValueCodec(_encode_report, _decode_report)
+BITMAP = ValueCodec[DeadLetterBitmap](
+    lambda block: _pack(block.topic_id, 0, f"{block.bits:x}"),
+    lambda at: DeadLetterBitmap(at.topic_id, int(at.metadata, 16)),
+)

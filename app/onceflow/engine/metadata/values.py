@@ -1,0 +1,172 @@
+"""The types of those metadata keys and values that `decisions` does not define."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from onceflow.decisions.dataflow import Access
+from onceflow.decisions.upgrade.cutover import WindowClosingProgress
+from onceflow.ids import Incarnation, Partition
+
+
+class WorkerRecord(NamedTuple):
+    """What a worker publishes in its claims; see `WorkerEndpoint`.
+
+    ``revision`` shows the worker's release; see `compatibility_records`.
+    """
+
+    incarnation: str
+    url: str
+    web_url: str
+    tables: tuple[str, ...] | None = None
+    revision: int = 2
+
+
+class StoredRelease(NamedTuple):
+    """The release whose behaviour an application keeps, and whether it was only assumed."""
+
+    release: str
+    is_assumption: bool
+
+
+class SinkKey(NamedTuple):
+    """Identifies a two-phase sink or an outbox sink."""
+
+    name: str
+    is_outbox: bool
+
+
+class DeadLetterRange(NamedTuple):
+    """The offsets from ``first`` to ``last`` in one partition of a version's dead-letter queue."""
+
+    version: str
+    queue_id: str
+    number: int
+    first: int
+    last: int
+
+
+class DeadLetterBitmap(NamedTuple):
+    """The dead-lettered offsets in one block of an outbox partition."""
+
+    topic_id: str
+    bits: int
+
+
+class KeyFormatRecord(NamedTuple):
+    """The form of the keys under which an application's state is partitioned and stored.
+
+    Attributes:
+        is_quoted: Whether typed keys, such as UUIDs, are written with JSON quotes.
+        is_inherited: Whether the application has run on a release before 0.2.0.
+    """
+
+    is_quoted: bool
+    is_inherited: bool
+
+
+class WorkerUpgradeReport(NamedTuple):
+    """One worker's report of its progress in a blue/green upgrade.
+
+    Fields:
+        incarnation: The id of the worker instance.
+        number: The sequence number of the role that the worker has adopted (`UpgradeRole.number`).
+        is_done: Whether the worker has completed the work that this role requires.
+        between: The topics through which the application sends records only to itself.
+        closed: Maps each table to how far its windows are closed.
+    """
+
+    incarnation: str
+    number: int
+    is_done: bool
+    between: tuple[str, ...] = ()
+    closed: Mapping[str, WindowClosingProgress] = {}
+
+
+class AppVersionInfo(NamedTuple):
+    """Describes an application version for the other version in a blue/green upgrade.
+
+    A worker publishes the description whenever it takes ownership of partitions.
+
+    Fields:
+        after: The application id of the version that this version replaces, or "" if there is no
+            predecessor.
+        sends: The topics to which this version's code sends.
+        renamed: Maps this version's renamed tables and agents to their names in the predecessor.
+    """
+
+    after: str = ""
+    sends: frozenset[str] = frozenset()
+    renamed: Mapping[str, str] = {}
+
+
+class StateCorrection(Struct, frozen=True):
+    """Describes the last time that an operator manually changed a table entry.
+
+    Attributes:
+        key: The entry's key in the state store.
+        at_ms: The Unix time of the change.
+        role_number: The application's count of blue/green role changes (`UpgradeRole.number`) at
+            the time of the change.
+    """
+
+    key: bytes
+    at_ms: int
+    role_number: int = 0
+
+
+class DeadLetterLocation(Struct, frozen=True, array_like=True):
+    """A reference to a dead-letter record and its original, without the record's content.
+
+    Attributes:
+        version: The id of the application version whose dead-letter queue holds the record.
+        queue_id: The topic id of that queue.
+        place: The record's partition number and offset in that queue.
+        source, offset: The partition and offset of the original input record.
+        agents: The agents that failed on the record, by their names in ``version``.
+        is_shadow: Whether the agents failed while the version was in shadow mode.
+        was_replayed: Whether the record has been replayed from the queue. Only CLI commands set
+            this field.
+    """
+
+    version: str
+    queue_id: str
+    place: tuple[int, int]
+    source: Partition
+    offset: int
+    agents: tuple[str, ...]
+    is_shadow: bool = False
+    was_replayed: bool = False
+
+
+class SinkBaseline(Struct, frozen=True):
+    """The record of a sink's baseline. This is a stored format.
+
+    Fields:
+        scope: The scope of the rows. It is empty if a reset has requested a new baseline.
+        role: The `UpgradeRole.number` at that time. It is the offset in an outbox sink's row.
+        rows: The ids of a two-phase sink's marker rows, oldest first. Any one of them suffices.
+    """
+
+    scope: str = ""
+    role: int = 0
+    rows: tuple[Incarnation, ...] = ()
+
+
+class StartRejection(Struct):
+    """The setting ``topic_partitions`` of a rejected worker, and the counts of its topics."""
+
+    default_count: int
+    internal: dict[str, int]
+    inputs: dict[str, int]
+
+
+class PartitionAccess(NamedTuple):
+    """Says that records of ``topic`` use the same partition number of a table or topic."""
+
+    topic: str
+    access: Access
+    target: str
