@@ -35,6 +35,7 @@ pa: Any = _LazyModule("")
 pc: Any = _LazyModule(".compute")
 csv: Any = _LazyModule(".csv")
 parquet: Any = _LazyModule(".parquet")
+fs: Any = _LazyModule(".fs")
 
 ArrowArray: TypeAlias = Any
 """A ``pyarrow.Array``."""
