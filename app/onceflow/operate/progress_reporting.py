@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
+
+from onceflow.environment import env
 
 PrintLine = Callable[[str], None]
 """A callback that prints one line of a progress message."""
@@ -19,20 +20,26 @@ def pluralize(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def create_progress_reporter(activity: str, print_line: PrintLine) -> ProgressCallback:
-    """Return a callback that prints progress at most once per `_REPORT_INTERVAL_S`.
+def throttle_lines(print_line: PrintLine) -> PrintLine:
+    """Return a callback that prints at most one line per `_REPORT_INTERVAL_S`.
 
     A command that finishes within the first interval prints no progress.
     """
-    reported_s = time.monotonic()
+    reported_s = env.monotonic()
 
-    def on_progress(records: int, left: int) -> None:
+    def print_if_due(line: str) -> None:
         nonlocal reported_s
-        now_s = time.monotonic()
+        now_s = env.monotonic()
         if now_s - reported_s >= _REPORT_INTERVAL_S:
             reported_s = now_s
-            print_line(
-                f"{activity}: {pluralize(records, 'record')}, {pluralize(left, 'offset')} left"
-            )
+            print_line(line)
 
-    return on_progress
+    return print_if_due
+
+
+def create_progress_reporter(activity: str, print_line: PrintLine) -> ProgressCallback:
+    """Return a callback that prints the progress of reading a log; see `throttle_lines`."""
+    report = throttle_lines(print_line)
+    return lambda records, left: report(
+        f"{activity}: {pluralize(records, 'record')}, {pluralize(left, 'offset')} left"
+    )

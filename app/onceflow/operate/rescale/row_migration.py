@@ -45,6 +45,7 @@ from onceflow.kafka.partitioner import find_count_of_placement, partitions_for
 from onceflow.limits import RESCALE_MEMORY_BYTES
 from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
 from onceflow.operate.state.changelog_rows import ChangedRows, ChangelogRowAccessor, KeyForm, Keys
+from onceflow.state.join_buffer_codec import strip_timer_names
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES, unquote_raw_bytes
 from onceflow.state.window_key_codec import to_record_key
@@ -265,7 +266,7 @@ class RowPartitionMover:
             metadata, changed = self.rows.collect_latest_values(chunk.runs)
             if self.is_shuffle:  # `event_time_merge` combines the metadata of all partitions.
                 metadata = dict[bytes, bytes | None]()
-            parts = self._group_by_new_partition(number, changed)
+            parts = self._group_by_new_partition(number, self._strip_timer_names(changed))
             moved_keys = [row for rows, _ in parts.values() for row in rows]
             written = [
                 self.rows.build_records(other, [*metadata, *rows], [*metadata.values(), *values])
@@ -275,6 +276,13 @@ class RowPartitionMover:
             yield RowCopyBatch(
                 written, moved_keys, PartitionCopyProgress(chunk.position, chunk.end)
             )
+
+    def _strip_timer_names(self, changed: ChangedRows) -> ChangedRows:
+        if not isinstance(self.rows.shape, JoinBufferDecoder):
+            return changed
+        # Rows move only after all unmatched records have found a match. The store may still
+        # have the names of their timers, which would refer to other records in a new partition.
+        return {key: row and strip_timer_names(row) for key, row in changed.items()}
 
     def _delete_copies(self, number: int, other: int) -> Iterator[OutgoingPartitionBatch]:
         """Yield tombstones for the rows that partition ``other`` has received from ``number``."""
@@ -337,7 +345,7 @@ class RowPartitionMover:
                 _, changed = self.rows.collect_latest_values(
                     chunk.runs
                 )  # the old partition still has its metadata
-                if changed:
+                if changed := self._strip_timer_names(changed):
                     yield self.rows.build_records(number, [*changed], [*changed.values()])
 
     def _group_by_new_partition(

@@ -1,11 +1,15 @@
-"""Reads a table's rows from its changelog, and builds the records that write or delete them."""
+"""Reads a table's rows from its changelog, and builds the records that write or delete them.
+
+A row's key is its changelog key. Set tables are an exception: their changelog has operations, so
+they have one row per member, under its state store key. Rows are never decoded or altered here.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self, cast
 
 from onceflow.columns.window_state_codec import START_BYTES
 from onceflow.engine.tables.row_decoders import (
@@ -15,28 +19,38 @@ from onceflow.engine.tables.row_decoders import (
     RowDecoder,
     SessionAggregateDecoder,
     TimerOrSessionRowDecoder,
+    create_row_decoder,
 )
+from onceflow.errors import DeserializationError
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import LOG_START, read_to_end
+from onceflow.kafka.changelog_reader import LOG_START, ReaderPool, read_to_end
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import RESCALE_PIECE_BYTES, RESCALE_PIECE_RECORDS
-from onceflow.operate.progress_reporting import ProgressCallback
-from onceflow.operate.state.table_reader import fold_changelog_to_rows
-from onceflow.state.join_buffer_codec import strip_timer_names
+from onceflow.operate.progress_reporting import (
+    PrintLine,
+    ProgressCallback,
+    create_progress_reporter,
+)
+from onceflow.operate.state.scratch_store import RowBatch, RowChanges, ScratchRows, ScratchStore
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_table_codec import ADD, DISCARD, encode_operation_key, split_member_key
+from onceflow.state.set_table_codec import (
+    ADD,
+    DISCARD,
+    encode_operation_key,
+    set_operations_to_rows,
+    split_member_key,
+)
 from onceflow.state.timer_codec import extract_table_key_json
-from onceflow.state.window_key_codec import from_changelog_key, to_changelog_key
+from onceflow.state.window_key_codec import (
+    from_changelog_key,
+    from_changelog_keys,
+    to_changelog_keys,
+)
 
 ChangedRows = Mapping[bytes, bytes | None]
-"""Maps the changelog key of each changed row to its new value, or to None if deleted.
-
-Set tables are an exception. They have one row per member, and the mapping uses each row's
-state store key in place of a changelog key.
-"""
-
+"""Maps the changelog key of each changed row to its new value, or to None if deleted."""
 
 Keys = Sequence[bytes]
 
@@ -65,10 +79,46 @@ class ChangelogRowAccessor:
     forms: Mapping[str, KeyForm] = field(default_factory=dict[str, KeyForm])
     seen: ProgressCallback | None = None
 
+    @classmethod
+    def for_source(cls, source: Any, report: PrintLine | None = None) -> Self:
+        """Return the accessor of a table or aggregate. ``report`` receives progress messages."""
+        topic = str(source.changelog_topic_name)
+        seen = report and create_progress_reporter(f"reading {topic}", report)
+        return cls(str(source.name), topic, create_row_decoder(source), seen=seen)
+
     @property
     def layout(self) -> StoreKeyLayout:
         """The layout that maps changelog keys to store keys."""
         return self.shape.layout
+
+    def to_rows(self, run: RecordRun) -> RowChanges:
+        """Return the changes that changelog records make, in order, including metadata rows."""
+        return convert_records_to_rows(self.layout, run.keys, run.values)
+
+    def to_store_keys(self, keys: Keys) -> Keys:
+        return from_changelog_keys(keys) if self.layout is StoreKeyLayout.WINDOWED else keys
+
+    def from_store_keys(self, keys: Keys) -> Keys:
+        return to_changelog_keys(keys) if self.layout is StoreKeyLayout.WINDOWED else keys
+
+    def iter_changes(self, source: ClientConfig | ReaderPool, number: int) -> Iterator[RowChanges]:
+        """Yield all changes of the partition ``number`` in order, with blocking I/O."""
+        for chunk in self.read_partition_chunks(source, number):
+            yield from map(self.to_rows, chunk.runs)
+
+    def load_partition(
+        self,
+        source: ClientConfig | ReaderPool,
+        number: int,
+        scratch: ScratchStore,
+        *,
+        keys_only: bool = False,
+    ) -> ScratchRows:
+        """Read the current rows of a partition. With ``keys_only``, their values are empty."""
+        rows = scratch.create_rows()
+        for keys, values in self.iter_changes(source, number):
+            rows.update(keys, [each and b"" for each in values] if keys_only else values)
+        return rows
 
     def collect_latest_values(self, runs: Sequence[RecordRun]) -> tuple[ChangedRows, ChangedRows]:
         """Reduce changelog records to the latest value of each key; None for a deleted key.
@@ -77,16 +127,9 @@ class ChangelogRowAccessor:
         its own use. The second has the table's entries.
         """
         rows: dict[bytes, bytes | None] = {}
-        for run in runs:
-            if self.layout in SET_LAYOUTS or None in run.keys:
-                rows.update(fold_changelog_to_rows(self.layout, run.keys, run.values))
-            else:
-                rows.update(zip(run.keys, run.values, strict=True))  # pyright: ignore[reportArgumentType, reportCallIssue] - none is None
+        for keys, values in map(self.to_rows, runs):
+            rows.update(zip(keys, values, strict=True))
         metadata = {note: rows.pop(note) for note in self.get_metadata_keys() & rows.keys()}
-        if isinstance(self.shape, JoinBufferDecoder):
-            # Rows move only after all unmatched records have found a match. The store may still
-            # have the names of their timers, which would refer to other records in a new partition.
-            rows = {key: row and strip_timer_names(row) for key, row in rows.items()}
         return metadata, rows
 
     def get_metadata_keys(self) -> frozenset[bytes]:
@@ -94,9 +137,7 @@ class ChangelogRowAccessor:
 
         These rows hold settings such as the grace period. They are not table entries.
         """
-        keys = self.shape.metadata_keys
-        is_windowed = self.layout is StoreKeyLayout.WINDOWED
-        return frozenset(map(to_changelog_key, keys) if is_windowed else keys)
+        return frozenset(self.from_store_keys(self.shape.metadata_keys))
 
     def extract_table_keys(self, rows: Keys) -> Keys:
         decoder, layout = self.shape, self.layout
@@ -136,14 +177,18 @@ class ChangelogRowAccessor:
         return OutgoingPartitionBatch(self.topic, number, keys, members)
 
     def read_partition_chunks(
-        self, config: ClientConfig, number: int, start: int = LOG_START, end: int | None = None
+        self,
+        source: ClientConfig | ReaderPool,
+        number: int,
+        start: int = LOG_START,
+        end: int | None = None,
     ) -> Iterator[LogChunk]:
         """Yield the records of the changelog partition ``number`` in chunks of limited size.
 
         Progress is reported to the callback ``self.seen``. See also `read_log_chunks`.
         """
         records = 0
-        for chunk in read_log_chunks(config, Partition(self.topic, number), start, end):
+        for chunk in read_log_chunks(source, Partition(self.topic, number), start, end):
             records += sum(map(len, chunk.runs))
             if self.seen is not None:
                 self.seen(records, chunk.end - chunk.position)
@@ -165,6 +210,22 @@ class ChangelogRowAccessor:
                 yield self.build_records(number, live_keys, [None] * len(live_keys))
 
 
+def convert_records_to_rows(
+    layout: StoreKeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
+) -> RowChanges:
+    if None in keys:
+        raise DeserializationError(
+            "The changelog contains a record without a key. Faust and onceflow never write such "
+            "records, so another producer writes to the topic, and the entries shown could be "
+            "wrong. Find and stop that producer."
+        )
+    present = cast("Keys", keys)
+    if layout not in SET_LAYOUTS:
+        return RowBatch(present, values)
+    members = set_operations_to_rows(present, values, windowed=SET_LAYOUTS[layout])
+    return RowBatch([*members], [*members.values()])
+
+
 class LogChunk(NamedTuple):
     """A batch of consecutive records that was read from one partition.
 
@@ -177,7 +238,10 @@ class LogChunk(NamedTuple):
 
 
 def read_log_chunks(
-    config: ClientConfig, partition: Partition, start: int = LOG_START, end: int | None = None
+    source: ClientConfig | ReaderPool,
+    partition: Partition,
+    start: int = LOG_START,
+    end: int | None = None,
 ) -> Iterator[LogChunk]:
     """Yield a partition's records in chunks of limited size, with blocking I/O.
 
@@ -186,7 +250,7 @@ def read_log_chunks(
     runs: list[RecordRun] = []
     records = size_bytes = 0
     last = 0
-    for found, reading in read_to_end(config, partition, start):
+    for found, reading in read_to_end(source, partition, start):
         last = reading.end if end is None else end
         for run in found:
             if run.offsets[0] >= last:

@@ -25,7 +25,6 @@ from typing import Any, NamedTuple
 from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_decoders import (
-    SET_LAYOUTS,
     RowDecoder,
     RowFilter,
     RowKeyParts,
@@ -35,7 +34,7 @@ from onceflow.engine.tables.row_decoders import (
     hide_expired_entries,
     row_sort_key,
 )
-from onceflow.errors import ConfigError, DeserializationError, OnceflowError, Unanswered
+from onceflow.errors import ConfigError, OnceflowError, Unanswered
 from onceflow.http.access_control import read_token
 from onceflow.http.query_api import QueryClient, StateQuery
 from onceflow.ids import Partition
@@ -44,9 +43,9 @@ from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool, read_t
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
 from onceflow.operate.lag import read_offset_backup_topic
+from onceflow.operate.state.changelog_rows import convert_records_to_rows
 from onceflow.operate.state.ttl_cutoffs import fetch_ttl_cutoffs_ms
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_table_codec import set_operations_to_rows
 from onceflow.state.window_key_codec import from_changelog_keys
 
 _FIRST_SERVER_ERROR_STATUS = 500
@@ -72,15 +71,7 @@ def fold_changelog_to_rows(
 
     The value of a deleted key is None.
     """
-    present = [key for key in keys if key is not None]
-    if len(present) < len(keys):
-        raise DeserializationError(
-            "The changelog contains a record without a key. Faust and onceflow never write such "
-            "records, so another producer writes to the topic, and the entries shown could be "
-            "wrong. Find and stop that producer."
-        )
-    if layout in SET_LAYOUTS:
-        return set_operations_to_rows(present, values, windowed=SET_LAYOUTS[layout])
+    present, values = convert_records_to_rows(layout, keys, values)
     if layout is StoreKeyLayout.WINDOWED:
         present = from_changelog_keys(present)
     return dict(zip(present, values, strict=True))

@@ -260,7 +260,7 @@ def test_a_reset_is_printed_readably_and_its_json_is_complete(capsys):
 
 def test_progress_is_printed_only_for_long_reads(monkeypatch):
     clock, told = iter([0.0, 1.0, 2.5, 3.0]), []
-    monkeypatch.setattr("onceflow.operate.progress_reporting.time.monotonic", lambda: next(clock))
+    monkeypatch.setattr("onceflow.operate.progress_reporting.env.monotonic", lambda: next(clock))
     seen = create_progress_reporter("reading orders", told.append)
     for left in (30, 20, 10):
         seen(1_000, left)
