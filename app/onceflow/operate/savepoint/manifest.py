@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, field
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.operate.savepoint.anchors import Anchor
@@ -113,7 +113,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
         release: The release of onceflow that created the savepoint.
         created_ms: The time of the cut.
         pauses_ms: The length of each hold that the workers were asked for.
-        metadata_records: The offset backup topic's contents. A restore chooses among them.
+        metadata_records: The keys and values of the offset backup topic that a restore needs.
         rescale: The stored record of the last rescale, if there was one.
     """
 
@@ -126,12 +126,12 @@ class Manifest(Struct, frozen=True, kw_only=True):
     tables: dict[str, SavedTable]
     inputs: tuple[SavedInput, ...]
     outputs: tuple[SavedOutput, ...] = ()
-    metadata_records: tuple[tuple[Partition, OffsetBackupRecord], ...] = ()
+    metadata_records: tuple[tuple[str, str], ...] = ()
     rescale: str | None = None
 
     @property
-    def metadata(self) -> dict[Partition, OffsetBackupRecord]:
-        return dict(self.metadata_records)
+    def metadata(self) -> MetadataRecords:
+        return NO_METADATA.with_records((k.encode(), v.encode()) for k, v in self.metadata_records)
 
     @property
     def files(self) -> list[SavedFile]:
