@@ -18,8 +18,8 @@ from harness.kafka.topics import produce
 from harness.waiting import POLL_INTERVAL_S, until
 from harness.workers.app_workers import Program
 from onceflow.engine.clients.kafka_clients import transactional_ids
-from onceflow.engine.clients.offset_backup import encode_not_key_partitioned_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
@@ -204,7 +204,8 @@ def test_a_worker_ends_a_hanging_transaction_that_blocks_only_its_metadata_recor
     cluster, tmp_path
 ):
     """The worker used to wait for the transaction timeout, which never ends a hanging one."""
-    topic, note = offset_backup_topic_name("noted"), encode_not_key_partitioned_record("other")
+    topic = offset_backup_topic_name("noted")
+    note = kinds.SCATTERED_TABLE.encode("other", value=True)
     create(cluster, only_at_away(topic, **{"cleanup.policy": "compact"}))
     confirm(cluster, writer_of(cluster, "noted"), topic, (note.key, note.value))
 

@@ -14,8 +14,8 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PartitionReleaseState,
     parse_marker,
 )
-from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.committed_offsets import (
@@ -125,7 +125,7 @@ def test_commands_ignore_old_strong_read_metadata_and_a_worker_replaces_it(shop)
     topic = shop.admin.describe_topics(TopicCollection([shop.positions]))[shop.positions].result()
     backup = OffsetBackupRecord(str(topic.topic_id), 0, "", is_last=True)
     shop.send(
-        shop.positions, [(*encode_backup_record(Partition(shop.positions, 0), backup), 0, None)]
+        shop.positions, [(*kinds.POSITION.encode(Partition(shop.positions, 0), backup), 0, None)]
     )
     shop.order(500)
 

@@ -73,7 +73,7 @@ def enqueue_record(
 
 
 def try_send_record(
-    config: ClientConfig, partition: Partition, record: tuple[bytes, bytes], timeout_s: float
+    config: ClientConfig, partition: Partition, record: tuple[bytes, bytes | None], timeout_s: float
 ) -> None:
     """Send a (key, value) pair with a new producer, and block for at most ``timeout_s``.
 

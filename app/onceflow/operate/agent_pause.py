@@ -12,9 +12,9 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.offset_backup import encode_pause_record
-from onceflow.engine.clients.upgrade_metadata import find_manifest
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import find_manifest
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
@@ -48,7 +48,7 @@ def fetch_deployed_agents(app: Any) -> DeployedAgents:
     with suppress(ConfigError), closing(runtime.clients.admin):
         asyncio.run(read())
     runtime.clients.discard_closed_admin_client()
-    manifest = find_manifest(backup.cached_records)
+    manifest = find_manifest(backup.store.snapshot)
     published = frozenset(manifest.agents if manifest else ())
     return DeployedAgents(published, backup.paused_agents, has_topic)
 
@@ -68,13 +68,11 @@ def pause_or_resume_agent(
             f"The topic {topic}, which stores pauses, does not exist. Nothing was changed. Start a "
             "worker of the application first, or check its id and the broker address."
         )
-    records = [encode_pause_record(name, by) for name in names]
+    records = [kinds.PAUSED_AGENT.encode(name, by if is_paused else None) for name in names]
     config = get_runtime(app).clients.config
     with CliTransactionWriter(config, transactional_id(app.conf.id, "pause")) as writer:
         writer.take_over()
-        writer.write(
-            [OutgoingRecord(topic, 0, e.key, e.value if is_paused else None) for e in records]
-        )
+        writer.write([OutgoingRecord(topic, 0, *each) for each in records])
     return names[0]
 
 

@@ -28,9 +28,10 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 )
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.decisions.rescale_plan import Backlog, RescaleState
-from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
 from onceflow.engine.clients.rescale_state_storage import RESCALE_PARTITION, read_rescale_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
@@ -447,7 +448,7 @@ class OffsetBackupSnapshot(NamedTuple):
     topic_ids: Mapping[str, str]
     made_again: frozenset[Partition]
     known_topics: frozenset[str]
-    metadata: Mapping[Partition, OffsetBackupRecord]
+    metadata: MetadataRecords
 
 
 async def load_offset_backup(
@@ -455,14 +456,14 @@ async def load_offset_backup(
 ) -> OffsetBackupSnapshot:
     """Read the application's offset backup, and match it against the current topics."""
     if Partition(offset_backup_topic_name(app_id), 0) not in all_partitions:
-        return OffsetBackupSnapshot({}, {}, frozenset(), frozenset(), {})
+        return OffsetBackupSnapshot({}, {}, frozenset(), frozenset(), NO_METADATA)
     found = await asyncio.to_thread(read_offset_backup_topic, config, app_id)
     topics = await admin.describe_topics({each.topic for each in all_partitions})
     ids = {name: topic.topic_id for name, topic in topics.items()}
-    present = {p: at for p, at in found.items() if p.topic in ids}
+    present = {p: at for p, at in found.scan(kinds.POSITION).items() if p.topic in ids}
     backups = {p: at for p, at in present.items() if is_same_topic(ids[p.topic], at.topic_id)}
     recreated = frozenset(present.keys() - backups.keys())
-    return OffsetBackupSnapshot(backups, ids, recreated, frozenset(find_known_topics(found)), found)
+    return OffsetBackupSnapshot(backups, ids, recreated, frozenset(found.scan(kinds.TOPIC)), found)
 
 
 async def fetch_last_rescale(
@@ -476,15 +477,10 @@ async def fetch_last_rescale(
     return await asyncio.to_thread(read_rescale_record, partial(ChangelogReader, config), topic)
 
 
-def read_offset_backup_topic(
-    config: ClientConfig, app_id: str
-) -> dict[Partition, OffsetBackupRecord]:
-    """Read an application's offset backup topic, and return the latest record per partition.
+def read_offset_backup_topic(config: ClientConfig, app_id: str) -> MetadataRecords:
+    """Read an application's offset backup topic, and return its contents.
 
     This call does blocking I/O, and raises the errors of ``read_to_end``.
     """
-    backups: dict[Partition, OffsetBackupRecord] = {}
-    for runs, _ in read_to_end(config, Partition(offset_backup_topic_name(app_id), 0)):
-        for run in runs:
-            apply_backup_records(backups, run)
-    return backups
+    polls = read_to_end(config, Partition(offset_backup_topic_name(app_id), 0))
+    return NO_METADATA.with_runs(run for runs, _ in polls for run in runs)

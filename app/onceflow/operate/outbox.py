@@ -22,11 +22,11 @@ from onceflow.decisions.outbox_progress import (
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.topic_creation import outbox_topic_name
 from onceflow.engine.delivery.outbox_checkpoints import (
-    encode_checkpoint,
     encode_dead_letter_cutoff,
-    find_checkpoint,
 )
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.stores.topic_id_check import unpin_topics
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition, is_same_topic
@@ -96,7 +96,9 @@ async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> Outbox
         scope = Scope.of(await admin.fetch_cluster_id(), app_id)
         has_backup = Partition(runtime.offset_backup.topic, 0) in await admin.list_partitions()
         metadata = (
-            await asyncio.to_thread(read_offset_backup_topic, config, app_id) if has_backup else {}
+            await asyncio.to_thread(read_offset_backup_topic, config, app_id)
+            if has_backup
+            else NO_METADATA
         )
         with closing(sink):
             identity, rows = sink.open(scope), sink.progress()
@@ -108,7 +110,7 @@ async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> Outbox
         each.number: OutboxPartitionStatus(
             OutboxPartitionBounds(topic.topic_id, mark.low, mark.high),
             rows.get(each.number),
-            find_checkpoint(metadata, each),
+            metadata.get(kinds.OUTBOX_CHECKPOINT, each),
         )
         for each, mark in sorted(marks.items())
     }
@@ -200,7 +202,7 @@ def _write_checkpoints(
     for number, (topic_id, offset) in rows.items():
         partition, end = Partition(status.topic, number), status.partitions[number].bounds.high
         checkpoint = OutboxCheckpoint(status.scope.scope, topic_id, status.identity, offset)
-        records.append(encode_checkpoint(partition, checkpoint))
+        records.append(kinds.OUTBOX_CHECKPOINT.encode(partition, checkpoint))
         records += encode_dead_letter_cutoff(metadata, partition, topic_id, end)
     writer_id = transactional_id(runtime.app.conf.id, "outbox")
     with CliTransactionWriter(runtime.clients.config, writer_id) as writer:

@@ -26,15 +26,11 @@ from typing import Any, NamedTuple
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
-from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.state_origin_records import StateCorrection, build_correction_record
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    find_manifest,
-    find_standby_plan,
-)
-from onceflow.engine.clients.upgrade_role_enforcement import find_role
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_standby_plan
+from onceflow.engine.metadata.values import StateCorrection
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.row_decoders import TableRowDecoder, iter_key_encodings
@@ -304,7 +300,7 @@ def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> Non
         metadata = read_offset_backup_topic(config, app_id)
         _check_table_not_standby_copy(app_id, change.table, metadata)
         correction = StateCorrection(change.key, wall_ms(), find_role(metadata).number)
-        correction_record = encode_backup_record(*build_correction_record(change.table, correction))
+        correction_record = kinds.CORRECTION.encode((change.table, change.key), correction)
         records.append(OutgoingRecord(offset_backup_topic_name(app_id), 0, *correction_record))
 
     def recommit_offsets_and_check_no_worker(producer: TransactionalProducer) -> None:

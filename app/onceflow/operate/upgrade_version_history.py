@@ -12,22 +12,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
-from onceflow.engine.clients.cross_version_dead_letters import (
-    AgentNames,
-    find_retired_versions,
-    select_records_kept_after_retirement,
-)
-from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
-from onceflow.engine.clients.upgrade_role_enforcement import find_role, find_version_info
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.cross_version_dead_letters import AgentNames
+from onceflow.engine.metadata.fates import select_records_kept_after_retirement
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_version_info
 from onceflow.engine.upgrade.dead_letter_reader import MetadataReader, read_version_history
 from onceflow.engine.upgrade.retired_version_check import (
     find_sibling_versions,
     read_version_metadata,
 )
 from onceflow.errors import ConfigError
-from onceflow.ids import Partition
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -54,7 +50,7 @@ class AppVersionFamily:
     notes: Mapping[str, MetadataRecords]
 
     def get_role(self, version: str) -> UpgradeRole:
-        return find_role(self.notes.get(version, {}))
+        return find_role(self.notes.get(version, NO_METADATA))
 
     def was_active(self, version: str) -> bool:
         """Return whether a version has ever emitted output."""
@@ -68,7 +64,7 @@ class AppVersionFamily:
         return self.get_role(self.active).stage is UpgradeStage.DRAINING
 
     @property
-    def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
+    def inherited_metadata(self) -> MetadataRecords:
         """The metadata records that must outlive the application version that wrote them.
 
         The records are collected from all versions. They list:
@@ -77,16 +73,13 @@ class AppVersionFamily:
         - the input records that those versions dead-lettered;
         - the dead-letter records that a reset has made obsolete.
         """
-        return {
-            key: at
-            for metadata in self.notes.values()
-            for key, at in select_records_kept_after_retirement(metadata).items()
-        }
+        kept = map(select_records_kept_after_retirement, self.notes.values())
+        return NO_METADATA.with_records(record for each in kept for record in each)
 
     def list_standbys(self) -> list[str]:
         """Return the ids of the versions that can take over from the active version."""
         retired, roles = (
-            find_retired_versions(self.inherited_metadata),
+            self.inherited_metadata.scan(kinds.RETIRED_VERSION),
             {name: self.get_role(name) for name in self.notes},
         )
         return [
@@ -127,7 +120,7 @@ async def read_version_family(
             metadata[name] = await read_metadata(name)
         return metadata[name]
 
-    metadata.setdefault(own, {})
+    metadata.setdefault(own, NO_METADATA)
     for name in filter(None, (*others, runtime.context.settings.predecessor)):
         await read_cached_metadata(name)
     active, seen = own, set[str]()
@@ -156,7 +149,7 @@ def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> st
     ``metadata`` maps the id of each known version to its metadata records.
     """
     for name, theirs in metadata.items():
-        if name != version and version in find_retired_versions(theirs):
+        if name != version and version in theirs.scan(kinds.RETIRED_VERSION):
             return name
     role = find_role(metadata[version])
     return role.other if role.stage in SHADOW_STAGES else ""

@@ -22,7 +22,7 @@ _COUNTS = {
     "engine.adapter.joins": "_PAIRS_PER_TURN",
     "engine.adapter.repartition": "_RECORDS_PER_TURN",
     "engine.adapter.stream": "_RECORDS_PER_TIME_CHECK",
-    "engine.clients.cross_version_dead_letters": "_FAILURES_PER_RECORD",
+    "engine.metadata.cross_version_dead_letters": "_FAILURES_PER_RECORD",
     "engine.commit.replay_checkpointer": "_MOVES_MAX",
     "engine.delivery.outbox_dead_letters": "OUTBOX_UNTOLD_MAX",
     "engine.delivery.outbox_applier": "OUTBOX_POLL_RECORDS",

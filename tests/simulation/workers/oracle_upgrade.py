@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from types import SimpleNamespace
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.clients.offset_backup import apply_backup_records
-from onceflow.engine.clients.upgrade_metadata import find_standby_plan
-from onceflow.engine.clients.upgrade_role_enforcement import find_role, find_version_info
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
-from onceflow.ids import Partition
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_role, find_standby_plan, find_version_info
 from onceflow.simulation.kafka import Cluster, CommittedTransaction, StoredRecord
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
 from simulation.workers.ledger import Ledger
@@ -37,7 +33,7 @@ class UpgradeChecker:
         self._simulation = simulation
         self._ledger = ledger
         self._service = service
-        self._notes: defaultdict[int, dict[Partition, OffsetBackupRecord]] = defaultdict(dict)
+        self._notes = defaultdict[int, MetadataRecords](MetadataRecords)
         self._received: dict[int, int] = {}
         """What `Service.received` was when each version was last deactivated."""
 
@@ -73,9 +69,7 @@ class UpgradeChecker:
         number = owner_of(record.topic)
         if number is None or record.topic != offset_backup_topic_name(app_id(number)):
             return
-        notes, partition = self._notes[number], Partition(record.topic, record.partition)
-        run = SimpleNamespace(partition=partition, keys=[record.key], values=[record.value])
-        apply_backup_records(notes, run)
+        notes = self._notes[number] = self._notes[number].with_records([(record.key, record.value)])
         if number == 1 or find_version_info(notes).after:
             self.roles[number] = find_role(notes)
 

@@ -17,24 +17,15 @@ from onceflow.decisions.changelog_loss import (
     ChangelogCheckpoint,
     ChangelogCopy,
     ChangelogLoss,
-    ChangelogRepair,
     ChangelogStatus,
     RecordFingerprint,
     is_explained_by_compaction,
     may_miss_tombstones,
 )
-from onceflow.engine.clients.offset_backup import (
-    BackupRecord,
-    encode_backup_record,
-    find_known_topics,
-)
 from onceflow.engine.clients.topic_creation import can_retention_delete_live_keys
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    build_json_record,
-    read_json_record,
-)
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import poll_until_end
@@ -51,8 +42,6 @@ A local store is reused only if it was updated within half of this time. An olde
 tombstones that Kafka has since removed from the changelog. Deleted keys would then reappear.
 """
 
-_CHECKPOINT: Final = "changelog checkpoint "
-_REPAIR: Final = "changelog repair "
 
 _CONFIRM_S: Final = 2.0
 """The wait before a changelog that seems too short is measured again.
@@ -62,21 +51,6 @@ A broker that has just lost the partition's leadership may report an outdated en
 
 _LOOKBACK_OFFSETS: Final = 100
 """How far before a missing record to search for its key. The limit keeps the search short."""
-
-
-def encode_changelog_record(
-    partition: Partition, content: ChangelogCheckpoint | ChangelogRepair
-) -> BackupRecord:
-    """Return the metadata record that stores a checkpoint or a repair of a changelog partition."""
-    prefix = _REPAIR if isinstance(content, ChangelogRepair) else _CHECKPOINT
-    key = Partition(prefix + partition.topic, partition.number)
-    return encode_backup_record(*build_json_record(key, content))
-
-
-def find_checkpoint(metadata: MetadataRecords, partition: Partition) -> ChangelogCheckpoint | None:
-    """Return a changelog partition's last recorded checkpoint, of any topic id and generation."""
-    key = Partition(_CHECKPOINT + partition.topic, partition.number)
-    return read_json_record(metadata, key, ChangelogCheckpoint)
 
 
 def compute_trusted_for_ms(config: Mapping[str, str]) -> int:
@@ -102,14 +76,13 @@ class ChangelogInspector:
         """Describe changelog partitions. ``metadata`` is that of the application that owns them."""
         cut = {p.topic for p, at in marks.items() if at.low and self.layouts[p.topic].is_permanent}
         configs = await self.clients.features.fetch_topic_configs(cut) if cut else {}
-        known, statuses = find_known_topics(metadata), dict[Partition, ChangelogStatus]()
+        known, statuses = metadata.scan(kinds.TOPIC), dict[Partition, ChangelogStatus]()
         for partition, (low, high) in marks.items():
             topic, topic_id = partition.topic, self.topic_ids[partition.topic]
-            key = Partition(_REPAIR + topic, partition.number)
-            repair = read_json_record(metadata, key, ChangelogRepair)
+            repair = metadata.get(kinds.CHANGELOG_REPAIR, partition)
             if repair is not None and repair.topic_id != topic_id:
                 repair = None
-            checkpoint = find_checkpoint(metadata, partition)
+            checkpoint = metadata.get(kinds.CHANGELOG_CHECKPOINT, partition)
             if checkpoint is not None and (
                 checkpoint.topic_id != topic_id
                 or (repair is not None and checkpoint.generation < repair.generation)

@@ -50,7 +50,7 @@ class ClientFactories(NamedTuple):
         [KafkaAdmin, str, Collection[str], dict[Partition, int]], Awaitable[BlockedPartitionsReport]
     ] = find_blocked_partitions
     prefetch: Callable[[KafkaAdmin, Iterable[str]], Awaitable[None]] = prefetch_metadata
-    send_record: Callable[[ClientConfig, Partition, tuple[bytes, bytes], float], None] = (
+    send_record: Callable[[ClientConfig, Partition, tuple[bytes, bytes | None], float], None] = (
         try_send_record
     )
 

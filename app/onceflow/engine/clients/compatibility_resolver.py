@@ -25,8 +25,10 @@ from onceflow.decisions.compatibility import (
     KeptBehavior,
     list_behaviors,
 )
-from onceflow.engine.clients.compatibility_records import (
-    KeyFormatRecord,
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.shared_lookups import SharedLookups
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.compatibility_records import (
     ReleaseHistory,
     ReleaseSource,
     WorkerRelease,
@@ -34,9 +36,8 @@ from onceflow.engine.clients.compatibility_records import (
     find_release_history,
     list_worker_releases,
 )
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
-from onceflow.engine.clients.shared_lookups import SharedLookups
-from onceflow.engine.clients.upgrade_metadata import RELEASE_KEY
+from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.metadata.values import KeyFormatRecord
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
@@ -48,8 +49,8 @@ from onceflow.output_name_suffix import get_original_app_id
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.upgrade_metadata import MetadataRecords
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.metadata.store import MetadataRecords
 
 log = EventLogger(__name__)
 
@@ -95,14 +96,14 @@ class CompatibilityResolver:
         self._backup = offset_backup
         self._lookups = SharedLookups(clients)
         self._is_loaded = self._is_confirmed = False
-        self._metadata_at_start: MetadataRecords = {}
+        self._metadata_at_start = NO_METADATA
         self._checked_workers: set[WorkerRelease] = set()
         self._checked_outputs: set[str] = set()
         self._has_reported_assumption = False
         self._reported: set[str] = set()
         self.last_worker: WorkerRelease | None = None
-        self.loaded_metadata: MetadataRecords = {}
-        self.inherited_metadata: MetadataRecords = {}
+        self.loaded_metadata = NO_METADATA
+        self.inherited_metadata = NO_METADATA
         self._adopt(_NEW)
 
     @property
@@ -181,18 +182,22 @@ class CompatibilityResolver:
 
     async def _load_history(self) -> None:
         backup, app_id = self._backup, str(self._context.app.conf.id)
-        own = backup.cached_records if backup.has_read_topic else await self._read_metadata(app_id)
-        history = find_release_history(own or {}) or await self._read_inherited_history(app_id)
+        own = backup.store.snapshot if backup.has_read_topic else await self._read_metadata(app_id)
+        history = find_release_history(own or NO_METADATA) or await self._read_inherited_history(
+            app_id
+        )
         if not self._is_loaded:  # A send from another thread may finish after the worker started.
-            self.loaded_metadata = own or {}
-            self.last_worker = next(reversed(list_worker_releases(own or {})), None)
+            self.loaded_metadata = own or NO_METADATA
+            self.last_worker = next(reversed(list_worker_releases(own or NO_METADATA)), None)
             self._adopt(history or (_NO_BACKUP if own is None else _NEW))
             self._is_loaded = True
 
     async def _read_inherited_history(self, app_id: str) -> ReleaseHistory | None:
         predecessor = self._context.settings.predecessor
         other = predecessor or get_original_app_id(app_id)
-        self.inherited_metadata = (await self._read_metadata(other) or {}) if other else {}
+        self.inherited_metadata = (
+            (await self._read_metadata(other) or NO_METADATA) if other else NO_METADATA
+        )
         history = find_release_history(self.inherited_metadata)
         if history is None or predecessor:
             return history
@@ -250,7 +255,7 @@ class CompatibilityResolver:
             await self.predict(inputs, changelogs)
             # The offsets may come from a worker that has just stored the release with them.
             is_unrecorded = self._history is _UNRECORDED
-            metadata = await self._read_to_end() if is_unrecorded else self._backup.cached_records
+            metadata = await self._read_to_end() if is_unrecorded else self._backup.store.snapshot
             self._adopt(find_release_history(metadata) or self._history)
             self._metadata_at_start = metadata
             self._checked_workers = set(list_worker_releases(metadata)[:-1])
@@ -277,14 +282,16 @@ class CompatibilityResolver:
             return
         own = build_compatibility_records(self.release, self.source, self.key_format)
         # What another worker has stored since this one started is the more recent choice.
-        changed = {key for key in own if metadata.get(key) != self._metadata_at_start.get(key)}
-        self._backup.compatibility_records = [
-            encode_backup_record(key, record)
-            for key, record in own.items()
-            if key not in changed and metadata.get(key) != record
-        ]
-        if RELEASE_KEY in changed and RELEASE_KEY in metadata:
-            self._warn_if_different("another worker has selected", metadata[RELEASE_KEY].topic_id)
+        now, before = (
+            dict(each.select(kinds.KEY_FORMAT, kinds.RELEASE))
+            for each in (metadata, self._metadata_at_start)
+        )
+        self._backup.store.set_claim_records(
+            each for each in own if before.get(each.key) == now.get(each.key) != each.value
+        )
+        stored = metadata.get(kinds.RELEASE)
+        if stored and stored != self._metadata_at_start.get(kinds.RELEASE):
+            self._warn_if_different("another worker has selected", stored.release)
         workers = list_worker_releases(metadata)
         for worker in workers:
             if worker.release is not None and worker not in self._checked_workers:

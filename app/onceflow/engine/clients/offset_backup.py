@@ -18,26 +18,14 @@ clock. The committed offset's metadata has no room for this value. Without the v
 worker would count an hour of downtime as an hour of lag, and would mistake a live topic
 for historical data.
 
-The topic also holds *metadata records*, which store:
-
-- Each worker's addresses, for routing queries. A worker writes them whenever it takes
-  ownership of partitions.
-- The names of the tables that are not partitioned by their keys, also for routing queries.
-- The topics that the application has used (see `decisions.recreated_topic_detection`).
-- The paused agents, and the behaviour of earlier releases (see `compatibility_records`).
-- What each changelog partition must contain (see `decisions.changelog_loss`).
-
-A metadata record is encoded like a position, but with a topic name that cannot exist. Earlier
-onceflow releases therefore ignore it.
+The topic also holds *metadata records*; `engine.metadata.kinds` lists them.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-import orjson
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import (
     CommittedOffset,
@@ -47,19 +35,21 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.clients.rescale_state_storage import RESCALE_PARTITION, read_rescale_record
-from onceflow.engine.clients.state_origin_records import build_first_offset_record
 from onceflow.engine.clients.topic_creation import (
     TopicCreationPlan,
     TopicCreator,
     can_retention_delete_live_keys,
 )
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import MetadataRecords, MetadataStore
+from onceflow.engine.metadata.values import WorkerRecord
 from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START
 from onceflow.kafka.committed_offsets import OffsetsPending
-from onceflow.kafka.records import RecordRun
 from onceflow.limits import ADMIN_RETRY_S, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -115,76 +105,6 @@ span four hours, so that compaction keeps the topic quick to read.
 """
 
 
-class BackupRecord(NamedTuple):
-    """A serialized record of the offset backup topic."""
-
-    key: bytes
-    value: bytes
-
-
-def encode_backup_record(partition: Partition, position: OffsetBackupRecord) -> BackupRecord:
-    """Serialize a backed-up offset or a metadata record for the offset backup topic."""
-    value: dict[str, Any] = {
-        "topic_id": position.topic_id,
-        "offset": position.offset,
-        "marker": position.metadata,
-        "is_last": position.is_last,
-    }
-    if position.tables is not None:
-        value["tables"] = position.tables
-    if position.delay_ms is not None:
-        value["delay_ms"] = position.delay_ms
-    if position.held_ms is not None:
-        value["held_ms"] = position.held_ms
-    if position.since_ms is not None:
-        value["since_ms"] = position.since_ms
-    return BackupRecord(orjson.dumps([partition.topic, partition.number]), orjson.dumps(value))
-
-
-def apply_backup_records(positions: dict[Partition, OffsetBackupRecord], run: RecordRun) -> None:
-    """Update ``positions`` with records read from the offset backup topic."""
-    for key, value in zip(run.keys, run.values, strict=True):
-        if key is None:
-            continue
-        partition = Partition(*orjson.loads(key))
-        if partition.topic == run.partition.topic:
-            continue  # Written by a reset of an earlier version that took a witness for an input.
-        if value is None:
-            positions.pop(partition, None)
-            continue
-        at = orjson.loads(value)
-        tables = None if at.get("tables") is None else tuple(at["tables"])
-        positions.pop(partition, None)  # The latest record comes last.
-        positions[partition] = OffsetBackupRecord(
-            at["topic_id"],
-            at["offset"],
-            at["marker"],
-            at["is_last"],
-            tables,
-            at.get("delay_ms"),
-            at.get("held_ms"),
-            at.get("since_ms"),
-        )
-
-
-WORKER_PREFIX = "worker "
-_TABLE = "table "
-_TOPIC = "topic "
-_PAUSED = "paused "
-"""The key prefix of the metadata records that mark agents as paused.
-
-Each kind of metadata record in the offset backup topic has its own prefix. Every prefix contains a
-space, so it cannot be confused with a topic name.
-"""
-
-_REVISION = 2
-"""The format version of the metadata record in which a worker publishes its addresses.
-
-The version is stored in the record's ``offset`` field. It shows the worker's release; see
-`compatibility_records`.
-"""
-
-
 class WorkerEndpoint(NamedTuple):
     """The addresses at which a worker can be reached.
 
@@ -205,72 +125,6 @@ class WorkerEndpoint(NamedTuple):
     tables: tuple[str, ...] | None = None
 
 
-def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
-    """Return the metadata record that publishes a worker's addresses.
-
-    It replaces the record from any earlier start of the same worker.
-    """
-    addresses = f"{endpoint.url} {endpoint.web_url}"
-    record = OffsetBackupRecord(
-        endpoint.incarnation, _REVISION, addresses, is_last=False, tables=endpoint.tables
-    )
-    return encode_backup_record(Partition(WORKER_PREFIX + endpoint.name, 0), record)
-
-
-def encode_not_key_partitioned_record(name: str) -> BackupRecord:
-    """Return the metadata record that marks the table ``name`` as not partitioned by key.
-
-    In such a table, a key's hash does not show which partition holds the key. So an
-    interactive query has to search all partitions.
-    """
-    return encode_backup_record(
-        Partition(_TABLE + name, 0), OffsetBackupRecord("", 0, "", is_last=False)
-    )
-
-
-def encode_topic_record(name: str, topic: RecordedTopicIdentity) -> BackupRecord:
-    """Return the record that stores the id and partition count of a topic in use."""
-    record = OffsetBackupRecord(topic.topic_id, topic.partition_count, "", is_last=False)
-    return encode_backup_record(Partition(_TOPIC + name, 0), record)
-
-
-def encode_pause_record(agent: str, by: str) -> BackupRecord:
-    """Return the metadata record that marks an agent as paused.
-
-    ``by`` says who paused the agent. A tombstone with the same key as this record resumes the
-    agent.
-    """
-    return encode_backup_record(
-        Partition(_PAUSED + agent, 0), OffsetBackupRecord(by, 0, "", is_last=False)
-    )
-
-
-def find_paused_agents(metadata: Mapping[Partition, OffsetBackupRecord]) -> frozenset[str]:
-    """Return the names of the paused agents."""
-    return frozenset(name.removeprefix(_PAUSED) for name, _ in metadata if name.startswith(_PAUSED))
-
-
-def find_known_topics(
-    metadata: Mapping[Partition, OffsetBackupRecord],
-) -> dict[str, RecordedTopicIdentity]:
-    """Return the recorded id and partition count of each topic that the application used."""
-    return {
-        name.removeprefix(_TOPIC): RecordedTopicIdentity(at.topic_id, at.offset)
-        for (name, _), at in metadata.items()
-        if name.startswith(_TOPIC)
-    }
-
-
-def encode_topic_tombstone(name: str) -> tuple[bytes, None]:
-    """Return the tombstone that deletes a topic's saved id and partition count.
-
-    These values are saved in the offset backup topic, so that workers can detect a topic that
-    was recreated or gained partitions. A reset writes this tombstone to make the next worker
-    accept such a topic. That worker saves the current values when it takes over partitions.
-    """
-    return encode_topic_record(name, RecordedTopicIdentity("", 0)).key, None
-
-
 class QueryRoutingDirectory(NamedTuple):
     """The information that is needed to send an interactive query to the right worker.
 
@@ -284,25 +138,13 @@ class QueryRoutingDirectory(NamedTuple):
     scattered: frozenset[str]
 
     @classmethod
-    def from_metadata(
-        cls, metadata: Mapping[Partition, OffsetBackupRecord]
-    ) -> QueryRoutingDirectory:
+    def from_metadata(cls, metadata: MetadataRecords) -> QueryRoutingDirectory:
         """Build the directory from the contents of the offset backup topic."""
-        endpoints = [
-            WorkerEndpoint(
-                name.removeprefix(WORKER_PREFIX),
-                at.topic_id,
-                *at.metadata.split(" "),
-                tables=at.tables,
-            )
-            for (name, _), at in metadata.items()
-            if name.startswith(WORKER_PREFIX)
-        ]
-        tables = (name for name, _ in metadata if name.startswith(_TABLE))
-        return cls(
-            {each.incarnation: each for each in endpoints},
-            frozenset(name.removeprefix(_TABLE) for name in tables),
-        )
+        workers = {
+            at.incarnation: WorkerEndpoint(name, at.incarnation, at.url, at.web_url, at.tables)
+            for name, at in metadata.scan(kinds.WORKER).items()
+        }
+        return cls(workers, frozenset(metadata.scan(kinds.SCATTERED_TABLE)))
 
 
 class OffsetBackup:
@@ -319,42 +161,22 @@ class OffsetBackup:
         self._topic_creator = topic_creator
         self.is_enabled = self._is_denied = False
         self._topic_ids: dict[str, str] = {}
-        self._last_read: tuple[int, dict[Partition, OffsetBackupRecord]] = (LOG_START, {})
+        self.store, self._read_offset = MetadataStore(), LOG_START
         self._recovered: set[Partition] = set()
         self.topics: Mapping[str, RecordedTopicIdentity] = {}
         """The current ids and partition counts of the topics that the application uses."""
-        self.compatibility_records: list[BackupRecord] = []
-        """The records with which the next claim stores the application's kept behaviour."""
-        self.edge_records = frozenset[BackupRecord]()
-        """This worker's additions to the manifest. The next commit stores those that are new."""
         self.first_offsets: dict[Partition, int | None] = {}
         """The starting offset of each partition that the application is reading for the first time.
 
         The entry is None for a partition that some worker has owned before.
         """
-        self.report: BackupRecord | None = None
-        """The record that reports this worker's progress in a blue/green upgrade, or None.
-
-        The record is written to the backup topic in the current transaction.
-        """
-        self.build_checkpoint_records: Callable[[set[int]], Iterable[BackupRecord]] = lambda _: ()
+        self.build_checkpoint_records: Callable[[set[int]], Iterable[MetadataRecord]] = lambda _: ()
         """Returns the changelog checkpoints that accompany backups of these partition numbers."""
-        self._committed_records = self._pending_records = frozenset[BackupRecord]()
-        """The metadata records for the backup topic, kept in two collections.
-
-        ``_committed_records`` holds those that this worker has committed, and need not write again.
-        ``_pending_records`` holds those of the current transaction.
-        """
         self._idle_checked_s = self._renewed_s = env.monotonic()
 
     @property
     def has_read_topic(self) -> bool:
-        return self._last_read[0] != LOG_START
-
-    @property
-    def cached_records(self) -> Mapping[Partition, OffsetBackupRecord]:
-        """The contents of the offset backup topic when this worker last read it."""
-        return self._last_read[1]
+        return self._read_offset != LOG_START
 
     @property
     def known_topics(self) -> dict[str, RecordedTopicIdentity]:
@@ -362,17 +184,17 @@ class OffsetBackup:
 
         The data comes from the last read of the offset backup topic.
         """
-        return find_known_topics(self._last_read[1])
+        return self.store.scan(kinds.TOPIC)
 
     @property
     def paused_agents(self) -> frozenset[str]:
         """The names of the paused agents, according to the last read of the backup topic."""
-        return find_paused_agents(self._last_read[1])
+        return frozenset(self.store.scan(kinds.PAUSED_AGENT))
 
     @property
     def end_offset(self) -> int:
         """The end offset of the offset backup topic when this worker last read it."""
-        return max(0, self._last_read[0])
+        return max(0, self._read_offset)
 
     async def declare_topic(self) -> None:
         """Create the offset backup topic if it is missing, and enable the backup.
@@ -455,7 +277,7 @@ class OffsetBackup:
         delay_of: Callable[[Partition], int | None],
         held_of: Callable[[Partition], int | None],
         since_of: Callable[[Partition, int], int | None],
-    ) -> Iterator[BackupRecord]:
+    ) -> Iterator[MetadataRecord]:
         """Yield the backup records to write in the transaction that commits ``offsets``.
 
         Args:
@@ -485,13 +307,13 @@ class OffsetBackup:
                     held_of(partition),
                     since_of(partition, at.offset),
                 )
-                yield encode_backup_record(partition, position)
+                yield kinds.POSITION.encode(partition, position)
                 if self.first_offsets.get(partition) == at.offset:
-                    yield encode_backup_record(*build_first_offset_record(partition, at.offset))
+                    yield kinds.FIRST_OFFSET.encode(partition, at.offset)
 
     def build_metadata_records(
         self, scattered: Iterable[str], endpoint: WorkerEndpoint | None
-    ) -> Iterator[BackupRecord]:
+    ) -> Iterator[MetadataRecord]:
         """Yield the metadata records that the current transaction writes to the backup topic.
 
         When a worker takes over partitions, it claims them in a transaction. Such a claim
@@ -503,29 +325,13 @@ class OffsetBackup:
         """
         if not self.is_enabled:
             return
-        due = {*map(encode_not_key_partitioned_record, scattered), *self.edge_records}
-        first = self.compatibility_records if endpoint is not None else []
-        first = [each for each in first if each not in self._committed_records]
-        yield from first
-        if self.report is not None:
-            yield self.report
+        derived = [kinds.SCATTERED_TABLE.encode(name, value=True) for name in scattered]
+        claimant = None
         if endpoint is not None:
-            yield encode_worker_record(endpoint)
-            known = self.known_topics
-            due |= {encode_topic_record(*each) for each in self.topics.items() - known.items()}
-        due -= self._committed_records
-        self._pending_records = frozenset(due.union(first))
-        yield from sorted(due)
-
-    def replace_record(self, key: Partition, value: OffsetBackupRecord) -> None:
-        """Have the next transaction write a metadata record, instead of one that is pending."""
-        record = encode_backup_record(key, value)
-        others = [each for each in self.edge_records if each.key != record.key]
-        self.edge_records = frozenset([*others, record])
-
-    def mark_metadata_committed(self) -> None:
-        """Mark the pending metadata records as committed, so that they are not written again."""
-        self._committed_records |= self._pending_records
+            claimant = kinds.WORKER.encode(endpoint.name, WorkerRecord(*endpoint[1:]))
+            changed = self.topics.items() - self.known_topics.items()
+            derived += [kinds.TOPIC.encode(*each) for each in changed]
+        yield from self.store.collect_writes(derived, claimant)
 
     async def recover_offsets(
         self, missing: frozenset[Partition]
@@ -583,24 +389,24 @@ class OffsetBackup:
             if is_same_topic(at.topic_id, self._topic_ids[partition.topic])
         }
 
-    async def read_metadata(self) -> Mapping[Partition, OffsetBackupRecord]:
+    async def read_metadata(self) -> MetadataRecords:
         """Read the offset backup topic to its end, and return its contents.
 
         The topic must exist.
         """
         await self._read_positions(frozenset())
-        return self._last_read[1]
+        return self.store.snapshot
 
-    async def refresh(self) -> Mapping[Partition, OffsetBackupRecord]:
+    async def refresh(self) -> MetadataRecords:
         """Return the backup topic's contents, after reading any new stable records."""
         partition = Partition(self.topic, 0)
         if self.is_enabled:
             ends = await self._clients.admin.fetch_end_offsets([partition])
             if ends[partition] > self.end_offset:
                 return await self.read_stable_metadata()
-        return self.cached_records
+        return self.store.snapshot
 
-    async def read_stable_metadata(self) -> Mapping[Partition, OffsetBackupRecord]:
+    async def read_stable_metadata(self) -> MetadataRecords:
         """Read the backup topic up to its last stable offset, and return its contents.
 
         Unlike `read_metadata`, this does not wait for a transaction that a dead worker has left
@@ -609,9 +415,9 @@ class OffsetBackup:
         partition = Partition(self.topic, 0)
         while True:
             position, contents, is_complete = await asyncio.to_thread(
-                self._read_to_end, None, *self._last_read
+                self._read_to_end, None, self._read_offset, self.store.snapshot
             )
-            self._last_read = position, contents
+            self._read_offset, self.store.snapshot = position, contents
             if is_complete:
                 return contents
             # A slow broker also delivers nothing. Missing records would change the version's role.
@@ -626,31 +432,33 @@ class OffsetBackup:
         transaction blocks the read of that topic.
         """
         return QueryRoutingDirectory.from_metadata(
-            await self.read_metadata() if self.is_enabled else self._last_read[1]
+            await self.read_metadata() if self.is_enabled else self.store.snapshot
         )
 
     async def _read_positions(
         self, partitions: frozenset[Partition]
     ) -> dict[Partition, OffsetBackupRecord]:
         """Read the backup topic to its end, and return the backed-up offsets of ``partitions``."""
-        reading = asyncio.to_thread(self._read_to_end, partitions, *self._last_read)
+        reading = asyncio.to_thread(
+            self._read_to_end, partitions, self._read_offset, self.store.snapshot
+        )
         if self._app_id == self._clients.config.group:
             reading = self._clients.hanging_txns.read_and_repair_if_blocked(
                 reading, Partition(self.topic, 0)
             )
         position, contents, _ = await reading
-        self._last_read = position, contents
-        return {each: contents[each] for each in partitions & contents.keys()}
+        self._read_offset, self.store.snapshot = position, contents
+        return {each: at for each in partitions if (at := contents.get(kinds.POSITION, each))}
 
     def _read_to_end(
         self,
         missing: frozenset[Partition] | None,
         position: int,
-        known: dict[Partition, OffsetBackupRecord],
-    ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
+        known: MetadataRecords,
+    ) -> tuple[int, MetadataRecords, bool]:
         """Read the backup topic from offset ``position`` to its end. Run this in a thread.
 
-        ``known`` holds the topic's contents before ``position``, and is not modified.
+        ``known`` holds the topic's contents before ``position``.
 
         An open transaction can block the read. ``missing`` decides what happens then. If it is
         None, the method returns what it has read after a short wait. Otherwise it is the set of
@@ -662,13 +470,13 @@ class OffsetBackup:
         Raises:
             OffsetsPending: The read stayed blocked, and ``missing`` is not None.
         """
-        partition, contents = Partition(self.topic, 0), dict(known)
+        partition, contents = Partition(self.topic, 0), known
         reader = self._clients.open_reader({partition: position})
         try:
             progress_s = env.monotonic()
             while left := reader.count_remaining():
-                for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
-                    apply_backup_records(contents, run)
+                if runs := reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
+                    contents = contents.with_runs(runs)
                 if reader.count_remaining() < left:
                     progress_s = env.monotonic()
                 elif missing is None and env.monotonic() - progress_s > _OPEN_TXN_WAIT_S:

@@ -13,21 +13,17 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
-import orjson
-
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.decisions.upgrade.cutover import (
     SHADOW_STAGES,
     STANDALONE_ROLE,
-    UpgradeRole,
     UpgradeStage,
     WindowClosingProgress,
     Windows,
 )
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition, Manifest, StandbyPlan
-from onceflow.engine.clients.cross_version_dead_letters import VersionLineage
+from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import AppVersionInfo, WorkerUpgradeReport
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.idempotent_producer import DeliveryReport
@@ -35,42 +31,6 @@ from onceflow.kafka.idempotent_producer import DeliveryReport
 if TYPE_CHECKING:
     from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.records import RecordRun
-
-_ROLE = Partition("role ", 0)
-_VERSION_INFO = Partition("after ", 0)
-_REPORT = "report "
-"""The key prefix of the records in which workers report their upgrade progress.
-
-The records are stored in the offset backup topic. See `offset_backup`.
-"""
-
-
-def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]:
-    """Return the metadata record that stores a version's role in a blue/green upgrade."""
-    return _ROLE, OffsetBackupRecord(role.other, role.number, role.stage, is_last=False)
-
-
-def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBackupRecord]:
-    """Return the metadata record that describes one version in a blue/green upgrade.
-
-    The record deliberately omits the version's role, such as active. Workers rewrite this
-    record whenever they take over partitions, so they could otherwise overwrite a role
-    that an upgrade command has just changed.
-    """
-    text = orjson.dumps([sorted(info.sends), info.renamed]).decode()
-    return _VERSION_INFO, OffsetBackupRecord(info.after, 0, text, is_last=False)
-
-
-def find_version_info(metadata: Mapping[Partition, OffsetBackupRecord]) -> AppVersionInfo:
-    """Return the `AppVersionInfo` that an application version has published.
-
-    ``metadata`` holds the records of that version's offset backup topic. If the version has
-    published no info, the result has only default values.
-    """
-    if _VERSION_INFO not in metadata:
-        return AppVersionInfo()
-    sends, renamed = orjson.loads(metadata[_VERSION_INFO].metadata or "[[],{}]")
-    return AppVersionInfo(metadata[_VERSION_INFO].topic_id, frozenset(sends), renamed)
 
 
 def map_renamed_tables_and_agents(
@@ -88,48 +48,6 @@ def map_renamed_tables_and_agents(
     if other.after == app_id:
         return dict(other.renamed)
     return {former: name for name, former in own.renamed.items()}
-
-
-def find_role(metadata: Mapping[Partition, OffsetBackupRecord]) -> UpgradeRole:
-    """Return a version's role in a blue/green upgrade, according to its metadata records."""
-    at, after = metadata.get(_ROLE), find_version_info(metadata).after
-    if at is not None:
-        return UpgradeRole(UpgradeStage(at.metadata), at.topic_id, at.offset)
-    return UpgradeRole(UpgradeStage.SHADOW, after) if after else STANDALONE_ROLE
-
-
-def build_report_record(
-    name: str, report: WorkerUpgradeReport
-) -> tuple[Partition, OffsetBackupRecord]:
-    """Return the metadata record that stores the upgrade progress of the worker ``name``.
-
-    The record replaces that worker's earlier reports.
-    """
-    closed = {
-        table: [[*each.windows], each.partitions, [*each.clocks_ms.items()]]
-        for table, each in report.closed.items()
-    }
-    text = orjson.dumps([report.is_done, report.between, closed]).decode()
-    record = OffsetBackupRecord(report.incarnation, report.number, text, is_last=False)
-    return Partition(_REPORT + name, 0), record
-
-
-def find_worker_reports(
-    metadata: Mapping[Partition, OffsetBackupRecord],
-) -> dict[str, WorkerUpgradeReport]:
-    """Return the latest upgrade progress report of each worker instance."""
-    found: dict[str, WorkerUpgradeReport] = {}
-    for partition, at in metadata.items():
-        if partition.topic.startswith(_REPORT):
-            is_done, between, tables = orjson.loads(at.metadata)
-            closed = {
-                name: WindowClosingProgress(Windows(*windows), count, dict(clocks_ms))
-                for name, (windows, count, clocks_ms) in tables.items()
-            }
-            found[at.topic_id] = WorkerUpgradeReport(
-                at.topic_id, at.offset, is_done, tuple(between), closed
-            )
-    return found
 
 
 def merge_closed_windows(

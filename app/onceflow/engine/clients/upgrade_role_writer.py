@@ -16,10 +16,9 @@ from typing import Final
 
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.table_manifest import Manifest
-from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import MetadataRecord
-from onceflow.engine.clients.upgrade_role_enforcement import build_role_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 
@@ -85,10 +84,10 @@ def write_roles(
     number = max(role.number for role in roles.values()) + 1
     names = sorted(stages)
     writer.write(
-        OutgoingRecord(offset_backup_topic_name(name), 0, *encode_backup_record(*record))
+        OutgoingRecord(offset_backup_topic_name(name), 0, *record)
         for name, other in zip(names, reversed(names), strict=True)
         for record in (
             *(metadata or {}).get(name, ()),
-            build_role_record(UpgradeRole(stages[name], other, number)),
+            kinds.ROLE.encode(None, UpgradeRole(stages[name], other, number)),
         )
     )

@@ -30,11 +30,11 @@ from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupState, PartitionReleaseState
 from onceflow.decisions.commit.offset_tracking import PendingTransaction, TransactionPurpose
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
-from onceflow.engine.clients.offset_backup import WorkerEndpoint, encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import build_manifest_record
-from onceflow.engine.clients.upgrade_role_enforcement import build_version_info_record
+from onceflow.engine.clients.offset_backup import WorkerEndpoint
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import build_manifest_record
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import (
@@ -125,7 +125,7 @@ class KafkaTransactionRunner:
         if self.txn_errors.is_fenced:
             self.record_abort()
         self.begun = effect.commit_epoch
-        self.offset_backup.report = None
+        self.offset_backup.store.begin_transaction()
         self.context.upgrade.adopt_latest_role()
         self._is_reported = self.txn_errors.is_fenced = False
         self.clients.alternate_producer()
@@ -304,11 +304,10 @@ class KafkaTransactionRunner:
         due += [(backup.topic, value, key, 0) for key, value in self._sink_records]
         if is_claim and backup.is_enabled:
             upgrade = self.context.upgrade
-            for entry in (
-                build_version_info_record(upgrade.version_info),
+            for record in (
+                kinds.VERSION_INFO.encode(None, upgrade.version_info),
                 build_manifest_record(upgrade.manifest),
             ):
-                record = encode_backup_record(*entry)
                 due.append((backup.topic, record.value, record.key, 0))
         is_release = pending is not None and pending.kind is TransactionPurpose.RELEASE
         if (checkpoint := self.checkpointer.take_checkpoint_if_due(is_last=is_release)) is not None:

@@ -33,12 +33,7 @@ from onceflow.decisions.dataflow import (
     WatermarkLink,
     describe_processor,
 )
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import (
-    build_json_record,
-    get_horizon_key,
-    read_json_record,
-)
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.delivery.callback_rows import CallbackRowBatch
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator, has_timers_or_ttl
@@ -46,6 +41,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.execution.callback_requests import is_in_flight
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.metadata import kinds
 from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
@@ -212,16 +208,14 @@ class EdgeGuard:
 
     def _find_horizon_ms(self, link: WatermarkLink, number: int) -> int | None:
         if (link, number) not in self._horizons_ms:
-            key = get_horizon_key(link, number)
-            if (stored_ms := read_json_record(self.offset_backup.cached_records, key, int)) is None:
+            if (stored_ms := self.offset_backup.store.get(kinds.HORIZON, (link, number))) is None:
                 return None
             self._horizons_ms[link, number] = stored_ms
         return self._horizons_ms[link, number]
 
     def _store_horizon(self, link: WatermarkLink, number: int, horizon_ms: int) -> None:
         self._horizons_ms[link, number] = horizon_ms
-        record = build_json_record(get_horizon_key(link, number), horizon_ms)
-        self.offset_backup.edge_records |= {encode_backup_record(*record)}
+        self.offset_backup.store.put(kinds.HORIZON, (link, number), horizon_ms)
 
     def _is_indirect(self, link: WatermarkLink) -> bool:
         """Return whether further topics lie between the link's target and its table."""

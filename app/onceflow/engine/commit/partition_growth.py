@@ -21,14 +21,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.dataflow import Access
-from onceflow.decisions.recreated_topic_detection import advise_rescale
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity, advise_rescale
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.stores.topic_id_check import read_pinned_topics
-from onceflow.engine.topology.partition_dependence import PartitionAccess, PartitionDependence
+from onceflow.engine.topology.partition_dependence import PartitionDependence
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
-from onceflow.ids import NO_TOPIC_ID, Partition, is_same_topic
+from onceflow.ids import NO_TOPIC_ID, is_same_topic
 from onceflow.limits import SEND_OFFSETS_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -44,8 +45,6 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-_GROWN: Final = "grown "
-"""The prefix of a growth's metadata record. Its key has the old count, its offset the new one."""
 
 _CONFIRM_S_MAX: Final = SEND_OFFSETS_S_MAX - 1
 """How long a commit waits for the counts. It must know them before its offsets time out."""
@@ -118,10 +117,10 @@ class PartitionGrowthGuard:
         known = [recorded[name]] if name in recorded else []
         if rescale is not None and (rescaled := rescale.completed_topics.get(name)):
             known.append((rescaled.topic_id, rescaled.count))
-        for (key, before), at in self._backup.cached_records.items():
-            if key == _GROWN + name and is_same_topic(at.topic_id, topic.topic_id):
+        for (key, before), at in self._backup.store.scan(kinds.GROWTH).items():
+            if key == name and is_same_topic(at.topic_id, topic.topic_id):
                 self._topology.earlier_counts.setdefault(name, set()).add(before)
-                known.append((at.topic_id, at.offset))
+                known.append(at)
         counts = [count for topic_id, count in known if is_same_topic(topic_id, topic.topic_id)]
         return max(counts, default=topic.partition_count)
 
@@ -300,8 +299,7 @@ class PartitionGrowthGuard:
         self.membership.rejoin()
 
     def _record_growth(self, name: str, topic_id: str, before: int, count: int) -> None:
-        record = OffsetBackupRecord(topic_id, count, "", is_last=False)
-        self._backup.replace_record(Partition(_GROWN + name, before), record)
+        self._backup.store.put(kinds.GROWTH, (name, before), RecordedTopicIdentity(topic_id, count))
         self._adopted_s, self.membership.has_new_counts = env.monotonic(), True
         if before not in (earlier := self._topology.earlier_counts.setdefault(name, set())):
             earlier.add(before)

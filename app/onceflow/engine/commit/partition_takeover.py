@@ -34,6 +34,7 @@ from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.event_time.overdue_windows import restore_resume_times
 from onceflow.engine.joins.table_join import restart_stale_backfills
+from onceflow.engine.metadata import kinds
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
@@ -211,7 +212,9 @@ class PartitionTakeoverDriver:
                 starts = self._discount_recorded_exits(starts)
                 self.context.crash_if_configured(CrashPoint.BEFORE_CLAIM)
                 self.membership.failures.policy.on_partitions_taken_over(starts)
-                self.tasks.watermarks.upstream.quiet.restore(self.offset_backup.cached_records)
+                self.tasks.watermarks.upstream.quiet.restore(
+                    self.offset_backup.store.scan(kinds.POSITION)
+                )
                 self.tasks.watermarks.restore_watermarks(starts, backups)
                 if get_dataflow_graph(self.context.app).flow.tables_using_others:
                     restore_resume_times(self.tasks.open.values(), starts, self.offset_backup)

@@ -16,21 +16,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Final, TypeAlias
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    build_json_record,
-    read_json_record,
-)
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.metadata.values import DeadLetterBitmap
 from onceflow.environment import env
 from onceflow.ids import Partition, is_same_topic
-
-_CHECKPOINT: Final = "outbox "
-_DEAD_LETTERS: Final = "outbox-dead-letters "
-_REMOVAL: Final = "outbox-removed "
 
 _BLOCK_OFFSETS: Final = 4096
 """The offsets in one bitmap, which then has at most 1 KiB of text."""
@@ -42,59 +36,37 @@ _Blocks: TypeAlias = dict[tuple[int, int], int]
 """Maps a partition number and a block number to a bitmap."""
 
 
-def encode_checkpoint(partition: Partition, checkpoint: OutboxCheckpoint) -> tuple[bytes, bytes]:
-    key = Partition(_CHECKPOINT + partition.topic, partition.number)
-    return encode_backup_record(*build_json_record(key, checkpoint))
-
-
-def find_checkpoint(metadata: MetadataRecords, partition: Partition) -> OutboxCheckpoint | None:
-    """Return the checkpoint of an outbox partition. Earlier releases write none."""
-    key = Partition(_CHECKPOINT + partition.topic, partition.number)
-    return read_json_record(metadata, key, OutboxCheckpoint)
-
-
 def encode_removals(
     metadata: MetadataRecords, declared: Mapping[str, str]
-) -> Iterator[tuple[bytes, bytes | None]]:
+) -> Iterator[MetadataRecord]:
     """Yield removal records for undeclared outboxes, and tombstones for those that are back.
 
     ``declared`` maps the application's outbox topics to their ids.
     """
-    for name, number in sorted(key for key in metadata if key.topic.startswith(_CHECKPOINT)):
-        topic = name.removeprefix(_CHECKPOINT)
-        if (at := find_checkpoint(metadata, Partition(topic, number))) is None:
-            continue
-        key = Partition(_REMOVAL + topic, number)
-        removed_id = read_json_record(metadata, key, str)
-        record = encode_backup_record(*build_json_record(key, at.topic_id))
+    for partition, at in sorted(metadata.scan(kinds.OUTBOX_CHECKPOINT).items()):
+        topic, removed_id = partition.topic, metadata.get(kinds.OUTBOX_REMOVAL, partition)
         if topic not in declared and removed_id != at.topic_id:
-            yield record
+            yield kinds.OUTBOX_REMOVAL.encode(partition, at.topic_id)
         elif topic in declared and removed_id == declared[topic]:
-            yield record.key, None
+            yield kinds.OUTBOX_REMOVAL.encode(partition, None)
 
 
-def _encode_block(
-    partition: Partition, topic_id: str, block: int, bits: int
-) -> tuple[bytes, bytes | None]:
-    key, value = encode_backup_record(
-        Partition(f"{_DEAD_LETTERS}{partition.topic} {block}", partition.number),
-        OffsetBackupRecord(topic_id, 0, f"{bits:x}", is_last=False),
-    )
-    return key, value if bits else None
+def _encode_block(partition: Partition, topic_id: str, block: int, bits: int) -> MetadataRecord:
+    bitmap = DeadLetterBitmap(topic_id, bits) if bits else None
+    return kinds.OUTBOX_DEAD_LETTERS.encode((partition, block), bitmap)
 
 
 def _find_blocks(metadata: MetadataRecords, topic: str, topic_id: str) -> _Blocks:
-    prefix = f"{_DEAD_LETTERS}{topic} "
     return {
-        (number, int(name.removeprefix(prefix))): int(record.metadata, 16)
-        for (name, number), record in metadata.items()
-        if name.startswith(prefix) and is_same_topic(record.topic_id, topic_id)
+        (partition.number, block): at.bits
+        for (partition, block), at in metadata.scan(kinds.OUTBOX_DEAD_LETTERS).items()
+        if partition.topic == topic and is_same_topic(at.topic_id, topic_id)
     }
 
 
 def encode_dead_letter_cutoff(
     metadata: MetadataRecords, partition: Partition, topic_id: str, end: int
-) -> Iterator[tuple[bytes, bytes | None]]:
+) -> Iterator[MetadataRecord]:
     """Yield records that clear the dead-lettered offsets from a partition's ``end`` onwards.
 
     A partition that has lost its last messages gives their offsets to new ones.
@@ -123,15 +95,15 @@ class OutboxCheckpointStore:
     def get(self, number: int) -> OutboxCheckpoint | None:
         """Return the newest checkpoint that this worker knows for any partition."""
         partition = Partition(self._topic, number)
-        return self._owned.get(number) or find_checkpoint(self.backup.cached_records, partition)
+        return self._owned.get(number) or self.backup.store.get(kinds.OUTBOX_CHECKPOINT, partition)
 
     def get_applicable(self, number: int, scope: str, topic_id: str) -> OutboxCheckpoint | None:
         """Like `get`, but ignore the checkpoint of a sink that was removed with its topic."""
         at = self.get(number)
         if at is None or at.scope != scope or is_same_topic(at.topic_id, topic_id):
             return at
-        key = Partition(_REMOVAL + self._topic, number)
-        return None if read_json_record(self.backup.cached_records, key, str) == at.topic_id else at
+        removed_id = self.backup.store.get(kinds.OUTBOX_REMOVAL, Partition(self._topic, number))
+        return None if removed_id == at.topic_id else at
 
     async def assign(self, numbers: frozenset[int], first: OutboxCheckpoint) -> None:
         """Own exactly these partitions. ``first`` is for partitions without a checkpoint.
@@ -141,11 +113,13 @@ class OutboxCheckpointStore:
         """
         self._owned = {number: at for number, at in self._owned.items() if number in numbers}
         self._topic_id, added = first.topic_id, numbers - self._owned.keys()
-        metadata: MetadataRecords = {}
+        metadata = NO_METADATA
         if added and self.backup.is_enabled:
             metadata = await self.backup.read_metadata()
         for number in sorted(added):
-            at = self._stored[number] = find_checkpoint(metadata, Partition(self._topic, number))
+            at = self._stored[number] = metadata.get(
+                kinds.OUTBOX_CHECKPOINT, Partition(self._topic, number)
+            )
             is_ours = at is not None and is_same_topic(at.topic_id, first.topic_id)
             self._owned[number] = replace(at, identity=first.identity) if at and is_ours else first
         for key, bits in _find_blocks(metadata, self._topic, first.topic_id).items():
@@ -188,7 +162,7 @@ class OutboxCheckpointStore:
 
     def build_records(
         self, dead_letters: Iterable[tuple[int, int]], *, is_release: bool
-    ) -> list[tuple[bytes, bytes | None]]:
+    ) -> list[MetadataRecord]:
         """Return the metadata records for the transaction that is about to commit.
 
         ``dead_letters`` has the partition number and offset of each dead letter in the transaction.
@@ -207,7 +181,10 @@ class OutboxCheckpointStore:
             blocks[key] = blocks.get(key, self._blocks.get(key, 0)) | 1 << offset % _BLOCK_OFFSETS
         self._uncommitted = changed, blocks
         return [
-            *(encode_checkpoint(Partition(self._topic, n), at) for n, at in changed.items()),
+            *(
+                kinds.OUTBOX_CHECKPOINT.encode(Partition(self._topic, n), at)
+                for n, at in changed.items()
+            ),
             *(
                 _encode_block(Partition(self._topic, number), self._topic_id, block, bits)
                 for (number, block), bits in blocks.items()

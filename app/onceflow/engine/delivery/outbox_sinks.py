@@ -207,7 +207,7 @@ class OutboxSinks(EpochListener):
             records += applier.checkpoints.build_records(copies, is_release=is_release)
         if is_claim:
             declared = {each.topic: each.topic_id for each in self.appliers.values()}
-            records += encode_removals(self.offset_backup.cached_records, declared)
+            records += encode_removals(self.offset_backup.store.snapshot, declared)
         return records if self.offset_backup.is_enabled else []
 
     def on_commit(self, ended: EpochEnded) -> None:

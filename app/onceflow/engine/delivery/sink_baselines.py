@@ -22,17 +22,14 @@ from msgspec import structs
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.decisions.upgrade.cutover import UpgradeStage
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    build_json_record,
-    read_json_record,
-)
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
-from onceflow.engine.metadata.values import SinkBaseline
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.values import SinkBaseline, SinkKey
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, ParticipantUnavailable
-from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.participant import new_takeover_row_id
@@ -45,8 +42,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_KEY_PREFIX: Final = "sink baseline "
-_TWO_PHASE, _OUTBOX = 0, 1
 _NO_PARTITION: Final = -1
 _RENEWALS_MAX: Final = 16
 _ROLE_POLL_S: Final = 0.5
@@ -55,15 +50,11 @@ _CHECK_INTERVAL_S: Final = 5.0
 
 def build_baseline_requests(
     metadata: MetadataRecords, two_phase_sinks: Iterable[str]
-) -> Iterator[tuple[bytes, bytes]]:
+) -> Iterator[MetadataRecord]:
     """Yield the records with which a reset accepts the present contents of the sinks."""
-    keys = {Partition(_KEY_PREFIX + name, _TWO_PHASE) for name in two_phase_sinks}
-    for key in sorted(keys | _find_keys(metadata)):
-        yield encode_backup_record(*build_json_record(key, SinkBaseline()))
-
-
-def _find_keys(metadata: MetadataRecords) -> set[Partition]:
-    return {key for key in metadata if key.topic.startswith(_KEY_PREFIX)}
+    keys = {SinkKey(name, is_outbox=False) for name in two_phase_sinks}
+    for key in sorted(keys | metadata.scan(kinds.SINK_BASELINE).keys()):
+        yield kinds.SINK_BASELINE.encode(key, SinkBaseline())
 
 
 class _MarkerRowTarget:
@@ -71,7 +62,7 @@ class _MarkerRowTarget:
 
     def __init__(self, handle: TwoPhaseSinkCaller, scope: str) -> None:
         self.handle, self.name, self.scope = handle, handle.name, scope
-        self.key = Partition(_KEY_PREFIX + self.name, _TWO_PHASE)
+        self.key = SinkKey(self.name, is_outbox=False)
 
     async def call(self, operation: Callable[..., T], *arguments: object) -> T:
         return await self.handle.call(operation, *arguments, timeout_s=FINISH_S_MAX)
@@ -93,7 +84,7 @@ class _ProgressRowTarget:
 
     def __init__(self, outbox: OutboxState) -> None:
         self._outbox, self.name, self.scope = outbox, outbox.sink.name, outbox.scope
-        self.key = Partition(_KEY_PREFIX + self.name, _OUTBOX)
+        self.key = SinkKey(self.name, is_outbox=True)
 
     async def call(self, operation: Callable[..., T], *arguments: object) -> T:
         if self._outbox.failing_since_s is None:
@@ -133,8 +124,8 @@ class SinkBaselines(EpochListener):
     offset_backup: OffsetBackup
 
     def __post_init__(self) -> None:
-        self._unsaved: dict[Partition, SinkBaseline | None] = {}
-        self._uncommitted: dict[Partition, SinkBaseline | None] = {}
+        self._unsaved: dict[SinkKey, SinkBaseline | None] = {}
+        self._uncommitted: dict[SinkKey, SinkBaseline | None] = {}
         self._has_taken_over = False
 
     def _list_two_phase_targets(self) -> list[_MarkerRowTarget]:
@@ -146,15 +137,15 @@ class SinkBaselines(EpochListener):
         return [*self._list_two_phase_targets(), *outboxes]
 
     def _get(self, target: _Target) -> SinkBaseline | None:
-        stored = self.offset_backup.cached_records
-        return self._unsaved.get(target.key) or read_json_record(stored, target.key, SinkBaseline)
+        store = self.offset_backup.store
+        return self._unsaved.get(target.key) or store.get(kinds.SINK_BASELINE, target.key)
 
     async def take_over(self) -> None:
         """Renew the marker rows and forget removed sinks, at the worker's first takeover."""
         if self._has_taken_over or not self.offset_backup.is_enabled:
             return
         declared = {each.key for each in self._list_targets()}
-        for key in sorted(_find_keys(self.offset_backup.cached_records) - declared):
+        for key in sorted(self.offset_backup.store.scan(kinds.SINK_BASELINE).keys() - declared):
             self._unsaved[key] = None
         for target in self._list_two_phase_targets():
             if (old := self._get(target)) is None:
@@ -244,12 +235,11 @@ class SinkBaselines(EpochListener):
     def is_commit_due(self) -> bool:
         return bool(self._unsaved) and self.offset_backup.is_enabled
 
-    def build_records(self) -> Iterator[tuple[bytes, bytes | None]]:
+    def build_records(self) -> Iterator[MetadataRecord]:
         """Yield the keys and values that the committing transaction adds to the offset backup."""
         self._uncommitted = dict(self._unsaved) if self.is_commit_due() else {}
         for key, baseline in self._uncommitted.items():
-            record = encode_backup_record(*build_json_record(key, baseline))
-            yield record.key, None if baseline is None else record.value
+            yield kinds.SINK_BASELINE.encode(key, baseline)
 
     def on_commit(self, ended: EpochEnded) -> None:
         del ended

@@ -39,12 +39,9 @@ from onceflow.decisions.commit.sink_commit_history import (
     find_sink_loss,
     resume_history,
 )
-from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    build_json_record,
-    read_json_record,
-)
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, ParticipantUnavailable
 from onceflow.ids import BranchId, Partition
@@ -74,20 +71,12 @@ CHECK_INTERVAL_S: Final = 5.0
 _STORE_INTERVAL_S: Final = 100.0
 """The least time between two periodic records of a history, which every starting worker reads."""
 
-_KEY_PREFIX: Final = "sink commits "
-
-
-def iter_sink_history_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the metadata records that hold sink commit histories."""
-    return (key for key in metadata if key.topic.startswith(_KEY_PREFIX))
-
 
 def find_recorded_commits(metadata: MetadataRecords) -> frozenset[BranchId]:
     """Return the sink transactions that the stored histories prove to be committed in Kafka."""
     return frozenset(
         checkpoint.commit
-        for key in iter_sink_history_keys(metadata)
-        if (history := read_json_record(metadata, key, SinkCommitHistory)) is not None
+        for history in metadata.scan(kinds.SINK_COMMITS).values()
         for each in history.sinks.values()
         for checkpoint in each.checkpoints
     )
@@ -95,13 +84,8 @@ def find_recorded_commits(metadata: MetadataRecords) -> frozenset[BranchId]:
 
 def find_recorded_sinks(metadata: MetadataRecords) -> Iterator[str]:
     """Yield the sink names of each stored history."""
-    for key in iter_sink_history_keys(metadata):
-        if history := read_json_record(metadata, key, SinkCommitHistory):
-            yield from history.sinks
-
-
-def _build_key(partition: Partition) -> Partition:
-    return Partition(_KEY_PREFIX + partition.topic, partition.number)
+    for history in metadata.scan(kinds.SINK_COMMITS).values():
+        yield from history.sinks
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,15 +201,15 @@ class SinkLossDetector:
                 return await self.clients.retry_transient_errors(self.offset_backup.read_metadata)
             except OffsetsPending as pending:
                 self.context.transient_errors.record(pending)
-        return {}
+        return NO_METADATA
 
     async def _load_histories(
         self, offsets: Mapping[Partition, CommittedOffset]
     ) -> dict[Partition, SinkCommitHistory]:
-        metadata = await self.read_metadata() if extract_commit_markers(offsets) else {}
+        metadata = await self.read_metadata() if extract_commit_markers(offsets) else NO_METADATA
         return {
             partition: resume_history(
-                read_json_record(metadata, _build_key(partition), SinkCommitHistory),
+                metadata.get(kinds.SINK_COMMITS, partition),
                 at.marker,
                 at.offset,
                 self._scope,
@@ -237,7 +221,7 @@ class SinkLossDetector:
 
     def build_records(
         self, offsets: Mapping[Partition, PositionToCommit]
-    ) -> Iterator[tuple[bytes, bytes | None]]:
+    ) -> Iterator[MetadataRecord]:
         """Yield the keys and values that the pending transaction writes to the offset backup."""
         machine, names = self.inbox.machine, self.participants.names
         pending = machine.pending_transaction
@@ -246,11 +230,11 @@ class SinkLossDetector:
         for partition, at in offsets.items():
             if at.backup is None or partition not in pending.positions:
                 continue
-            key, is_claim = _build_key(partition), not machine.owns_partitions([partition])
+            is_claim = not machine.owns_partitions([partition])
             if not names:
                 # A sink that is added later may have the name of a removed one.
-                if is_claim and (outdated := self.offset_backup.cached_records.get(key)):
-                    yield encode_backup_record(key, outdated).key, None
+                if is_claim and self.offset_backup.store.get(kinds.SINK_COMMITS, partition):
+                    yield kinds.SINK_COMMITS.encode(partition, None)
             elif (
                 is_claim
                 or pending.positions[partition].released is not PartitionReleaseState.HELD
@@ -260,7 +244,7 @@ class SinkLossDetector:
                 self._stored_s[partition] = env.monotonic()
                 last = BranchId(self.context.incarnation, pending.with_participants)
                 history = self._histories[partition].with_commit(last, at.offset, names)
-                yield encode_backup_record(*build_json_record(key, history))
+                yield kinds.SINK_COMMITS.encode(partition, history)
 
     async def check_periodically(self) -> None:
         """Check the sinks whenever no PREPARE has done so for a while, until the worker stops."""

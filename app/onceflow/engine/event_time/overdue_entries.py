@@ -15,12 +15,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import build_json_record, get_other_keys_key
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.event_time.timer_queues import DueTimeQueue
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.metadata import kinds
 from onceflow.environment import env
 from onceflow.errors import StaleAttempt
 
@@ -55,10 +55,9 @@ class OverdueEntryFinder:
 
     def watch_keys(self) -> None:
         """Have the table report its accesses, unless it is known to be used with other keys."""
-        key = get_other_keys_key(self.table.name)
-        self.fires_all |= key in self.backup.cached_records or (
-            encode_backup_record(*build_json_record(key, 1)) in self.backup.edge_records
-        )
+        store, name = self.backup.store, self.table.name
+        if store.get(kinds.OTHER_KEYS, name) or store.has_put(kinds.OTHER_KEYS, name):
+            self.fires_all = True
         part: Any = self.queue.part
         part.on_access = None if self.fires_all else self._on_access
 
@@ -95,8 +94,7 @@ class OverdueEntryFinder:
             return
         if cursor in self.cursors and key not in _list_record_keys(cursor, run, record.index):
             env.reach("timers_with_other_keys")
-            stored = build_json_record(get_other_keys_key(self.table.name), 1)
-            self.backup.edge_records |= {encode_backup_record(*stored)}
+            self.backup.store.put(kinds.OTHER_KEYS, self.table.name, 1)
             self.watch_keys()
             mark_attempt_uncommittable(cursor.gate, StaleAttempt(_REPEATED))
 

@@ -20,13 +20,9 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, InputWatermark, Progress
-from onceflow.engine.clients.upgrade_metadata import (
-    build_json_record,
-    get_resumed_empty_key,
-    read_json_record,
-)
 from onceflow.engine.event_time.idle_timeout import get_idle_timeout
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS, ReaderWatermark
+from onceflow.engine.metadata import kinds
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -47,11 +43,10 @@ def restore_resume_times(
     """Set `Task.resumed_empty_ms`. It is stored, because a rebalance may interrupt the backlog."""
     for task in tasks:
         for partition in sorted(starts.keys() & task.watermarks.inputs.keys()):
-            key = get_resumed_empty_key(partition)
-            at_ms = read_json_record(backup.cached_records, key, int) or 0
+            at_ms = backup.store.get(kinds.RESUMED_EMPTY, partition) or 0
             if task.watermarks.inputs[partition].base_ms is None and not starts[partition].is_first:
                 at_ms = task.taken_over_ms
-                backup.replace_record(*build_json_record(key, at_ms))
+                backup.store.put(kinds.RESUMED_EMPTY, partition, at_ms)
             task.resumed_empty_ms[partition] = at_ms
 
 

@@ -11,7 +11,7 @@ letter's `READERS` header names the agents that failed, and only they receive th
 record. The command adds the application's id to that header, and makes it the last header
 of the replayed record.
 
-`clients.cross_version_dead_letters` has the rules for an application with several versions.
+`metadata.cross_version_dead_letters` has the rules for an application with several versions.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.engine.clients.cross_version_dead_letters import DeadLetterLocation, VersionLineage
 from onceflow.engine.clients.topic_creation import PENDING_AGENT_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
+from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
+from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.errors import SerializationError
 from onceflow.ids import OnRetriesExhausted, Partition
 from onceflow.kafka.backlog import ORIGIN_HEADER, find_origin

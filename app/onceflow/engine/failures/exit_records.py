@@ -21,8 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.metadata import kinds
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StorageFailed
 from onceflow.ids import Incarnation, Partition
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
 
 _FILE_NAME: Final = "exits.txt"
-_PREFIX: Final = "exits "
-"""The key prefix of the metadata records. The worker's name follows."""
 
 _EXITS_MAX: Final = 16
 """How many instance ids are kept per worker. An id matters only until the next takeover."""
@@ -60,9 +58,8 @@ class ExitRecorder:
 
     def find_exited_workers(self) -> frozenset[Incarnation]:
         """Return the ids in the data directory, and in the backup topic as it was last read."""
-        records = self.offset_backup.cached_records.items()
-        listed = [at.metadata for key, at in records if key.topic.startswith(_PREFIX)]
-        return frozenset(map(Incarnation, " ".join([*listed, self._read_file()]).split()))
+        lists = *self.offset_backup.store.scan(kinds.EXITS).values(), self._read_file().split()
+        return frozenset(Incarnation(each) for listed in lists for each in listed)
 
     def record_exit(self) -> None:
         """Record that this process ends without a crash. Blocks for at most `_WRITE_S_MAX`.
@@ -77,9 +74,9 @@ class ExitRecorder:
         for thread in [start(self._write_file), start(self._write_metadata_record)]:
             thread.join(max(0.0, until_s - env.monotonic()))
 
-    def _add_own_ids(self, listed: str) -> str:
+    def _add_own_ids(self, listed: list[str]) -> list[str]:
         own = [*sorted(self.context.former_incarnations), self.context.incarnation]
-        return " ".join([*listed.split(), *own][-_EXITS_MAX:])
+        return [*listed, *own][-_EXITS_MAX:]
 
     def _read_file(self) -> str:
         with suppress(StorageFailed):
@@ -88,7 +85,7 @@ class ExitRecorder:
 
     def _write_file(self) -> None:
         with suppress(StorageFailed):
-            listed = self._add_own_ids(self._read_file())
+            listed = " ".join(self._add_own_ids(self._read_file().split()))
             replace_file(self.get_directory() / _FILE_NAME, listed.encode())
 
     def _write_metadata_record(self) -> None:
@@ -96,10 +93,9 @@ class ExitRecorder:
         # During an outage, the attempt would only delay the exit.
         if not backup.is_enabled or clients.admin.unresponsive_s > OUTAGE_AT_STOP_S:
             return
-        key = Partition(f"{_PREFIX}{self.context.settings.worker_id}", 0)
-        before = backup.cached_records.get(key)
-        listed = self._add_own_ids("" if before is None else before.metadata)
-        record = encode_backup_record(key, OffsetBackupRecord("", 0, listed, is_last=False))
+        name = str(self.context.settings.worker_id)
+        listed = self._add_own_ids(backup.store.get(kinds.EXITS, name) or [])
+        record = kinds.EXITS.encode(name, listed)
         with suppress(OnceflowError):
             clients.factories.send_record(
                 clients.config, Partition(backup.topic, 0), record, _WRITE_S_MAX

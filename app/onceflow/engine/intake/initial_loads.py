@@ -14,14 +14,9 @@ from onceflow.decisions.order.sort_state import get_source_id
 from onceflow.decisions.progress.initial_load import OPEN, InitialLoad
 from onceflow.decisions.progress.tracker import Scope, Target
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    build_json_record,
-    get_initial_load_key,
-    get_load_sources_key,
-    read_json_record,
-)
 from onceflow.engine.execution.input_merge import UNKNOWN_HEAD_MS, MergedInput
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.environment import env
 from onceflow.ids import Partition
 
@@ -32,8 +27,8 @@ if TYPE_CHECKING:
 
 
 def read_initial_load(records: MetadataRecords, partition: Partition) -> InitialLoad:
-    end = read_json_record(records, get_initial_load_key(partition), int) or 0
-    sources = read_json_record(records, get_load_sources_key(partition), list[tuple[int, int]])
+    end = records.get(kinds.INITIAL_LOAD, partition) or 0
+    sources = records.get(kinds.LOAD_SOURCES, partition)
     return InitialLoad(end, source_ends=dict(sources or ()))
 
 
@@ -62,7 +57,7 @@ class InitialLoads:
         wanted = sorted(set[Partition]().union(*new.values(), *siblings.values()))
         ends = await self.clients.admin.last_stable_offsets(wanted) if wanted else {}
         for partition in partitions:
-            load = read_initial_load(self.backup.cached_records, partition)
+            load = read_initial_load(self.backup.store.snapshot, partition)
             if partition in new:
                 sources = {get_source_id(each): ends[each] for each in new[partition]}
                 load = InitialLoad(OPEN, source_ends=sources)
@@ -81,14 +76,12 @@ class InitialLoads:
         return self.poller.build_upstream(Target(topic)).inputs if is_written else []
 
     def _store(self, partition: Partition, load: InitialLoad) -> None:
-        stored = read_initial_load(self.backup.cached_records, partition)
+        stored = read_initial_load(self.backup.store.snapshot, partition)
         if load.source_ends or stored.source_ends:
             ends = sorted(load.source_ends.items())
-            self.backup.replace_record(*build_json_record(get_load_sources_key(partition), ends))
+            self.backup.store.put(kinds.LOAD_SOURCES, partition, ends)
         if load.source_ends or load.end != stored.end:
-            self.backup.replace_record(
-                *build_json_record(get_initial_load_key(partition), load.end)
-            )
+            self.backup.store.put(kinds.INITIAL_LOAD, partition, load.end)
 
     def try_close(self, partition: Partition) -> None:
         """Give an open load its end, once the sources have forwarded their first input."""

@@ -8,6 +8,11 @@ from typing import Any, Final
 from onceflow.decisions.progress.initial_load import InitialLoad
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.compatibility_records import (
+    build_compatibility_records,
+    find_release_history,
+)
+from onceflow.engine.metadata.first_topic_ids import iter_merged_id_records
 from onceflow.engine.metadata.records import Fate, Kind, MetadataRecord
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.store import MetadataRecords
@@ -54,7 +59,7 @@ def select_records_kept_after_retirement(metadata: MetadataRecords) -> MetadataR
 def select_saved_records(metadata: MetadataRecords) -> MetadataRecords:
     """Return the records that belong in a savepoint: those that a restore copies or reads."""
     restored = [each for each in kinds.ALL if each.restore in _RESTORED]
-    return metadata.select(*restored, *_READ_BY_RESTORE)
+    return _add_implied_records(metadata).select(*restored, *_READ_BY_RESTORE)
 
 
 def build_restore_records(
@@ -62,7 +67,9 @@ def build_restore_records(
 ) -> list[MetadataRecord]:
     """Return the records that a restore writes, after those of a reset, in one transaction."""
     fates = _RESTORED if renaming.is_same_app_id else (Fate.COPIED, Fate.MERGED)
+    saved = _add_implied_records(saved)
     copies = [*_iter_copies(saved, [e for e in kinds.ALL if e.restore in fates], renaming)]
+    copies += iter_merged_id_records(saved, target)
     deleted = [each for each in kinds.ALL if each.restore in (Fate.DELETED, Fate.COPIED)]
     return [*{each.key: each for each in (*_build_tombstones(target, deleted), *copies)}.values()]
 
@@ -76,6 +83,16 @@ def find_unfinished_loads(
     """
     ends = saved.scan(kinds.INITIAL_LOAD)
     return sorted(p for p, at in offsets.items() if InitialLoad(ends.get(p, 0)).extends_to(at))
+
+
+def _add_implied_records(metadata: MetadataRecords) -> MetadataRecords:
+    """Store the behaviour that releases before 0.3.0 show only in the records of their workers."""
+    history = find_release_history(metadata)
+    if history is None or history.key_format is None:
+        return metadata
+    return metadata.with_records(
+        build_compatibility_records(history.release, history.source, history.key_format)
+    )
 
 
 def _build_tombstones(

@@ -32,6 +32,8 @@ class MetadataRecords:
         default_factory=dict[Partition, OffsetBackupRecord], hash=False
     )
 
+    __contains__ = None  # Iteration would make every key look absent. Use `get`.
+
     def __len__(self) -> int:
         return len(self._stored)
 

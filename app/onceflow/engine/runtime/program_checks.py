@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
-from onceflow.engine.clients.offset_backup import find_known_topics
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
-from onceflow.engine.clients.upgrade_metadata import find_manifest, infer_manifest
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import find_manifest, infer_manifest
 from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.upgrade.manifest import build_table_definitions, map_value_fields
@@ -74,7 +74,7 @@ async def check_stored_state(components: EngineComponents) -> None:
 
 def _map_pending_topics(components: EngineComponents) -> dict[str, str]:
     """Map each pending topic that the application has used to the changelog of its marks."""
-    known = find_known_topics(components.offset_backup.cached_records)
+    known = components.offset_backup.store.scan(kinds.TOPIC)
     names = sorted(e.removesuffix(PENDING_SUFFIX) for e in known if e.endswith(PENDING_SUFFIX))
     found = {each + PENDING_SUFFIX: f"{each}-finished-changelog" for each in names}
     return {topic: changelog for topic, changelog in found.items() if changelog in known}
@@ -95,8 +95,8 @@ async def check_pending_records(components: EngineComponents) -> None:
 
 
 def _find_stored_tables(components: EngineComponents) -> dict[str, TableDefinition]:
-    metadata = components.offset_backup.cached_records
-    known = find_known_topics(metadata)  # A reset forgets these, but not the manifest.
+    metadata = components.offset_backup.store.snapshot
+    known = metadata.scan(kinds.TOPIC)  # A reset forgets these, but not the manifest.
     manifest = find_manifest(metadata) or infer_manifest(components.app.conf.id, known)
     kept = {*known}.difference(_map_pending_topics(components).values())
     return {name: each for name, each in manifest.tables.items() if each.changelog in kept}

@@ -138,7 +138,7 @@ class QueryService(EpochListener):
         This method also notifies the offset backup that its pending metadata records are now
         committed. Otherwise later transactions would write those records again.
         """
-        self.offset_backup.mark_metadata_committed()
+        self.offset_backup.store.mark_committed()
         self.on_abort(ended)
 
     def on_abort(self, ended: EpochEnded) -> None:

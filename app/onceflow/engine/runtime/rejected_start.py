@@ -20,16 +20,10 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
-from onceflow.engine.clients.changelog_inspection import find_checkpoint
-from onceflow.engine.clients.offset_backup import (
-    OffsetBackup,
-    encode_backup_record,
-    encode_topic_tombstone,
-)
-from onceflow.engine.clients.state_origin_records import find_first_offset
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, TopicCreator
-from onceflow.engine.clients.upgrade_metadata import build_json_record, read_json_record
+from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import StartRejection
 from onceflow.engine.stores.topic_id_check import read_pinned_topics, unpin_topics
 from onceflow.environment import env
@@ -51,8 +45,6 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-_REJECTED: Final = Partition("rejected start", 0)
-_RELEASED: Final = "released "
 
 _WRITE_S_MAX: Final = 3.0
 """How long the record of a rejection may delay the exit."""
@@ -91,7 +83,7 @@ class RejectedStartCleaner:
             {name: count for name, count in counts.items() if name in own},
             {name: count for name, count in read.items() if name not in own},
         )
-        record = encode_backup_record(*build_json_record(_REJECTED, rejection))
+        record = kinds.REJECTED_START.encode(None, rejection)
         with suppress(OnceflowError):  # The worker must still report the rejection.
             clients.factories.send_record(
                 clients.config, Partition(backup.topic, 0), record, _WRITE_S_MAX
@@ -99,7 +91,7 @@ class RejectedStartCleaner:
 
     async def release_unused_topics(self, growth: PartitionGrowthGuard) -> None:
         """Release changed inputs, and tell the `TopicCreator` which topics it may replace."""
-        rejection = read_json_record(self.offset_backup.cached_records, _REJECTED, StartRejection)
+        rejection = self.offset_backup.store.get(kinds.REJECTED_START)
         if rejection is None:
             return
         self._unpin_released_topics()
@@ -127,7 +119,7 @@ class RejectedStartCleaner:
 
     async def _find_never_written(self, topics: Sequence[TopicDescription]) -> set[str]:
         """Return the names of the empty topics, without those that have lost their records."""
-        known, metadata = self.offset_backup.known_topics, self.offset_backup.cached_records
+        known, metadata = self.offset_backup.known_topics, self.offset_backup.store.snapshot
         partitions = [
             Partition(each.name, number)
             for each in topics
@@ -147,7 +139,10 @@ class RejectedStartCleaner:
         return {each.topic for each in partitions} - {
             each.topic
             for each in partitions
-            if ends[each] or ((checkpoint := find_checkpoint(metadata, each)) and checkpoint.offset)
+            if ends[each]
+            or (
+                (checkpoint := metadata.get(kinds.CHANGELOG_CHECKPOINT, each)) and checkpoint.offset
+            )
         }
 
     async def _is_unchanged(self, topic: TopicDescription) -> bool:
@@ -162,10 +157,10 @@ class RejectedStartCleaner:
         known = self.offset_backup.known_topics.get(topic.name)
         if known is None or known.partition_count != before or topic.partition_count == before:
             return False
-        metadata = self.offset_backup.cached_records
+        metadata = self.offset_backup.store.snapshot
         return all(
-            at.offset == find_first_offset(metadata, each)
-            for each, at in metadata.items()
+            at.offset == metadata.get(kinds.FIRST_OFFSET, each)
+            for each, at in metadata.scan(kinds.POSITION).items()
             if each.topic == topic.name
         )
 
@@ -241,12 +236,10 @@ class RejectedStartCleaner:
 
     async def _release(self, name: str, topic_id: str, count: int) -> None:
         log.info(LogEvent.TOPIC_RELEASED, topic=name, partitions=count)
-        released = encode_backup_record(
-            Partition(f"{_RELEASED}{name} {topic_id}", count),
-            OffsetBackupRecord("", 0, "", is_last=False),
-        )
+        identity = RecordedTopicIdentity(topic_id, count)
+        released = kinds.RELEASED_TOPIC.encode((name, identity), value=True)
         topic = self.offset_backup.topic
-        for key, value in (released, encode_topic_tombstone(name)):
+        for key, value in (released, kinds.TOPIC.encode(name, None)):
             await self.clients.get_plain_producer(topic).send(topic, value, key, 0)
         await self._read_releases()
 
@@ -261,10 +254,10 @@ class RejectedStartCleaner:
                 return
 
     def _unpin_released_topics(self) -> None:
-        directory, metadata = self.stores.directory, self.offset_backup.cached_records
+        directory, metadata = self.stores.directory, self.offset_backup.store.snapshot
         released = [
             name
-            for name, (topic_id, count) in read_pinned_topics(directory).items()
-            if Partition(f"{_RELEASED}{name} {topic_id}", count) in metadata
+            for name, pinned in read_pinned_topics(directory).items()
+            if metadata.get(kinds.RELEASED_TOPIC, (name, RecordedTopicIdentity(*pinned)))
         ]
         unpin_topics(directory, released)

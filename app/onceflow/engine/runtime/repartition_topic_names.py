@@ -34,7 +34,8 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
-from onceflow.engine.clients.upgrade_metadata import find_stored_edges
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import find_stored_edges
 from onceflow.engine.runtime.repartition_name_conflict import (
     has_unprocessed_records,
     list_assigned_topics,
@@ -157,7 +158,8 @@ async def _are_superseded(
     in_use = both & list_assigned_topics(group.members if group else ())
     if not in_use and without_id.intersection(known):
         backup = OffsetBackup(app_id, clients, components.topic_creator)
-        backed_up = [key.topic for key in await backup.read_stable_metadata() if key.topic in both]
+        positions = (await backup.read_stable_metadata()).scan(kinds.POSITION)
+        backed_up = [key.topic for key in positions if key.topic in both]
         in_use = {*backed_up[-1:]}
     return bool(in_use & without_id) and not await has_unprocessed_records(clients, with_id)
 
@@ -230,7 +232,7 @@ def load_stored_topology(components: EngineComponents) -> None:
         with suppress(ConfigError):  # A command may have fewer ACLs than the workers.
             if await clients.admin.describe_topics([backup.topic]):
                 await backup.read_stable_metadata()
-        components.graph.add_stored_edges(find_stored_edges(backup.cached_records))
+        components.graph.add_stored_edges(find_stored_edges(backup.store.snapshot))
         await components.compatibility.load()
         with suppress(ConfigError):
             await choose_stream_topic_names(components, backup.known_topics)

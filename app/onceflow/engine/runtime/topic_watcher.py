@@ -157,7 +157,7 @@ class TopicChangeWatcher:
         if backup.is_enabled:
             await backup.refresh()
             self.pause(backup.paused_agents)
-            self.compatibility.compare_with_stored(backup.cached_records)
+            self.compatibility.compare_with_stored(backup.store.snapshot)
             self.key_quoting.check_format_conflict()
 
     async def _describe_required_topics(self, names: set[str]) -> dict[str, TopicDescription]:

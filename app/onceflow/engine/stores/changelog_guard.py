@@ -27,8 +27,9 @@ from onceflow.decisions.changelog_loss import (
     RecordFingerprint,
     build_loss_error,
 )
-from onceflow.engine.clients.changelog_inspection import encode_changelog_record, find_checkpoint
-from onceflow.engine.clients.offset_backup import IDLE_CHECK_S, BackupRecord, OffsetBackup
+from onceflow.engine.clients.offset_backup import IDLE_CHECK_S, OffsetBackup
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
@@ -130,7 +131,7 @@ class ChangelogGuard:
         """Raise `DataAtRisk` if a changelog partition has lost its oldest records."""
         inspector = await self.stores.create_inspector()
         marks = await self.clients.admin.fetch_watermarks([partition])
-        statuses = await inspector.fetch_statuses(marks, self.offset_backup.cached_records)
+        statuses = await inspector.fetch_statuses(marks, self.offset_backup.store.snapshot)
         if statuses[partition].has_lost_head:
             raise build_loss_error(self.context.app.conf.id, {partition: ChangelogLoss.HEAD})
 
@@ -192,7 +193,7 @@ class ChangelogGuard:
         if self._stopping is not None:
             await asyncio.shield(self._stopping)
 
-    def build_checkpoint_records(self, numbers: Collection[int]) -> Iterator[BackupRecord]:
+    def build_checkpoint_records(self, numbers: Collection[int]) -> Iterator[MetadataRecord]:
         """Yield the changed checkpoints for a transaction. This runs on the transaction thread.
 
         ``numbers`` are the partitions whose offsets the transaction backs up. Timers and upgrades
@@ -202,7 +203,7 @@ class ChangelogGuard:
             self._published_s = env.monotonic()
         elif not numbers:
             return
-        recorded = self.offset_backup.cached_records
+        recorded = self.offset_backup.store.snapshot
         due = {p: each for p, each in [*self.owned.items()] if is_due or p.number in numbers}
         # A global table that another program writes may have no task that records checkpoints.
         counts = {*self.context.topology.partition_counts.values()}
@@ -213,8 +214,8 @@ class ChangelogGuard:
             if sizes[partition.topic] not in counts and (is_due or 0 in numbers)
         }
         for partition, stored in due.items():
-            if stored.checkpoint != find_checkpoint(recorded, partition):
-                yield encode_changelog_record(partition, stored.checkpoint)
+            if stored.checkpoint != recorded.get(kinds.CHANGELOG_CHECKPOINT, partition):
+                yield kinds.CHANGELOG_CHECKPOINT.encode(partition, stored.checkpoint)
 
     def _stop_worker(self, partition: Partition, checkpoint: ChangelogCheckpoint) -> None:
         self._lost[partition] = checkpoint
@@ -236,13 +237,13 @@ class ChangelogGuard:
     async def _publish(self, checkpoints: Mapping[Partition, ChangelogCheckpoint]) -> None:
         """Write checkpoints to the offset backup topic, outside of a transaction."""
         if checkpoints and self.offset_backup.is_enabled:
-            records = [encode_changelog_record(*each) for each in checkpoints.items()]
+            records = [kinds.CHANGELOG_CHECKPOINT.encode(*each) for each in checkpoints.items()]
             try:
                 await self.clients.retry_transient_errors(partial(self._send, records))
             except OnceflowError as error:  # The worker must still stop for the loss.
                 self.context.transient_errors.record(error)
 
-    async def _send(self, records: list[BackupRecord]) -> None:
+    async def _send(self, records: list[MetadataRecord]) -> None:
         topic = self.offset_backup.topic
         producer = self.clients.get_plain_producer(topic)
         await asyncio.gather(*(producer.send(topic, value, key, 0) for key, value in records))

@@ -11,13 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.dataflow import CALLBACK, STREAM, Access, Edge, EdgeOrigin
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    build_edge_record,
-    find_stored_edges,
-)
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_stored_edges
 
 if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -43,8 +41,8 @@ class EdgeObserver:
 
     def load(self) -> None:
         """Adopt the edges from this worker's last read of the manifest."""
-        if self._loaded is not self._backup.cached_records:
-            self._loaded = self._backup.cached_records
+        if self._loaded is not self._backup.store.snapshot:
+            self._loaded = self._backup.store.snapshot
             self._graph.add_stored_edges(find_stored_edges(self._loaded))
 
     def observe(self, edge: Edge) -> None:
@@ -94,4 +92,4 @@ class EdgeObserver:
             edge, origin, at_ms, self._graph.expected.declarations.get(edge.processor)
         )
         self._graph.add_stored_edges([stored])
-        self._backup.edge_records |= {encode_backup_record(*build_edge_record(stored))}
+        self._backup.store.put(kinds.EDGE, stored.key, stored)

@@ -14,23 +14,18 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-import orjson
-
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.dataflow import AGENT, STREAM, Access, Edge, find_transitive_closure
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, get_topic_plans
+from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.topology.agent_inspection import get_topic_names
-from onceflow.ids import Partition
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.topology.dataflow_graph import DataflowGraph, TableAndAggregateProvider
-
-_PREFIX: Final = "partitioned "
 
 
 @dataclass(eq=False)
@@ -55,8 +50,7 @@ class PartitionDependence:
             for each in self._iter_expected_accesses()
         ):
             processor = AGENT + agent if agent else STREAM + found.topic
-            key = Partition(_PREFIX + orjson.dumps([*found, processor]).decode(), 0)
-            self.offset_backup.replace_record(key, OffsetBackupRecord("", 0, "", is_last=False))
+            self.offset_backup.store.put(kinds.PARTITION_ACCESS, (found, processor), value=True)
         return True
 
     def find_dependent_state(self, topic: str, before: int, counts: Mapping[str, int]) -> list[str]:
@@ -128,11 +122,9 @@ class PartitionDependence:
 
     def _iter_stored_accesses(self) -> Iterator[PartitionAccess]:
         edges = self.graph.map_edges_to_origins()
-        for name, _ in self.offset_backup.cached_records:
-            if name.startswith(_PREFIX):
-                topic, access, target, processor = orjson.loads(name.removeprefix(_PREFIX))
-                if Edge(processor, Access.READS, topic) in edges:
-                    yield PartitionAccess(topic, Access(access), target)
+        for found, processor in self.offset_backup.store.scan(kinds.PARTITION_ACCESS):
+            if Edge(processor, Access.READS, found.topic) in edges:
+                yield found
 
 
 def _list_accesses(topics: Iterable[str], access: Access, table: str) -> list[PartitionAccess]:

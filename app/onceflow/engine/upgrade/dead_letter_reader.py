@@ -1,7 +1,7 @@
 """Reads the dead-letter queues of all application versions during a blue/green upgrade.
 
 The standby version skips the input records that an active version dead-lettered. The rules are in
-`clients.cross_version_dead_letters`.
+`metadata.cross_version_dead_letters`.
 """
 
 from __future__ import annotations
@@ -13,24 +13,23 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
-from onceflow.engine.clients.cross_version_dead_letters import (
-    AgentNames,
-    DeadLetterLocation,
-    ObsoleteDeadLetters,
-    find_former_versions,
-    iter_retired_dead_letters,
-    select_records_kept_after_retirement,
-)
-from onceflow.engine.clients.offset_backup import apply_backup_records
-from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
-from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState, find_version_info
+from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
 from onceflow.engine.clients.worker_context import (
     WorkerContext,
     dead_letter_topic_name,
     offset_backup_topic_name,
 )
 from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.cross_version_dead_letters import (
+    AgentNames,
+    ObsoleteDeadLetters,
+    iter_retired_dead_letters,
+)
+from onceflow.engine.metadata.fates import select_records_kept_after_retirement
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_manifest, find_version_info
+from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, poll_until_end
 from onceflow.kafka.records import RecordRun
@@ -58,12 +57,14 @@ class AppVersionHistoryEntry(NamedTuple):
 
 
 async def _read_version_metadata(clients: KafkaClients, version: str) -> MetadataRecords:
-    topic, metadata = offset_backup_topic_name(version), dict[Partition, OffsetBackupRecord]()
+    topic, metadata = offset_backup_topic_name(version), NO_METADATA
+
+    def apply(run: RecordRun) -> None:
+        nonlocal metadata
+        metadata = metadata.with_runs([run])
+
     if topic in await clients.admin.describe_topics([topic]):
-        start = {Partition(topic, 0): LOG_START}
-        await asyncio.to_thread(
-            _read_to_end, clients, start, lambda run: apply_backup_records(metadata, run)
-        )
+        await asyncio.to_thread(_read_to_end, clients, {Partition(topic, 0): LOG_START}, apply)
     return metadata
 
 
@@ -86,7 +87,7 @@ def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, Agent
     Agents may have been renamed since then, so each version comes with a map of its agents'
     names: ``{version id: {name in that version: current name}}``.
     """
-    info, former = find_version_info(metadata), find_former_versions(metadata)
+    info, former = find_version_info(metadata), metadata.scan(kinds.FORMER_VERSION)
     if info.after:  # Release 0.1.3 records only the direct predecessor.
         former.setdefault(info.after, {old: new for new, old in info.renamed.items()})
     return former
@@ -202,7 +203,7 @@ class StandbySkippedRecordTracker:
         If any of these change, all dead-letter queues are read again.
         """
         self._failures: list[DeadLetterLocation] = []
-        self._inherited: MetadataRecords = {}
+        self._inherited = NO_METADATA
         """A cache of the permanent metadata records of inactive application versions.
 
         Permanent records never change, and are kept even after their version is deleted.
@@ -236,7 +237,7 @@ class StandbySkippedRecordTracker:
             )
         new = await self._active.read_new_dead_letters()
         self._failures += new
-        permanent = {**self._inherited, **select_records_kept_after_retirement(other_metadata)}
+        permanent = self._inherited | select_records_kept_after_retirement(other_metadata)
         if permanent != self._permanent_records:
             self._permanent_records, self._upgrade.left_out = permanent, {}
             new = [*self._failures, *iter_retired_dead_letters(permanent)]
@@ -260,7 +261,7 @@ class StandbySkippedRecordTracker:
         read = partial(_read_version_metadata, clients)
         relatives = await read_version_history(read, other, other_metadata, upgrade.names)
         failures: list[DeadLetterLocation] = []
-        inherited: dict[Partition, OffsetBackupRecord] = {}
+        inherited = NO_METADATA
         for name in [each for each in relatives if each != other]:
             failures += await DeadLetterReader(clients, name).read_new_dead_letters()
             inherited |= select_records_kept_after_retirement(relatives[name].metadata)

@@ -12,14 +12,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
-from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import MetadataRecord, build_standby_plan_record
-from onceflow.engine.clients.upgrade_role_enforcement import (
-    WorkerUpgradeReport,
-    build_report_record,
-)
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.values import WorkerUpgradeReport
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_errors
 from onceflow.engine.stores.changelog_flush import produce_record_with_retry
 from onceflow.errors import ConfigError, StaleAttempt, Unreachable
@@ -276,7 +273,7 @@ class StandbyEpochListener(EpochListener):
         """
         plan = self._upgrade.plan
         if self._encoded is None or self._encoded[0] is not plan:
-            self._encoded = plan, build_standby_plan_record(plan)
+            self._encoded = plan, kinds.STANDBY_PLAN.encode(None, plan)
         return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
     async def seal(self, transaction: TxnProducerProtocol) -> list[CopiedChangelogRecords]:
@@ -297,7 +294,7 @@ class StandbyEpochListener(EpochListener):
         if self._is_plan_unpublished():
             self._publishing = self._build_plan_records()
             records += self._publishing
-        for key, value in [encode_backup_record(*record) for record in records]:
+        for key, value in records:
             await produce_record_with_retry(
                 transaction, self.offset_backup.topic, value, key, partition=0
             )
@@ -334,9 +331,7 @@ class StandbyEpochListener(EpochListener):
         if self._is_reporting:
             self._report = self.build_progress_report()
             name = self.context.settings.worker_id or self.context.incarnation
-            self.offset_backup.report = encode_backup_record(
-                *build_report_record(name, self._report)
-            )
+            self.offset_backup.store.put_once(kinds.UPGRADE_REPORT, name, self._report)
 
     def before_table_changes_cleared(self) -> None:
         """Do the bookkeeping of a blue/green upgrade after a commit.

@@ -17,12 +17,12 @@ from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, Upgra
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.upgrade_role_enforcement import (
-    find_version_info,
-    find_worker_reports,
     map_renamed_tables_and_agents,
     merge_closed_windows,
 )
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import find_version_info, find_worker_reports
 from onceflow.engine.upgrade.dead_letter_reader import StandbySkippedRecordTracker
 from onceflow.ids import Offset, Partition, TaskId
 from onceflow.kafka.committed_offsets import (
@@ -35,9 +35,9 @@ from onceflow.limits import OFFSETS_S_MAX
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.upgrade_metadata import MetadataRecords
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.metadata.store import MetadataRecords
     from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -141,7 +141,7 @@ class PeerVersionTracker:
             await self._skipped_records.refresh(role.other, other_metadata)
         topics = {partition.topic for partition in committed}
         starts = await self._fetch_log_starts()
-        self.planner.update_plan(role, self.offset_backup.cached_records, other_metadata, topics)
+        self.planner.update_plan(role, self.offset_backup.store.snapshot, other_metadata, topics)
         upgrade.active_positions = starts | {
             partition: _build_active_version_position(at, other_metadata, partition)
             for partition, at in committed.items()
@@ -239,7 +239,7 @@ class PeerVersionTracker:
 def _build_active_version_position(
     at: OffsetAndMetadata, metadata: MetadataRecords, partition: Partition
 ) -> ActiveVersionPosition:
-    marker, backup = parse_marker(at.metadata), metadata.get(partition)
+    marker, backup = parse_marker(at.metadata), metadata.get(kinds.POSITION, partition)
     watermark_ms = None if marker is None or marker.clock is None else marker.clock.clock_ms
     return ActiveVersionPosition(
         Offset(at.offset or 0), watermark_ms, None if backup is None else backup.delay_ms

@@ -27,17 +27,17 @@ from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
     resolve_source_table_name,
 )
-from onceflow.engine.clients.offset_backup import find_known_topics
 from onceflow.engine.clients.topic_creation import outbox_topic_name
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
+from onceflow.engine.delivery.two_phase_participants import collect_sinks
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.upgrade_records import (
     find_deactivation,
     find_manifest,
     find_standby_plan,
+    find_version_info,
     infer_manifest,
 )
-from onceflow.engine.clients.upgrade_role_enforcement import find_version_info
-from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.engine.upgrade.manifest import (
     build_dataflow_processors,
     build_table_definitions,
@@ -152,7 +152,7 @@ class StandbyPlanner:
         own = {
             str(source.changelog_topic_name) for source in self._state_registry.list_state_sources()
         }
-        if shared := sorted(own & find_known_topics(metadata).keys()):
+        if shared := sorted(own & metadata.scan(kinds.TOPIC).keys()):
             raise ConfigError(
                 f"{self._app_id} would write changelog records to {', '.join(shared)}, which "
                 f"{other} also uses, and corrupt the state of both versions. No records were "
@@ -257,7 +257,7 @@ class StandbyPlanner:
                 f"processed. First restart the workers of {other} on this release; a rolling "
                 "restart is enough. See 'onceflow docs blue-green'."
             )
-        return infer_manifest(other, find_known_topics(metadata))
+        return infer_manifest(other, metadata.scan(kinds.TOPIC))
 
     def _build_version_pair(self, other: str, metadata: MetadataRecords) -> UpgradeVersionPair:
         upgrade, theirs = self._upgrade, find_version_info(metadata)

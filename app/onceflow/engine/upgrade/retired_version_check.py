@@ -11,9 +11,9 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.cross_version_dead_letters import find_retired_versions
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.upgrade_metadata import MetadataRecords
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.errors import ConfigError
 from onceflow.ids import POSITIONS_SUFFIX
 
@@ -30,7 +30,7 @@ def strip_version_suffix(app_id: str) -> str:
 
 def check_not_retired(app_id: str, metadata: MetadataRecords) -> None:
     """Raise a ConfigError if these metadata records list the application id as retired."""
-    if active := find_retired_versions(metadata).get(app_id):
+    if active := metadata.get(kinds.RETIRED_VERSION, app_id):
         raise ConfigError(
             f"{app_id} was removed by 'onceflow upgrade finish' when {active} was the active "
             "version, and its application id cannot be used again: its state is gone, and it "
@@ -62,7 +62,7 @@ async def read_version_metadata(
     """Return a version's metadata records, if any, without waiting for open transactions."""
     backup = OffsetBackup(version, clients, topic_creator)
     exists = await clients.admin.describe_topics([backup.topic])
-    return await backup.read_stable_metadata() if exists else {}
+    return await backup.read_stable_metadata() if exists else NO_METADATA
 
 
 async def check_new_id_not_retired(
@@ -80,7 +80,7 @@ async def check_new_id_not_retired(
     for version in sorted(
         {*await find_sibling_versions(context, clients), context.settings.predecessor} - {""}
     ):
-        metadata: MetadataRecords = {}
+        metadata = NO_METADATA
         with suppress(ConfigError):  # The ACLs need not cover other applications.
             metadata = await read_version_metadata(clients, topic_creator, version)
         check_not_retired(str(context.app.conf.id), metadata)

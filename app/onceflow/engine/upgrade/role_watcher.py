@@ -23,15 +23,12 @@ from onceflow.decisions.upgrade.cutover import (
     UpgradeRole,
     UpgradeStage,
 )
-from onceflow.engine.clients.upgrade_metadata import find_manifest
-from onceflow.engine.clients.upgrade_role_enforcement import (
-    AppVersionInfo,
-    find_role,
-    find_version_info,
-)
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
+from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_version_info
+from onceflow.engine.metadata.values import AppVersionInfo
 from onceflow.engine.upgrade.dead_letter_reader import load_version_history
 from onceflow.engine.upgrade.manifest import expand_renames
 from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
@@ -57,12 +54,12 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.upgrade_metadata import MetadataRecords
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.metadata.store import MetadataRecords
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -134,7 +131,7 @@ class UpgradeRoleWatcher:
 
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
-        self._peer_metadata: MetadataRecords = {}
+        self._peer_metadata = NO_METADATA
         self._ends: Mapping[Partition, int] = {}
         self._changed_s = float("-inf")
         self._poll_lock = asyncio.Lock()
@@ -154,7 +151,7 @@ class UpgradeRoleWatcher:
         backup, after = self.offset_backup, self.context.settings.predecessor
         topics = [backup.topic, *([offset_backup_topic_name(after)] if after else [])]
         found = await self.clients.admin.describe_topics(topics)
-        metadata: MetadataRecords = {}
+        metadata = NO_METADATA
         if backup.topic in found:
             metadata = await backup.read_stable_metadata()
             if after or find_role(metadata).other:
@@ -193,14 +190,14 @@ class UpgradeRoleWatcher:
         result instead of an error.
         """
         if not role.other:
-            return {}
+            return NO_METADATA
         backup = self.peer.get_offset_backup(role.other)
         if role.stage is not UpgradeStage.ACTIVE:
             return await self._retry_while_offsets_pending(backup.read_metadata)
         with suppress(ConfigError):
             if await self.clients.admin.describe_topics([backup.topic]):
                 return await backup.read_stable_metadata()
-        return {}
+        return NO_METADATA
 
     def _check_can_replace_predecessor(self, after: str, *, has_predecessor: bool) -> None:
         app_id = self.context.app.conf.id
@@ -442,7 +439,7 @@ class UpgradeRoleWatcher:
         own = str(self.context.app.conf.id)
         config, manifest = (
             self.clients.config,
-            find_manifest(self.offset_backup.cached_records),
+            find_manifest(self.offset_backup.store.snapshot),
         )
         try:
             with await asyncio.to_thread(

@@ -44,13 +44,11 @@ from onceflow.engine.clients.changelog_inspection import (
     compute_trusted_for_ms,
 )
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecord,
-    build_copy_position_record,
-    find_copy_position,
-)
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.upgrade_records import find_copy_position
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.changelog_follower import ChangelogFollower
 from onceflow.environment import env
@@ -307,7 +305,7 @@ class UpgradeTableCopier(EpochListener):
             if copy is not None and self.tasks.get(copy.task.id) is copy.task:
                 position = copy.position if copy.clearing_from is None else None
             else:
-                position = find_copy_position(self.offset_backup.cached_records, source, period)
+                position = find_copy_position(self.offset_backup.store.snapshot, source, period)
             if end and (position is None or position.offset < end):
                 return False
         return True
@@ -346,7 +344,7 @@ class UpgradeTableCopier(EpochListener):
         inspector, statuses = await self._inspect_sources(copies)
         configs = await self.clients.features.fetch_topic_configs(names)
         recorded = {
-            each: find_copy_position(self.offset_backup.cached_records, each.source, period)
+            each: find_copy_position(self.offset_backup.store.snapshot, each.source, period)
             for each in copies
         }
         for copy in copies:
@@ -530,7 +528,7 @@ class UpgradeTableCopier(EpochListener):
                 tables.setdefault(copy.table, table).rows[copy.source.number] = rows
         recorded = [each for each in self._sealed if each.is_recorded]
         return [*tables.values()], [
-            build_copy_position_record(each.copy.source, each.position) for each in recorded
+            kinds.COPY_POSITION.encode(each.copy.source, each.position) for each in recorded
         ]
 
     def _find_keys_to_clear(self, copy: _ChangelogPartitionCopy) -> list[bytes]:

@@ -29,15 +29,15 @@ import orjson
 
 from onceflow.decisions.event_time.window_closing_rules import compute_closed_window_bounds
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
-from onceflow.engine.clients.cross_version_dead_letters import (
-    ObsoleteDeadLetters,
-    get_shadow_replay_id,
-)
-from onceflow.engine.clients.offset_backup import find_known_topics
-from onceflow.engine.clients.upgrade_metadata import find_manifest, find_standby_plan
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.failures import dead_letters as named
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.cross_version_dead_letters import (
+    ObsoleteDeadLetters,
+    get_shadow_replay_id,
+)
+from onceflow.engine.metadata.upgrade_records import find_manifest, find_standby_plan
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import (
     EdgeKind,
@@ -208,7 +208,7 @@ class RedriveVersionRouter:
     - The record failed in shadow mode, where output is suppressed.
     - The dead letter comes from a sink.
 
-    See `engine.clients.cross_version_dead_letters`.
+    See `engine.metadata.cross_version_dead_letters`.
     """
 
     family: AppVersionFamily
@@ -270,7 +270,7 @@ class RedriveVersionRouter:
 
     @cached_property
     def _topics_by_version(self) -> dict[str, dict[str, RecordedTopicIdentity]]:
-        return {name: find_known_topics(metadata) for name, metadata in self.family.notes.items()}
+        return {name: metadata.scan(kinds.TOPIC) for name, metadata in self.family.notes.items()}
 
     def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
         """Return the dead letter with ``origin`` set to the topic to replay it into.

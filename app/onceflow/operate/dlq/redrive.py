@@ -31,13 +31,13 @@ from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.adapter.faust_settings import resolve_replication_factor
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.topic_creation import max_safe_record_age_ms
-from onceflow.engine.clients.upgrade_role_enforcement import find_role
 from onceflow.engine.execution.output_timestamp_policy import (
     EventTimeHeader,
     prepare_resend_time,
     strip_time_header,
 )
 from onceflow.engine.failures.dead_letters import READERS, add_readers_header
+from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.errors import ConfigError, DataAtRisk, TopologyError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin

@@ -21,12 +21,10 @@ from onceflow.decisions.changelog_loss import (
 )
 from onceflow.engine.clients.changelog_inspection import (
     ChangelogInspector,
-    encode_changelog_record,
-    find_checkpoint,
 )
-from onceflow.engine.clients.offset_backup import find_known_topics
-from onceflow.engine.clients.upgrade_metadata import MetadataRecords
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -89,7 +87,7 @@ async def survey_changelogs(app: Any, topic: str | None = None) -> ChangelogSurv
     # Files and metadata are read before the end offsets, which running workers advance.
     directories = find_store_directories(app)
     files = {path: read_checkpoints(path) for each in directories for path in each.glob("*-*")}
-    metadata: MetadataRecords = {}
+    metadata = NO_METADATA
     with suppress(ConfigError):  # A command may have fewer ACLs than the workers.
         if sources and await admin.describe_topics([backup.topic]):
             metadata = await backup.read_stable_metadata()
@@ -124,7 +122,7 @@ async def add_repairs_to_reset_plan(app: Any, plan: ResetPlan) -> ResetPlan:
         return plan
     survey = await survey_changelogs(app)
     records = [
-        encode_changelog_record(partition, start_next_generation(survey.statuses[partition]))
+        kinds.CHANGELOG_REPAIR.encode(partition, start_next_generation(survey.statuses[partition]))
         for partition in survey.list_possible_losses()
     ]
     return replace(plan, notes=[*plan.notes, *records])
@@ -142,13 +140,14 @@ async def block_reset_if_kept_tables_are_lost(
     if plan.tables is not TableResetMode.KEPT or not empty:
         return plan
     survey = await survey_changelogs(app)
-    known = find_known_topics(survey.metadata)
+    known = survey.metadata.scan(kinds.TOPIC)
     losses = {
         partition: ChangelogLoss.TOPIC
         for topic in known.keys() & empty
         for partition in (Partition(topic, n) for n in range(known[topic].partition_count))
         if partition not in survey.statuses or survey.statuses[partition].is_recreated
-        if (checkpoint := find_checkpoint(survey.metadata, partition)) and checkpoint.offset
+        if (checkpoint := survey.metadata.get(kinds.CHANGELOG_CHECKPOINT, partition))
+        and checkpoint.offset
     }
     if not losses:
         return plan

@@ -15,10 +15,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogLoss, RecordFingerprint
-from onceflow.engine.clients.changelog_inspection import encode_changelog_record
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
-from onceflow.engine.clients.offset_backup import encode_topic_tombstone
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.topic_id_check import unpin_topics
 from onceflow.engine.tables.row_decoders import create_row_decoder
@@ -92,12 +91,12 @@ class _Rewriter:
 
     def record_losses(self, repairs: Iterable[PartitionRepair], recreated: Iterable[str]) -> None:
         records: list[_Row] = [
-            encode_changelog_record(each.partition, each.checkpoint)
+            kinds.CHANGELOG_CHECKPOINT.encode(each.partition, each.checkpoint)
             for each in repairs
             # A worker whose store has the deleted head may go on until the repair begins.
             if each.source or each.checkpoint.loss is not ChangelogLoss.HEAD
         ]
-        records += map(encode_topic_tombstone, sorted(recreated))
+        records += [kinds.TOPIC.encode(name, None) for name in sorted(recreated)]
         if records:
             self._write(OutgoingRecord(self.backup_topic, 0, *each) for each in records)
 
@@ -140,8 +139,10 @@ class _Rewriter:
             offset = self.writer.produce_and_get_offsets([last])[0] + 1
             record = RecordFingerprint.of(last.key, last.value, wall_ms())
         new = ChangelogCheckpoint(done.topic_id, offset, record, done.log_start, done.generation)
-        for each in (done, new):
-            key, value = encode_changelog_record(repair.partition, each)
+        for key, value in (
+            kinds.CHANGELOG_REPAIR.encode(repair.partition, done),
+            kinds.CHANGELOG_CHECKPOINT.encode(repair.partition, new),
+        ):
             yield OutgoingRecord(self.backup_topic, 0, key, value)
 
     def _write(self, records: Iterable[OutgoingRecord | OutgoingPartitionBatch]) -> None:

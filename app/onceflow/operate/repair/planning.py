@@ -25,8 +25,9 @@ from onceflow.decisions.changelog_loss import (
     may_miss_tombstones,
 )
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
-from onceflow.engine.clients.changelog_inspection import compute_trusted_for_ms, find_checkpoint
+from onceflow.engine.clients.changelog_inspection import compute_trusted_for_ms
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import DataAtRisk, TaskCorrupted
 from onceflow.ids import Incarnation, Partition
@@ -137,7 +138,10 @@ async def plan_repairs(app: Any, accepted: RepairSource | None) -> list[Partitio
         copies: dict[Partition, ChangelogCopy] = {}
         for partition, table in _read_local_tables(app, survey, directory):
             local[partition].append(table)
-            status, recorded = statuses[partition], find_checkpoint(survey.metadata, partition)
+            status, recorded = (
+                statuses[partition],
+                survey.metadata.get(kinds.CHANGELOG_CHECKPOINT, partition),
+            )
             if table.topic_id == status.topic_id:
                 copies[partition] = table.copy
             elif recorded and recorded.topic_id == table.topic_id and status.repair is None:
@@ -146,7 +150,10 @@ async def plan_repairs(app: Any, accepted: RepairSource | None) -> list[Partitio
         losses |= await survey.inspector.find_losses(unchecked, copies)
     repairs: list[PartitionRepair] = []
     for partition, loss in sorted(losses.items()):
-        status, recorded = statuses[partition], find_checkpoint(survey.metadata, partition)
+        status, recorded = (
+            statuses[partition],
+            survey.metadata.get(kinds.CHANGELOG_CHECKPOINT, partition),
+        )
         last = {owner for each, owner in owners.items() if each.number == partition.number}
         store, checkpoint = _choose_store(status, loss, recorded, local[partition], last)
         trusted_for_ms = compute_trusted_for_ms(configs.get(partition.topic, {}))

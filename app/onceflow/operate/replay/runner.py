@@ -33,11 +33,12 @@ from onceflow.decisions.replay_checkpoints import (
     match_recorded_watermarks,
     plan_replay_steps,
 )
-from onceflow.engine.clients.record_id_prefixes import find_first_topic_ids, set_record_id_prefixes
+from onceflow.engine.clients.record_id_prefixes import set_record_id_prefixes
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.intake.initial_loads import read_initial_load
+from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms

@@ -30,7 +30,7 @@ from itertools import chain
 from typing import Any
 from uuid import uuid4
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.rescale_plan import (
     PartitionCopyProgress,
     RescaleStage,
@@ -45,6 +45,7 @@ from onceflow.engine.clients.rescale_state_storage import (
     encode_rescale_state,
 )
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.metadata.fates import build_rescale_tombstones
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
 from onceflow.engine.tables.row_decoders import create_row_decoder
@@ -91,7 +92,6 @@ from onceflow.operate.reset.planning import (
     DuplicatedOutputs,
     PreservedOffsetMetadata,
     ResetPlan,
-    StoppedAppState,
     TableResetMode,
     strip_offset_guard,
 )
@@ -209,10 +209,12 @@ class RescaleExecutor:
             guard = replace(guard, plan=self._build_final_plan())
             if not writer.holds_transactional_id:
                 take_over_reset_transactional_id(writer, guard)
+            outdated = build_rescale_tombstones(self.facts.state.metadata)
             done, preserved = self._update_progress_record(ended), guard.plan.stays
             writer.write(
                 [
                     *build_offset_backup_records(guard.plan, lambda each: preserved[each].marker),
+                    *(OutgoingRecord(self.backup_topic, 0, *each) for each in outdated),
                     done,
                 ]
             )
@@ -319,17 +321,20 @@ class RescaleExecutor:
             grown = self.facts.topics[name]
             for number in range(grown.before):
                 partition = Partition(name, number)
-                last = _get_offset_without_guard(state, partition)
+                last, backup = state.committed[partition], state.kept.get(partition)
+                # An interrupted rescale may have left its guard in the metadata.
+                offset, text = last.offset or 0, strip_offset_guard(last.metadata)
+                tables = None if backup is None else backup.tables
                 moves.append(
                     CommittedOffsetChange(
-                        partition, last.offset, self._get_resume_offset(partition, last.offset)
+                        partition, offset, self._get_resume_offset(partition, offset)
                     )
                 )
-                preserved[partition] = PreservedOffsetMetadata(last.metadata, last.tables)
-                marker = parse_marker(last.metadata)
+                preserved[partition] = PreservedOffsetMetadata(text, tables)
+                marker = parse_marker(text)
                 begun = "" if marker is None else replace(marker, attempts=0, sort=None).encode()
                 for other in range(number + grown.before, grown.count, grown.before):
-                    preserved[Partition(name, other)] = PreservedOffsetMetadata(begun, last.tables)
+                    preserved[Partition(name, other)] = PreservedOffsetMetadata(begun, tables)
         new = sorted(each for each in preserved if each.number >= self.plan.before)
         starts = asyncio.run(self._fetch_log_starts(new))
         for each in new:
@@ -420,7 +425,7 @@ class RescaleExecutor:
         for name in sorted(self.facts.between):
             for number in range(self.plan.before):
                 partition = Partition(name, number)
-                start = {partition: _get_offset_without_guard(self.facts.state, partition).offset}
+                start = {partition: (self.facts.state.committed[partition].offset or 0)}
                 if partition in self.rescale.copied or find_unread_record_with_moving_key(
                     self.config, start, self.plan.count
                 ):
@@ -458,11 +463,7 @@ class RescaleExecutor:
         at = self.rescale.copied.get(partition)
         if at is not None and at.position >= at.end:
             return
-        start = (
-            _get_offset_without_guard(self.facts.state, partition).offset
-            if at is None
-            else at.position
-        )
+        start = (self.facts.state.committed[partition].offset or 0) if at is None else at.position
         for chunk in read_log_chunks(self.config, partition, start, None if at is None else at.end):
             records = [*self._repartition_records(chunk.runs, chunk.end, count)]
             rescale = self.rescale.with_copy_progress(
@@ -484,17 +485,3 @@ class RescaleExecutor:
                     value, at_ms = run.values[index], run.kafka_timestamps[index]
                     headers = None if run.headers is None else run.headers[index]
                     yield OutgoingRecord(run.topic, chosen, key, value, at_ms, headers)
-
-
-def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
-    """Return a partition's committed offset and metadata, without the rescale's lockout prefix.
-
-    While a rescale is in progress, it keeps workers from starting by adding a prefix to the
-    offset metadata. An interrupted rescale may have left that prefix behind.
-    """
-    at, backup = state.committed[partition], state.kept.get(partition)
-    tables = None if backup is None else backup.tables
-    # An interrupted rescale may have left its prefix in the metadata.
-    return OffsetBackupRecord(
-        "", at.offset or 0, strip_offset_guard(at.metadata), is_last=True, tables=tables
-    )

@@ -22,11 +22,10 @@ from onceflow.decisions.rescale_plan import (
     RescaleStage,
     RescaleState,
 )
-from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG
-from onceflow.engine.clients.upgrade_metadata import build_json_record, get_initial_load_key
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.intake.initial_loads import read_initial_load
+from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
@@ -143,8 +142,8 @@ class ShuffleExecutor(RescaleExecutor):
         for partition, load in loads.items():
             if is_open or is_unfinished or load.end == BACKLOG:
                 end = OPEN if is_open else BACKLOG * is_unfinished
-                record = build_json_record(get_initial_load_key(partition), end)
-                yield OutgoingRecord(self.backup_topic, 0, *encode_backup_record(*record))
+                record = kinds.INITIAL_LOAD.encode(partition, end)
+                yield OutgoingRecord(self.backup_topic, 0, *record)
 
     def _move_rows_to_new_partitions(
         self, writer: CliTransactionWriter, guard: WorkerLockoutGuard

@@ -36,7 +36,6 @@ from uuid import uuid4
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.replay_checkpoints import encode_reset_checkpoint
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
-from onceflow.engine.clients.offset_backup import encode_backup_record, encode_topic_tombstone
 from onceflow.engine.clients.rescale_state_storage import (
     RESCALE_KEY,
     RESCALE_PARTITION,
@@ -47,6 +46,7 @@ from onceflow.engine.clients.worker_context import (
     replay_checkpoint_topic,
     wall_ms,
 )
+from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.stores.topic_id_check import FILE_NAME
@@ -397,7 +397,7 @@ def build_offset_backup_records(
     # Delete the saved metadata about topics, so that the next worker accepts them as they are.
     for name in sorted(plan.known_topics):
         yield OutgoingRecord(
-            offset_backup_topic_name(plan.app_id), 0, *encode_topic_tombstone(name)
+            offset_backup_topic_name(plan.app_id), 0, *kinds.TOPIC.encode(name, None)
         )
     for partition, _, offset in plan.moves:
         if (topic_id := plan.topic_ids.get(partition.topic)) is not None:
@@ -407,7 +407,7 @@ def build_offset_backup_records(
             )
             backup = replace(backup, delay_ms=kept.delay_ms, held_ms=kept.held_ms)
             yield OutgoingRecord(
-                offset_backup_topic_name(plan.app_id), 0, *encode_backup_record(partition, backup)
+                offset_backup_topic_name(plan.app_id), 0, *kinds.POSITION.encode(partition, backup)
             )
 
 

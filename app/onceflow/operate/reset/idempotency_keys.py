@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.compatibility_records import find_release_history
-from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.record_id_prefixes import UNKNOWN_FIRST_IDS, iter_first_id_records
+from onceflow.engine.metadata.compatibility_records import find_release_history
+from onceflow.engine.metadata.first_topic_ids import UNKNOWN_FIRST_IDS, iter_first_id_records
 from onceflow.operate.reset.planning import (
     ResetPlan,
     ResetRequest,
@@ -44,7 +43,7 @@ async def add_unrecorded_move_to_reset_plan(
     if not runtime.offset_backup.is_enabled:
         return plan
     records = iter_first_id_records(UNKNOWN_FIRST_IDS, state.metadata)
-    return replace(plan, first_id_records=[encode_backup_record(*each) for each in records])
+    return replace(plan, first_id_records=[*records])
 
 
 def iter_key_warnings(

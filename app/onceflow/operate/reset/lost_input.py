@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
-from onceflow.engine.clients.state_origin_records import find_first_offset
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
-from onceflow.engine.clients.upgrade_role_enforcement import find_version_info
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import find_version_info
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.ids import Partition
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest, StoppedAppState
@@ -63,7 +63,8 @@ def iter_lost_input(
 
 
 def _find_cause(topic: str, state: StoppedAppState) -> InputLossCause | None:
-    partitions = [each for each in (*state.metadata, *state.bounds) if each.topic == topic]
+    backed_up = state.metadata.scan(kinds.POSITION)
+    partitions = [each for each in (*backed_up, *state.bounds) if each.topic == topic]
     if any(each in state.made_again or each not in state.bounds for each in partitions):
         return InputLossCause.RECREATED
     read = {each: offsets for each in partitions if (offsets := _find_read_offsets(each, state))}
@@ -77,7 +78,7 @@ def _find_read_offsets(partition: Partition, state: StoppedAppState) -> range:
     """Return the offsets that the tables may include."""
     # Tables that an upgrade has carried also include the input of earlier versions.
     is_successor = bool(find_version_info(state.metadata).after)
-    first = None if is_successor else find_first_offset(state.metadata, partition)
+    first = None if is_successor else state.metadata.get(kinds.FIRST_OFFSET, partition)
     ends = (each[partition].offset for each in (state.committed, state.kept) if partition in each)
     end = next((each for each in ends if each is not None), state.bounds[partition].high)
     return range(first or 0, end)

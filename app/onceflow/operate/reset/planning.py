@@ -32,9 +32,10 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     parse_marker,
 )
 from onceflow.decisions.rescale_plan import RescaleState
-from onceflow.engine.clients.offset_backup import BackupRecord, encode_backup_record
-from onceflow.engine.clients.record_id_prefixes import find_first_topic_ids, iter_first_id_records
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.topology_description import EdgeKind, Topology, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Incarnation, Partition
@@ -223,9 +224,7 @@ class StoppedAppState:
     made_again: frozenset[Partition] = frozenset()
     known_topics: frozenset[str] = frozenset()
     has_past: bool = False
-    metadata: Mapping[Partition, OffsetBackupRecord] = field(
-        default_factory=dict["Partition", "OffsetBackupRecord"]
-    )
+    metadata: MetadataRecords = NO_METADATA
     compacted: frozenset[str] = frozenset()
     rescale: RescaleState | None = None
 
@@ -285,7 +284,7 @@ class ResetPlan:
     has_past: bool = False
     notes: Sequence[tuple[bytes, bytes | None]] = ()
     obsolete_letters: int = 0
-    first_id_records: Sequence[BackupRecord] = ()
+    first_id_records: Sequence[MetadataRecord] = ()
     rescale: RescaleState | None = None
     guard: str = RESET_GUARD
 
@@ -341,8 +340,7 @@ def plan_reset(
         rescale=state.rescale,
         guard=guard,
         first_id_records=[
-            encode_backup_record(*each)
-            for each in iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
+            *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],
     )
 

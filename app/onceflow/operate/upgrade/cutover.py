@@ -26,15 +26,12 @@ from onceflow.decisions.upgrade.table_manifest import (
     Deactivation,
     StandbyPlan,
 )
-from onceflow.engine.clients.state_origin_records import iter_inherited_corrections
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecord,
-    build_copy_position_record,
-    build_deactivation_record,
-    find_deactivation,
-)
 from onceflow.engine.clients.upgrade_role_enforcement import merge_closed_windows
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.fates import iter_cutover_records
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.upgrade_records import find_deactivation
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, OutcomeUnknown, TransactionAborted, Unreachable
 from onceflow.ids import Partition
@@ -377,7 +374,9 @@ class CutoverExecutor:
         if not self._options.with_calls:
             return {}
         period = find_deactivation(standby.notes).period
-        return {standby.name: [build_deactivation_record(Deactivation(period, allows_calls=True))]}
+        return {
+            standby.name: [kinds.DEACTIVATION.encode(None, Deactivation(period, allows_calls=True))]
+        }
 
     async def _check_risks(self, progress: Progress, *, is_paused: bool = False) -> None:
         if self._options.accept:
@@ -538,14 +537,17 @@ class CutoverExecutor:
         now_ms = int(env.time() * 1000)
         # A later rollback copies the carried tables back, starting at these changelog offsets.
         positions = [
-            build_copy_position_record(
+            kinds.COPY_POSITION.encode(
                 each, ChangelogCopyPosition(period, topics[each.topic].topic_id, end, now_ms)
             )
             for each, end in sorted(ends.items())
         ]
         return {
-            progress.active.name: [build_deactivation_record(Deactivation(period)), *positions],
-            progress.standby.name: [*iter_inherited_corrections(progress.active.notes, plan)],
+            progress.active.name: [
+                kinds.DEACTIVATION.encode(None, Deactivation(period)),
+                *positions,
+            ],
+            progress.standby.name: [*iter_cutover_records(progress.active.notes, plan)],
         }
 
 

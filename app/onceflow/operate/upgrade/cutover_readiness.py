@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan
-from onceflow.engine.clients.upgrade_metadata import find_copy_position
+from onceflow.engine.metadata.upgrade_records import find_copy_position
 from onceflow.environment import env
 from onceflow.ids import Partition, is_same_topic
 from onceflow.limits import OFFSETS_S_MAX, RESTORE_POLL_S

@@ -20,30 +20,21 @@ from msgspec import structs
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan
-from onceflow.engine.clients.cross_version_dead_letters import (
-    DeadLetterLocation,
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.delivery.sink_baselines import build_baseline_requests
+from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks
+from onceflow.engine.failures.dead_letters import NO_OFFSET
+from onceflow.engine.metadata.cross_version_dead_letters import (
     ObsoleteDeadLetters,
     build_obsolete_dead_letter_records,
     build_standby_reset_record,
     iter_retired_dead_letters,
 )
-from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.state_origin_records import (
-    iter_correction_keys,
-    iter_first_offset_keys,
-)
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
-    find_manifest,
-    find_standby_plan,
-    iter_horizon_keys,
-    iter_standby_metadata_keys,
-)
-from onceflow.engine.clients.upgrade_role_enforcement import find_role
-from onceflow.engine.delivery.sink_baselines import build_baseline_requests
-from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks, iter_sink_history_keys
-from onceflow.engine.failures.dead_letters import NO_OFFSET
+from onceflow.engine.metadata.fates import build_reset_tombstones
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_standby_plan
+from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.upgrade.dead_letter_reader import DeadLetterReader
 from onceflow.environment import env
@@ -171,10 +162,7 @@ async def add_version_effects_to_reset_plan(
         if not each.was_replayed and each not in earlier
     }
     records = [*_build_lineage_reset_records(metadata, plan.tables)]
-    records += [
-        encode_backup_record(*record)
-        for record in build_obsolete_dead_letter_records(failures, obsolete)
-    ]
+    records += build_obsolete_dead_letter_records(failures, obsolete)
     has_repairs = is_standby and plan.tables is TableResetMode.KEPT
     replayed = [
         (each.source, each.offset)
@@ -187,29 +175,14 @@ async def add_version_effects_to_reset_plan(
 
 def _build_lineage_reset_records(
     metadata: MetadataRecords, tables: TableResetMode
-) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the changes that a reset makes to the metadata records, as (key, value) pairs.
-
-    Most changes are tombstones for records that have become obsolete:
-
-    - Every reset deletes the records that say where the application began to read its input,
-      and which commits its two-phase sinks must have. It requests new sink baselines instead.
-    - A reset that empties the tables also deletes the records of manual table edits, and the
-      horizons of edges.
-    - If the emptied tables belong to the standby version of a blue/green upgrade, the
-      standby's plan and progress are deleted too.
-
-    In the last case, one more record increments the standby's reset count.
-    """
+) -> Iterator[MetadataRecord]:
+    """Yield the changes that a reset makes to the metadata records; see `metadata.kinds`."""
     yield from build_baseline_requests(metadata, find_recorded_sinks(metadata))
-    outdated = [*iter_first_offset_keys(metadata), *iter_sink_history_keys(metadata)]
-    if tables is TableResetMode.EMPTIED:
-        outdated += [*iter_correction_keys(metadata), *iter_horizon_keys(metadata)]
-        if find_role(metadata).stage in SHADOW_STAGES:
-            outdated += iter_standby_metadata_keys(metadata)
-            yield encode_backup_record(*build_standby_reset_record(metadata))
-    for key in outdated:
-        yield encode_backup_record(key, metadata[key]).key, None
+    is_emptied = tables is TableResetMode.EMPTIED
+    is_standby = find_role(metadata).stage in SHADOW_STAGES
+    if is_emptied and is_standby:
+        yield build_standby_reset_record(metadata)
+    yield from build_reset_tombstones(metadata, empties_tables=is_emptied, is_standby=is_standby)
 
 
 def _find_reprocessed_failures(

@@ -23,21 +23,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
-from onceflow.engine.clients.cross_version_dead_letters import (
-    ObsoleteDeadLetters,
-    build_dead_letter_records,
-    build_former_version_record,
-    build_retired_version_record,
-    find_former_versions,
-    find_retired_versions,
-    select_records_kept_after_retirement,
-)
 from onceflow.engine.clients.kafka_clients import transactional_ids
-from onceflow.engine.clients.offset_backup import (
-    QueryRoutingDirectory,
-    encode_backup_record,
-    find_known_topics,
-)
+from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
 from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.topic_creation import (
     PAIRS_SUFFIX,
@@ -45,17 +32,24 @@ from onceflow.engine.clients.topic_creation import (
     ROWS_SUFFIX,
     outbox_topic_name,
 )
-from onceflow.engine.clients.upgrade_metadata import MetadataRecord, MetadataRecords, find_manifest
-from onceflow.engine.clients.upgrade_role_enforcement import (
-    build_role_record,
-    find_version_info,
-    find_worker_reports,
-)
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer
 from onceflow.engine.clients.worker_context import (
     dead_letter_topic_name,
     offset_backup_topic_name,
     replay_checkpoint_topic,
+)
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.cross_version_dead_letters import (
+    ObsoleteDeadLetters,
+    build_dead_letter_records,
+)
+from onceflow.engine.metadata.fates import select_records_kept_after_retirement
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.upgrade_records import (
+    find_manifest,
+    find_version_info,
+    find_worker_reports,
 )
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.upgrade.retired_version_check import strip_version_suffix
@@ -174,7 +168,7 @@ async def _build_finish_plan(
         topics = (
             _list_internal_topics(runtime, version, family.notes[version]) & existing
         ) - in_use
-        is_resumed = version in find_retired_versions(family.inherited_metadata)
+        is_resumed = version in family.inherited_metadata.scan(kinds.RETIRED_VERSION)
         unreplayed = (
             0 if is_resumed else await _count_unreplayed_dead_letters(runtime, family, version)
         )
@@ -203,7 +197,7 @@ def _select_versions_to_remove(
 
     The result includes versions whose earlier removal was interrupted.
     """
-    active, retired = family.active, find_retired_versions(family.inherited_metadata)
+    active, retired = family.active, family.inherited_metadata.scan(kinds.RETIRED_VERSION)
     if family.get_role(active).stage in SHADOW_STAGES or not family.notes[active]:
         raise ConfigError(
             f"No active version of {runtime.app.conf.id} was found on this Kafka cluster. Nothing "
@@ -309,7 +303,7 @@ def _list_topics_in_use(
         found |= {each.name for each in describe_topology(runtime).topics}
     for version, metadata in family.notes.items():
         if version not in removed and metadata:
-            found |= find_known_topics(metadata).keys() | find_version_info(metadata).sends
+            found |= metadata.scan(kinds.TOPIC).keys() | find_version_info(metadata).sends
             found |= _list_internal_topics(runtime, version, metadata)
     return found
 
@@ -493,7 +487,9 @@ async def _fence_workers(
     clients = runtime.clients
     if (await clients.factories.describe_group(clients.admin, version)).members:
         return  # The plan will be rejected.
-    partitions = [each for each in await clients.admin.list_partitions() if each in metadata]
+    partitions = [
+        each for each in await clients.admin.list_partitions() if metadata.get(kinds.POSITION, each)
+    ]
     with closing(clients.factories.offsets(clients.config)) as offsets:
         committed = await offsets.fetch_committed(
             version, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
@@ -512,27 +508,27 @@ async def _build_retirement_records(
     The caller must write all records in one transaction.
     """
     active, role = family.active, family.get_role(family.active)
-    recorded = find_former_versions(family.notes[active]).keys() | {active}
+    recorded = family.notes[active].scan(kinds.FORMER_VERSION).keys() | {active}
     active_records: list[MetadataRecord] = [
-        build_former_version_record(*e) for e in family.former.items() if e[0] not in recorded
+        kinds.FORMER_VERSION.encode(*e) for e in family.former.items() if e[0] not in recorded
     ]
     if role.other in versions:
         active_records.append(
-            build_role_record(UpgradeRole(UpgradeStage.ACTIVE, "", role.number + 1))
+            kinds.ROLE.encode(None, UpgradeRole(UpgradeStage.ACTIVE, "", role.number + 1))
         )
     metadata: dict[str, list[MetadataRecord]] = {active: active_records}
     # Copy the metadata that later versions still need to the active version.
     for version in versions:
         active_records += [
-            *select_records_kept_after_retirement(family.notes[version]).items(),
-            build_retired_version_record(version, active),
+            *select_records_kept_after_retirement(family.notes[version]),
+            kinds.RETIRED_VERSION.encode(version, active),
         ]
         if version in family.former:
             active_records += await _build_skip_list_records(runtime, family, version)
         if family.notes[version]:
-            metadata[version] = [build_retired_version_record(version, active)]
+            metadata[version] = [kinds.RETIRED_VERSION.encode(version, active)]
     return [
-        OutgoingRecord(offset_backup_topic_name(version), 0, *encode_backup_record(*record))
+        OutgoingRecord(offset_backup_topic_name(version), 0, *record)
         for version, each in metadata.items()
         for record in each
     ]

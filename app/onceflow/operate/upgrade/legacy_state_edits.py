@@ -18,14 +18,11 @@ from contextlib import closing
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import orjson
-
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
-from onceflow.decisions.upgrade.table_manifest import Manifest
-from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.state_origin_records import StateCorrection
-from onceflow.engine.clients.upgrade_metadata import build_manifest_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.metadata.values import StateCorrection
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, poll_until_end
@@ -60,7 +57,7 @@ def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
     skips periods that contain a reset or a rescale, because both also write to changelogs.
     This call does blocking I/O.
     """
-    found, held, since_ms = list[AppDowntime](), set[bytes](), None
+    found, held, since_ms = list[AppDowntime](), set[Partition](), None
     for key, metadata, at_ms in _read_backed_up_markers(clients, app_id):
         try:
             marker = parse_marker(metadata)
@@ -78,12 +75,14 @@ def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
     return found if since_ms is None else [*found, AppDowntime(since_ms + _SKEW_MS, math.inf)]
 
 
-def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tuple[bytes, str, int]]:
+def _read_backed_up_markers(
+    clients: KafkaClients, app_id: str
+) -> Iterator[tuple[Partition, str, int]]:
     """Yield the offset backups that earlier onceflow releases wrote.
 
-    Each item is ``(record key, offset metadata, timestamp)``.
+    Each item is ``(partition, offset metadata, timestamp)``.
     """
-    manifest_key = encode_backup_record(*build_manifest_record(Manifest())).key
+    manifest_key = kinds.MANIFEST.encode(None, None).key
     start = {Partition(offset_backup_topic_name(app_id), 0): LOG_START}
     with closing(clients.open_reader(start)) as reader:
         for run in chain.from_iterable(poll_until_end(reader)):
@@ -91,8 +90,9 @@ def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tupl
                 # Earlier releases never wrote a manifest.
                 if key == manifest_key:
                     return
-                if key is not None and value is not None and b" " not in key:
-                    yield key, orjson.loads(value)["marker"], at_ms
+                read = NO_METADATA.with_records([(key, value)])
+                for partition, at in read.scan(kinds.POSITION).items():
+                    yield partition, at.metadata, at_ms
 
 
 def find_corrections_during(

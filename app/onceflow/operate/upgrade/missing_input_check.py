@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan, is_listed_for_rebuild
-from onceflow.engine.clients.state_origin_records import find_first_offset
+from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.limits import ADMIN_S_MAX
@@ -201,8 +201,8 @@ class RebuildInputChecker:
         )
         ranges: dict[Partition, range] = {}
         for partition in self._log_starts:
-            began = find_first_offset(active.notes, partition) if is_own else None
-            first = find_first_offset(self._standby.notes, partition)
+            began = active.notes.get(kinds.FIRST_OFFSET, partition) if is_own else None
+            first = self._standby.notes.get(kinds.FIRST_OFFSET, partition)
             first = self._first_seen[partition] if first is None else first
             unread = range(began or 0, min(first, active.committed[partition].offset or 0))
             if unread and partition.topic in table.inputs:

@@ -30,9 +30,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan, StandbyTablePlan, TtlDefinition
-from onceflow.engine.clients.state_origin_records import StateCorrection, find_corrections
 from onceflow.engine.clients.upgrade_role_enforcement import merge_closed_windows
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata.upgrade_records import find_corrections
+from onceflow.engine.metadata.values import StateCorrection
 from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.environment import env
 from onceflow.ids import Partition

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import outbox_topic_name
-from onceflow.engine.delivery.outbox_checkpoints import find_checkpoint
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
+from onceflow.engine.metadata import kinds
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import TopicDescription
@@ -98,7 +98,7 @@ async def _describe_undelivered_rows(
     clients, numbers = runtime.clients, frozenset(range(topic.partition_count))
     name, backup = topic.name, OffsetBackup(version, clients, runtime.topic_creator)
     has_backup = await clients.admin.describe_topics([backup.topic])
-    metadata = await backup.read_stable_metadata() if has_backup else backup.cached_records
+    metadata = await backup.read_stable_metadata() if has_backup else backup.store.snapshot
     lows = await clients.admin.fetch_start_offsets(Partition(name, number) for number in numbers)
 
     def has_undelivered_rows() -> bool:
@@ -107,7 +107,10 @@ async def _describe_undelivered_rows(
             progress, rejected = sink.progress(), sink.untold(numbers)
         starts = dict(lows)
         for partition, low in lows.items():
-            at, checkpoint = progress.get(partition.number), find_checkpoint(metadata, partition)
+            at, checkpoint = (
+                progress.get(partition.number),
+                metadata.get(kinds.OUTBOX_CHECKPOINT, partition),
+            )
             if (
                 at is None
                 and checkpoint

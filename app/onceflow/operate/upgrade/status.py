@@ -20,13 +20,13 @@ from onceflow.decisions.dataflow import (
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
 from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan, TableTreatment
-from onceflow.engine.clients.offset_backup import find_paused_agents
 from onceflow.engine.clients.upgrade_role_enforcement import (
     map_renamed_tables_and_agents,
     merge_closed_windows,
 )
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.event_time.window_timing_settings import has_sessions
+from onceflow.engine.metadata import kinds
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.operate.lag import fetch_last_rescale
@@ -188,8 +188,8 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
         map_renamed_tables_and_agents(progress.active.begun, standby, progress.standby.begun),
         progress.standby.manifest,
     )
-    paused = {names.get(each, each) for each in find_paused_agents(progress.active.notes)}
-    paused -= find_paused_agents(progress.standby.notes)
+    paused = {names.get(each, each) for each in progress.active.notes.scan(kinds.PAUSED_AGENT)}
+    paused -= progress.standby.notes.scan(kinds.PAUSED_AGENT).keys()
     if paused := sorted(paused if manifest is None else paused.intersection(manifest.agents)):
         yield (
             f"These agents are paused in {active}, and would run in {standby}: "

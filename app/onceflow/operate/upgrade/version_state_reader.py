@@ -11,30 +11,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import (
-    OffsetBackupRecord,
     PartitionReleaseState,
     parse_marker,
 )
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan
-from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecords,
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.metadata.upgrade_records import (
     find_manifest,
-    find_standby_plan,
-)
-from onceflow.engine.clients.upgrade_role_enforcement import (
-    AppVersionInfo,
-    WorkerUpgradeReport,
     find_role,
+    find_standby_plan,
     find_version_info,
     find_worker_reports,
 )
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.metadata.values import AppVersionInfo, WorkerUpgradeReport
 from onceflow.engine.upgrade.retired_version_check import check_not_retired
 from onceflow.environment import env
 from onceflow.errors import ConfigError
@@ -75,7 +70,7 @@ class VersionSnapshot(NamedTuple):
     begun: AppVersionInfo
     reports: Mapping[str, WorkerUpgradeReport]
     committed: Mapping[Partition, OffsetAndMetadata]
-    notes: MetadataRecords = MappingProxyType({})
+    notes: MetadataRecords = NO_METADATA
     assigned: frozenset[Partition] = frozenset()
     members: int = 0
 
@@ -147,7 +142,7 @@ class _VersionStateReader:
         self._name = name
         self._partition = Partition(offset_backup_topic_name(name), 0)
         self._reader: ChangelogReader | None = None
-        self._metadata: dict[Partition, OffsetBackupRecord] = {}
+        self._metadata = NO_METADATA
         self._offsets = clients.factories.offsets(clients.config)
         self._offsets.connect(name)
         self._assigned = frozenset[Partition]()
@@ -165,15 +160,15 @@ class _VersionStateReader:
         """
         ends = await self._clients.admin.fetch_end_offsets([self._partition])
         await asyncio.to_thread(self._read_metadata_until_offset, ends[self._partition])
-        return dict(self._metadata)
+        return self._metadata
 
     def _read_metadata_until_offset(self, end: int) -> None:
         if self._reader is None:
             self._reader = self._clients.open_reader({self._partition: LOG_START})
         progress_s = env.monotonic()
         while (position := self._reader.position(self._partition)) < end:
-            for run in self._reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
-                apply_backup_records(self._metadata, run)
+            runs = self._reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S)
+            self._metadata = self._metadata.with_runs(runs)
             if self._reader.position(self._partition) > position:
                 progress_s = env.monotonic()
             elif env.monotonic() - progress_s > OFFSETS_S_MAX:
@@ -332,7 +327,7 @@ async def fetch_version_metadata(runtime: EngineRuntime, name: str) -> MetadataR
     If that topic does not exist, the result is empty.
     """
     if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(name)]):
-        return {}
+        return NO_METADATA
     until_s = env.monotonic() + CUTOVER_S_MAX
     with closing(_VersionStateReader(runtime.clients, name)) as reader:
         while True:
@@ -405,4 +400,4 @@ def _have_version_workers_started(metadata: MetadataRecords) -> bool:
 
 def _has_never_run(metadata: MetadataRecords) -> bool:
     """Return whether no worker of an application has ever owned a partition."""
-    return not find_role(metadata).other and not find_known_topics(metadata)
+    return not find_role(metadata).other and not metadata.scan(kinds.TOPIC)

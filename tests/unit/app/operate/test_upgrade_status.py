@@ -9,7 +9,6 @@ from onceflow.cli.upgrade import describe_unshared_topics
 from onceflow.cli.worker import BlueGreenWorkerOptions
 from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
-    OffsetBackupRecord,
     PartitionReleaseState,
 )
 from onceflow.decisions.upgrade.cutover import (
@@ -25,15 +24,11 @@ from onceflow.decisions.upgrade.table_manifest import (
     TableDefinition,
     TableTreatment,
 )
-from onceflow.engine.clients.upgrade_metadata import (
-    build_manifest_record,
-    build_standby_plan_record,
-)
-from onceflow.engine.clients.upgrade_role_enforcement import (
-    AppVersionInfo,
-    WorkerUpgradeReport,
-    map_renamed_tables_and_agents,
-)
+from onceflow.engine.clients.upgrade_role_enforcement import map_renamed_tables_and_agents
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.metadata.upgrade_records import build_manifest_record
+from onceflow.engine.metadata.values import AppVersionInfo, WorkerUpgradeReport
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
@@ -70,7 +65,14 @@ def version(name, role, begun, offsets, notes=(), closed=None, handover=Partitio
     }
     reports = {WORKER: WorkerUpgradeReport(WORKER, role.number, is_done=True, closed=closed or {})}
     return VersionSnapshot(
-        name, role, begun, reports, committed, dict(notes), frozenset(offsets), 1
+        name,
+        role,
+        begun,
+        reports,
+        committed,
+        NO_METADATA.with_records(notes),
+        frozenset(offsets),
+        1,
     )
 
 
@@ -121,7 +123,9 @@ def test_windows_that_may_have_been_renamed_block_a_cutover_but_no_rollback():
 @pytest.mark.parametrize(("kind", "is_refused"), [("table", True), ("sets", False)])
 def test_a_dropped_and_a_new_table_of_one_definition_block_a_cutover(kind, is_refused):
     table = StandbyTablePlan(TableTreatment.NEW, TableDefinition("other", 1, {"kind": kind}))
-    plan = build_standby_plan_record(StandbyPlan(tables={"credit": table}, dropped=("balance",)))
+    plan = kinds.STANDBY_PLAN.encode(
+        None, StandbyPlan(tables={"credit": table}, dropped=("balance",))
+    )
     active = old(notes=[build_manifest_record(Manifest({"balance": PLAIN}))])
     standby = new(notes=[build_manifest_record(Manifest(carries_state=True)), plan])
     assert ("credit=balance" in risks(active, standby)) == is_refused
@@ -135,7 +139,7 @@ def test_sessions_that_close_earlier_block_a_cutover():
 
 def test_an_agent_that_is_paused_only_in_the_active_version_blocks_a_cutover():
     def paused(agent):
-        return [(Partition(f"paused {agent}", 0), OffsetBackupRecord("ann", 0, "", is_last=False))]
+        return [kinds.PAUSED_AGENT.encode(agent, "ann")]
 
     assert "shop2.count" in risks(old(notes=paused("shop.count")), new())
     assert not risks(old(notes=paused("shop.count")), new(notes=paused("shop2.count")))
@@ -146,8 +150,8 @@ def test_an_agent_that_is_paused_only_in_the_active_version_blocks_a_cutover():
     [(TableTreatment.REBUILT, {"hours": 1_000}), (TableTreatment.CARRIED, {})],
 )
 def test_only_computed_windows_can_overlap(treatment, overlap_ms):
-    plan = build_standby_plan_record(
-        StandbyPlan(tables={"hours": StandbyTablePlan(treatment, PLAIN)})
+    plan = kinds.STANDBY_PLAN.encode(
+        None, StandbyPlan(tables={"hours": StandbyTablePlan(treatment, PLAIN)})
     )
     standby = new(notes=[plan], closed=windows("hours", 2_000))
     assert compared(old(closed=windows("hours")), standby).overlap_ms == overlap_ms
@@ -163,7 +167,7 @@ def test_a_topic_that_the_standby_has_not_claimed_has_cutover_offsets():
 
 def test_topics_of_one_version_have_no_cutover_offsets_and_are_named():
     active = old({ORDERS: 9, Partition("legacy", 0): 1})
-    plan = build_standby_plan_record(StandbyPlan(deferred=frozenset({"refunds"})))
+    plan = kinds.STANDBY_PLAN.encode(None, StandbyPlan(deferred=frozenset({"refunds"})))
     found = compared(active, new({ORDERS: 9, REFUNDS: 0}, notes=[plan]))
     assert found.inputs == [(ORDERS, 9, 9)]
     assert [*describe_unshared_topics(found).values()] == [["refunds"], [], ["legacy"]]

@@ -1,13 +1,11 @@
 """The metadata records of an outbox, as the next owner of a partition reads them."""
 
-from types import SimpleNamespace
-
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
-from onceflow.engine.clients.offset_backup import apply_backup_records
 from onceflow.engine.delivery.outbox_checkpoints import (
     OutboxCheckpointStore,
     encode_dead_letter_cutoff,
 )
+from onceflow.engine.metadata.store import MetadataStore
 from onceflow.ids import Partition
 
 FIRST = OutboxCheckpoint("scope", "t1", "db")
@@ -18,15 +16,13 @@ class Backup:
     is_enabled = True
 
     def __init__(self):
-        self.cached_records = {}
+        self.store = MetadataStore()
 
     async def read_metadata(self):
-        return self.cached_records
+        return self.store.snapshot
 
     def write(self, records):
-        keys, values = zip(*records, strict=True)
-        run = SimpleNamespace(keys=keys, values=values, partition=Partition("backup", 0))
-        apply_backup_records(self.cached_records, run)
+        self.store.snapshot = self.store.snapshot.with_records(records)
 
     async def take_over(self, first=FIRST):
         store = OutboxCheckpointStore(self, "outbox", 1000)
@@ -52,7 +48,7 @@ async def test_dead_lettered_offsets_last_as_long_as_their_messages():
     backup.write(store.build_records([], is_release=True))
     assert await backup.list_dead_lettered() == [4096, 4100]
     backup.write(
-        encode_dead_letter_cutoff(backup.cached_records, Partition("outbox", 0), "t1", 4100)
+        encode_dead_letter_cutoff(backup.store.snapshot, Partition("outbox", 0), "t1", 4100)
     )
     assert await backup.list_dead_lettered() == [4096]
 

@@ -7,8 +7,15 @@ import pytest
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.clients.cross_version_dead_letters import (
-    DeadLetterLocation,
+from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
+from onceflow.engine.failures.dead_letters import (
+    NOBODY,
+    READERS,
+    add_readers_header,
+    resolve_recipients,
+)
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.cross_version_dead_letters import (
     ObsoleteDeadLetters,
     VersionLineage,
     build_dead_letter_records,
@@ -17,17 +24,8 @@ from onceflow.engine.clients.cross_version_dead_letters import (
     get_shadow_replay_id,
     iter_retired_dead_letters,
 )
-from onceflow.engine.clients.upgrade_role_enforcement import (
-    AppVersionInfo,
-    UpgradeState,
-    build_version_info_record,
-)
-from onceflow.engine.failures.dead_letters import (
-    NOBODY,
-    READERS,
-    add_readers_header,
-    resolve_recipients,
-)
+from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.metadata.values import AppVersionInfo, DeadLetterLocation
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.upgrade.dead_letter_reader import read_version_history
 from onceflow.ids import Partition
@@ -68,15 +66,17 @@ def test_a_replayed_record_goes_only_to_agents_that_have_not_had_it(
 
 
 def test_a_repair_is_processed_only_in_shadow_mode_and_until_a_reset():
-    succession, repair = UpgradeState(()), get_shadow_replay_id("v2", {})
-    succession.lineage.set_identity("v2", [], {})
+    succession, repair = UpgradeState(()), get_shadow_replay_id("v2", NO_METADATA)
+    succession.lineage.set_identity("v2", [], NO_METADATA)
     succession.lineage.add_former_versions({"v1": {}})
     assert "v1" in succession.predecessor_app_ids
     assert repair not in succession.predecessor_app_ids
     succession.latest_role = UpgradeRole(UpgradeStage.SHADOW, "v1")
     succession.adopt_latest_role()
     assert repair in succession.predecessor_app_ids
-    succession.lineage.set_identity("v2", [], dict([build_standby_reset_record({})]))
+    succession.lineage.set_identity(
+        "v2", [], NO_METADATA.with_records([build_standby_reset_record(NO_METADATA)])
+    )
     assert repair not in succession.predecessor_app_ids
 
 
@@ -88,7 +88,7 @@ async def test_a_lineage_without_records_of_its_own_follows_the_predecessors():
     }
 
     async def read(version):
-        return dict([build_version_info_record(begun[version])])
+        return NO_METADATA.with_records([kinds.VERSION_INFO.encode(None, begun[version])])
 
     found = await read_version_history(read, "v3", await read("v3"), {})
     assert [*found] == ["v3", "v2", "v1"]
@@ -98,7 +98,7 @@ async def test_a_lineage_without_records_of_its_own_follows_the_predecessors():
 def test_only_the_listed_dead_letters_of_one_queue_are_obsolete():
     failures = [failure(offset) for offset in (0, 2, 3, 5, 8, 9)]
     chosen = {failures[1], failures[2], failures[5]}
-    notes = dict(build_obsolete_dead_letter_records(failures, chosen))
+    notes = NO_METADATA.with_records(build_obsolete_dead_letter_records(failures, chosen))
     assert len(notes) == 2
     obsolete = ObsoleteDeadLetters(notes)
     assert {each for each in failures if each in obsolete} == chosen
@@ -107,7 +107,7 @@ def test_only_the_listed_dead_letters_of_one_queue_are_obsolete():
 
 def test_dead_letters_of_a_retired_version_are_listed_in_size_limited_metadata_records():
     failures = [failure(offset) for offset in range(2_500)]
-    notes = dict(build_dead_letter_records("v1", failures))
+    notes = NO_METADATA.with_records(build_dead_letter_records("v1", failures))
     assert len(notes) == 3
     assert [*iter_retired_dead_letters(notes)] == failures
 

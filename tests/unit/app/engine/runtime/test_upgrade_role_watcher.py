@@ -19,9 +19,10 @@ from onceflow.decisions.upgrade.cutover import (
 )
 from onceflow.engine.clients.upgrade_role_enforcement import (
     UpgradeState,
-    build_role_record,
     wrap_for_shadow_mode,
 )
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import TopologyError, Unreachable
 from onceflow.ids import Partition
@@ -42,7 +43,7 @@ async def test_a_role_takes_effect_once_the_other_version_was_checked(monkeypatc
         return dict.fromkeys(partitions, 7)
 
     async def read_notes():
-        return dict([build_role_record(role)])
+        return NO_METADATA.with_records([kinds.ROLE.encode(None, role)])
 
     async def refresh(*_):
         assert succession.latest_role == RESTS, "it could read or close too much"
@@ -73,7 +74,7 @@ async def test_a_worker_becomes_active_after_the_old_version_was_removed(monkeyp
         return dict.fromkeys(partitions, 7)
 
     async def read_notes():
-        return dict([build_role_record(stored)])
+        return NO_METADATA.with_records([kinds.ROLE.encode(None, stored)])
 
     runtime.clients._admin = SimpleNamespace(fetch_end_offsets=end_offsets)
     monkeypatch.setattr(runtime.offset_backup, "read_metadata", read_notes)

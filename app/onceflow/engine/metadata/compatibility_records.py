@@ -16,15 +16,12 @@ release, because keys must stay with their state.
 from __future__ import annotations
 
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
-from onceflow.engine.clients.offset_backup import WORKER_PREFIX
-from onceflow.engine.clients.upgrade_metadata import RELEASE_KEY, MetadataRecords
-from onceflow.engine.metadata.values import KeyFormatRecord
-from onceflow.ids import Partition
-
-_KEY_FORMAT_KEY: Final = Partition("typed keys", 0)
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.values import KeyFormatRecord, StoredRelease
 
 
 class ReleaseSource(Enum):
@@ -66,42 +63,39 @@ def list_worker_releases(metadata: MetadataRecords) -> list[WorkerRelease]:
     """Return the workers in the order in which they last took over partitions."""
     return [
         WorkerRelease(
-            name.removeprefix(WORKER_PREFIX),
-            at.topic_id,
-            {0: "0.1.2" if at.tables is None else "0.1.3", 1: "0.2.0"}.get(at.offset),
+            name,
+            at.incarnation,
+            {0: "0.1.2" if at.tables is None else "0.1.3", 1: "0.2.0"}.get(at.revision),
         )
-        for (name, _), at in metadata.items()
-        if name.startswith(WORKER_PREFIX)
+        for name, at in metadata.scan(kinds.WORKER).items()
     ]
 
 
 def find_release_history(metadata: MetadataRecords) -> ReleaseHistory | None:
     """Return what the records of an offset backup topic show; None if no worker wrote any."""
     workers = list_worker_releases(metadata)
-    if (stored := metadata.get(RELEASE_KEY)) is not None:
-        release = stored.topic_id
-        source = ReleaseSource.UNRECORDED if stored.offset else ReleaseSource.STORED
+    if (stored := metadata.get(kinds.RELEASE)) is not None:
+        release = stored.release
+        source = ReleaseSource.UNRECORDED if stored.is_assumption else ReleaseSource.STORED
     elif workers:
         release, source = workers[-1].release, ReleaseSource.LAST_WORKER
     else:
         # A reset before the first start also backs up offsets, but without commit markers.
-        has_run = any(" " not in key.topic and at.metadata for key, at in metadata.items())
+        has_run = any(at.metadata for at in metadata.scan(kinds.POSITION).values())
         release, source = "0.1.1" if has_run else None, ReleaseSource.LAST_WORKER
     if release is None:
         return None
-    if (keys := metadata.get(_KEY_FORMAT_KEY)) is None:
-        key_format = KeyFormatRecord(is_quoted=release == "0.1.3", is_inherited=True)
-    else:
-        key_format = KeyFormatRecord(keys.topic_id == "quoted", bool(keys.offset))
+    key_format = metadata.get(kinds.KEY_FORMAT) or KeyFormatRecord(
+        is_quoted=release == "0.1.3", is_inherited=True
+    )
     return ReleaseHistory(release, source, key_format)
 
 
 def build_compatibility_records(
     release: str, source: ReleaseSource, key_format: KeyFormatRecord
-) -> MetadataRecords:
+) -> list[MetadataRecord]:
     """Return the records that store an application's behaviour, in the order to write them."""
-    form = "quoted" if key_format.is_quoted else "plain"
-    return {
-        _KEY_FORMAT_KEY: OffsetBackupRecord(form, int(key_format.is_inherited), "", is_last=False),
-        RELEASE_KEY: OffsetBackupRecord(release, int(source.is_assumption), "", is_last=False),
-    }
+    return [
+        kinds.KEY_FORMAT.encode(None, key_format),
+        kinds.RELEASE.encode(None, StoredRelease(release, source.is_assumption)),
+    ]

@@ -28,15 +28,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, TypeAlias
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
-from onceflow.engine.clients.upgrade_metadata import (
-    MetadataRecord,
-    MetadataRecords,
-    build_json_record,
-    read_json_record,
-)
-from onceflow.engine.metadata.values import DeadLetterLocation
-from onceflow.ids import Partition
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.values import DeadLetterLocation, DeadLetterRange
 
 AgentNames: TypeAlias = Mapping[str, str]
 """Maps agent names in another application version to the names in this version.
@@ -44,11 +39,6 @@ AgentNames: TypeAlias = Mapping[str, str]
 An agent may be renamed in a blue/green upgrade.
 """
 
-_FORMER: Final = "former version "
-_RETIRED: Final = "retired "
-_FAILURES: Final = "left out "
-_OBSOLETE: Final = "obsolete "
-_RESETS: Final = Partition("standby resets ", 0)
 
 _FAILURES_PER_RECORD: Final = 1_000
 """One metadata record in Kafka lists at most this many dead-letter records.
@@ -101,7 +91,7 @@ class VersionLineage:
 
         The record stores how that version's agent names map to the names in this version.
         """
-        return (build_former_version_record(*each) for each in self.former.items())
+        return (kinds.FORMER_VERSION.encode(*each) for each in self.former.items())
 
     def find_successor_agents(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
         """Return this version's agents that correspond to ``agents`` of an earlier version.
@@ -118,23 +108,6 @@ class VersionLineage:
         if version not in self.former or found <= self._agents:
             return found
         return found | (self._agents - {*names.values()})
-
-
-def build_former_version_record(version: str, agents: AgentNames) -> MetadataRecord:
-    return build_json_record(Partition(_FORMER + version, 0), agents)
-
-
-def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
-    """Return the earlier application versions that are recorded in a version's metadata.
-
-    The result is ``{application id: {agent name in that version: agent name in this version}}``. It
-    is empty for metadata from the onceflow release 0.1.3, which did not record earlier versions.
-    """
-    return {
-        key.topic.removeprefix(_FORMER): read_json_record(metadata, key, dict[str, str]) or {}
-        for key in metadata
-        if key.topic.startswith(_FORMER)
-    }
 
 
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
@@ -157,31 +130,11 @@ def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
     (see `get_shadow_replay_id`). A new count gives a new id, so the standby ignores the
     records that were replayed before the reset.
     """
-    return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
+    return kinds.STANDBY_RESETS.encode(None, _get_reset_count(metadata) + 1)
 
 
 def _get_reset_count(metadata: MetadataRecords) -> int:
-    return read_json_record(metadata, _RESETS, int) or 0
-
-
-def build_retired_version_record(version: str, active: str) -> MetadataRecord:
-    """Return the metadata record that marks a version as removed by `upgrade finish`.
-
-    ``active`` is the version that replaced it.
-    """
-    return build_json_record(Partition(_RETIRED + version, 0), active)
-
-
-def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
-    """Return the application versions that ``onceflow upgrade finish`` has deleted.
-
-    The result is ``{deleted version: version that was active at that time}``.
-    """
-    return {
-        key.topic.removeprefix(_RETIRED): read_json_record(metadata, key, str) or ""
-        for key in metadata
-        if key.topic.startswith(_RETIRED)
-    }
+    return metadata.get(kinds.STANDBY_RESETS) or 0
 
 
 def build_dead_letter_records(
@@ -194,7 +147,7 @@ def build_dead_letter_records(
     """
     for number, first in enumerate(range(0, len(failures), _FAILURES_PER_RECORD)):
         part = failures[first : first + _FAILURES_PER_RECORD]
-        yield build_json_record(Partition(_FAILURES + version, number), part)
+        yield kinds.RETIRED_DEAD_LETTERS.encode((version, number), [*part])
 
 
 def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterLocation]:
@@ -203,23 +156,8 @@ def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterL
     `upgrade finish` deletes an old version together with its dead-letter queue. The command
     saves the locations in ``metadata``, so that they are not lost.
     """
-    for key in metadata:
-        if key.topic.startswith(_FAILURES):
-            yield from read_json_record(metadata, key, list[DeadLetterLocation]) or ()
-
-
-def select_records_kept_after_retirement(
-    metadata: MetadataRecords,
-) -> dict[Partition, OffsetBackupRecord]:
-    """Return the metadata records that must survive when `upgrade finish` deletes a version.
-
-    These records are needed to replay dead letters correctly later, so the command moves them to
-    the active version.
-    """
-    # The versions deleted earlier, the input records that they dead-lettered, and the obsolete
-    # dead-letter records.
-    prefixes = _RETIRED, _FAILURES, _OBSOLETE
-    return {key: record for key, record in metadata.items() if key.topic.startswith(prefixes)}
+    for part in metadata.scan(kinds.RETIRED_DEAD_LETTERS).values():
+        yield from part
 
 
 def build_obsolete_dead_letter_records(
@@ -237,8 +175,8 @@ def build_obsolete_dead_letter_records(
     for (version, queue_id, number, is_obsolete), members in ranges:
         if is_obsolete:
             offsets = [each.place[1] for each in members]
-            key = Partition(f"{_OBSOLETE}{version} {queue_id} {offsets[0]}-{offsets[-1]}", number)
-            yield key, OffsetBackupRecord("", 0, "", is_last=False)
+            key = DeadLetterRange(version, queue_id, number, offsets[0], offsets[-1])
+            yield kinds.OBSOLETE_DEAD_LETTERS.encode(key, value=True)
 
 
 class ObsoleteDeadLetters:
@@ -250,11 +188,8 @@ class ObsoleteDeadLetters:
 
     def __init__(self, metadata: MetadataRecords) -> None:
         self._ranges: dict[tuple[str, str, int], list[tuple[int, int]]] = {}
-        for name, number in metadata:
-            if name.startswith(_OBSOLETE):
-                version, queue_id, span = name.removeprefix(_OBSOLETE).split(" ")
-                first, last = map(int, span.split("-"))
-                self._ranges.setdefault((version, queue_id, number), []).append((first, last))
+        for version, queue_id, number, first, last in metadata.scan(kinds.OBSOLETE_DEAD_LETTERS):
+            self._ranges.setdefault((version, queue_id, number), []).append((first, last))
         for ranges in self._ranges.values():
             ranges.sort()
 
