@@ -20,8 +20,8 @@ NOT_FOR_A_RECORD = {
     "MisroutedRecordHandler.forward_record": "through OutputRecordSender.produce",
     "_DeliveryReportingProducer.produce": "a wrapper of the producer",
     "_DeliveryReportingProducer.produce_many": "likewise",
-    "RecordUndoLog.take_savepoint_before_write": "called by admit_send_or_write",
-    "RecordUndoLog.make_final": "ends the savepoints of admitted effects",
+    "RecordUndoLog.save_before_write": "called by admit_send_or_write",
+    "RecordUndoLog.make_final": "ends the rollback points of admitted effects",
     "RecordUndoLog.roll_back": "takes admitted effects back",
 }
 

@@ -578,7 +578,7 @@ async def test_a_record_near_a_small_size_limit_is_rejected_by_its_own_send(
     assert (await blocking(producer.commit_transaction, FAR_S)).outcome is TxnEndOutcome.COMMITTED
 
 
-async def test_a_savepoint_rolls_back_only_records_not_yet_handed_to_the_client(
+async def test_a_rollback_point_rolls_back_only_records_not_yet_handed_to_the_client(
     kafka, admin, make, blocking, unique
 ):
     topic = unique("out")
@@ -588,7 +588,7 @@ async def test_a_savepoint_rolls_back_only_records_not_yet_handed_to_the_client(
     for number in range(600):
         kept.append(b"%d" % number)
         producer.produce(topic, kept[-1], None)
-        roll_back = producer.savepoint()
+        roll_back = producer.create_rollback_point()
         for _ in range(3):
             producer.produce(topic, b"undone" * 2_000, None)
         assert roll_back()
@@ -598,7 +598,7 @@ async def test_a_savepoint_rolls_back_only_records_not_yet_handed_to_the_client(
         ([b"with a header"], {"headers": [("a", b"b")]}),
         ([b"one of many"] * 300, {}),
     ]:
-        roll_back = producer.savepoint()
+        roll_back = producer.create_rollback_point()
         for value in values:
             producer.produce(topic, value, None, **options)
         assert not roll_back()

@@ -245,7 +245,7 @@ class TransactionalProducer:
             self._client, topic, value, key, partition, timestamp_ms, headers, on_delivery
         )
 
-    def savepoint(self) -> Callable[[], bool]:
+    def create_rollback_point(self) -> Callable[[], bool]:
         """Return a function that undoes the ``produce`` calls made after this point.
 
         That works only while the records are still buffered. Once any records have been passed to

@@ -480,7 +480,7 @@ class MemoryTransactionalProducer:
             self._add_record(record, None)
         return len(keys)
 
-    def savepoint(self) -> Callable[[], bool]:
+    def create_rollback_point(self) -> Callable[[], bool]:
         """Return a function that discards the records produced after this call.
 
         The function returns whether it succeeded. It fails and discards nothing if any of these

@@ -52,7 +52,7 @@ PAIRED = (
     "point.before_outbox_apply",
     "point.during_restore",
     "point.punctuation",
-    "point.savepoint_rollback",
+    "point.record_rollback",
 )
 
 REQUIRED = (

@@ -68,10 +68,10 @@ JOIN_INTERVALS_S = ((-2, 6), (-2, 6), (0, 0), (0, 5), (-5, 0), (2, 6), (-6, -2),
 FEATURE_DURATION_S = 3
 """How long the input of a feature's seed lasts, apart from its waits for the workers."""
 
-SAVEPOINT_STEPS = (Step.COUNT, Step.LIST, Step.NESTED, Step.MODEL, Step.GLOBAL)
-"""Steps that a savepoint can roll back, so that a failure needs no abort."""
+UNDOABLE_STEPS = (Step.COUNT, Step.LIST, Step.NESTED, Step.MODEL, Step.GLOBAL)
+"""Steps that a rollback point can roll back, so that a failure needs no abort."""
 ANY_STYLE_STEPS = (
-    *SAVEPOINT_STEPS,
+    *UNDOABLE_STEPS,
     *(Step.COUNT, Step.SET, Step.TIMER, Step.SEND_HEADERS, Step.TASK),
     *(Step.FALLBACK, Step.CURRENT_EVENT),
 )
@@ -273,7 +273,7 @@ def _draw_agent(rng: Random, name: str, features: set[str]) -> Agent:
 def _draw_steps(rng: Random, agent: Agent, features: set[str]) -> tuple[Step, ...]:
     candidates = [step for step in _possible_steps(agent) if step in features] or [Step.COUNT]
     if rng.random() < 0.15:
-        candidates = list(SAVEPOINT_STEPS)
+        candidates = list(UNDOABLE_STEPS)
     steps = [rng.choice(candidates) for _ in range(rng.choice((0, 1, 1, 2, 3)))]
     if Step.BALANCE in steps:
         steps.append(Step.TIMER)  # its callback writes to the balance

@@ -34,7 +34,7 @@ from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, op
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
-from onceflow.engine.execution.agent_savepoint_wrapper import with_savepoints
+from onceflow.engine.execution.agent_undo_wrapper import with_undo_log
 from onceflow.engine.execution.async_io_results import split_batch_result
 from onceflow.engine.execution.callback_requests import is_in_flight, prepare_request
 from onceflow.engine.execution.detached_event import current_detached_record
@@ -496,7 +496,7 @@ class Agent(KeyOrderMixin):
         aborts = runtime.failures.aborts
         watch_engine_faults(runtime.context, runtime.gate)
         try:
-            await (with_savepoints(coro, runtime.gate, undo_until_s) if undo_until_s else coro)
+            await (with_undo_log(coro, runtime.gate, undo_until_s) if undo_until_s else coro)
         except asyncio.CancelledError as error:
             if self.should_stop:
                 raise

@@ -376,7 +376,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         """Start the TTL of an entry that was written before the table had a TTL.
 
         Such an entry has no write time, so ``time_ms`` becomes its write time. Call this only
-        at the end of a transaction, when no savepoint can roll back writes.
+        at the end of a transaction, when no write can be rolled back.
         """
         row = (cell.row or b"") + encode_write_time(time_ms)
         try:
@@ -421,7 +421,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 
         An index key is the entry's write time, followed by the entry's store key.
         """
-        # After a rollback to a savepoint, a listed entry may have no write time again. Such an
+        # After a rollback in memory, a listed entry may have no write time again. Such an
         # entry is in the index already.
         return [
             write_time[:TIME_DIGITS] + cell.store_key

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
     from onceflow.decisions.dataflow import Access
     from onceflow.engine.execution.merge_protocol import MergeParticipant
-    from onceflow.engine.execution.savepoints import RecordUndoLog
+    from onceflow.engine.execution.undo_log import RecordUndoLog
     from onceflow.kafka.records import RecordRun
 
 
@@ -585,7 +585,7 @@ class RecordDeliveryGate:
             retried. Their sink rows are dropped.
         oversized: the table entries that their records must shrink before they end.
         check_oversized: must be called when a record ends while there are such entries.
-        undo: the savepoints for undoing the current record's writes and sends. It is None
+        undo: the rollback points for undoing the current record's writes and sends. It is None
             unless the running agent has failed recently.
         loop: the worker's event loop, on which calls from other threads run.
         on_batch_finished: is called with a batch once all its readers have read it.

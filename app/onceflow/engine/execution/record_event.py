@@ -25,7 +25,6 @@ from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import WorkerContext, get_compatibility
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
-from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     StreamReader,
@@ -33,6 +32,7 @@ from onceflow.engine.execution.stream_reader import (
     find_delivered_range,
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, build_message
+from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
 from onceflow.kafka.backlog import ORIGIN_HEADER, find_origin

@@ -6,7 +6,7 @@ go through `admit_send_or_write`. That function does three things:
 - It rejects an effect that would not be committed in the same transaction as the offset of
   the record that caused it.
 - It notes that the record has effects. If the record fails later, they must be undone, by a
-  rollback to a savepoint or by aborting the transaction.
+  rollback in memory or by aborting the transaction.
 - It reports new edges of the dataflow graph.
 
 `tests/codebase/test_effects.py` lists all code that may add to a transaction, so a new kind
@@ -26,7 +26,7 @@ from onceflow.errors import OnceflowError, OutsideRecord, StaleAttempt
 if TYPE_CHECKING:
     from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
-    from onceflow.engine.execution.savepoints import Savepoint
+    from onceflow.engine.execution.undo_log import RollbackPoint
 
 SEND: Final = "A send to topic"
 TABLE_WRITE: Final = "A write to table"
@@ -47,12 +47,12 @@ def admit_send_or_write(
     kind: str,
     name: str,
     target: Any = None,
-    savepoint_of: Callable[[Any], Savepoint | None] | None = None,
+    create_point: Callable[[Any], RollbackPoint | None] | None = None,
 ) -> None:
     """Check that a send or table write (an *effect*) may join the current transaction.
 
-    If the record fails later, its effects must be undone. So this function takes a savepoint
-    where possible, and notes the effect in ``record.has_effects``. Without a savepoint, only
+    If the record fails later, its effects must be undone. So this function takes a rollback point
+    where possible, and notes the effect in ``record.has_effects``. Without a rollback point, only
     aborting the transaction can undo the effect.
 
     Args:
@@ -62,7 +62,7 @@ def admit_send_or_write(
         kind: the kind of effect, such as `SEND` or `TABLE_WRITE`.
         name: the name of the topic, table or sink.
         target: the producer or table partition that is about to change.
-        savepoint_of: a function that returns a savepoint of ``target``, or None if it cannot
+        create_point: a function that returns a rollback point of ``target``, or None if it cannot
             take one.
 
     Raises:
@@ -90,8 +90,8 @@ def admit_send_or_write(
         undo = gate.undo
         record.has_effects = (
             undo is None
-            or savepoint_of is None
-            or undo.take_savepoint_before_write(record, target, savepoint_of)
+            or create_point is None
+            or undo.save_before_write(record, target, create_point)
         )
 
 

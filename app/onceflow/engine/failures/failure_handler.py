@@ -46,7 +46,6 @@ from onceflow.engine.execution.record_event import (
     current_record,
     identify_failure_suspects,
 )
-from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.stream_reader import (
     AckMode,
@@ -57,6 +56,7 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, explain_decode_error
+from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.engine.failures.error_origin import (
     ATTEMPT_ERRORS,
     FATAL_ERRORS,
@@ -110,9 +110,9 @@ The delay is capped at a quarter of ``record_timeout_s``.
 
 
 _UNDO_S = 60.0
-"""For how many seconds an agent takes savepoints after one of its records has failed.
+"""For how many seconds an agent takes rollback points after one of its records has failed.
 
-A savepoint lets the engine undo a failed record's writes and sends without aborting the
+A rollback point lets the engine undo a failed record's writes and sends without aborting the
 transaction. If a record fails before it has written or sent anything, there is nothing to
 undo, and the period does not start.
 """
@@ -135,8 +135,8 @@ class FailureHandler(EpochListener):
         handled: the agent errors that were already handled. An agent and a task that it started may
             both report the same error.
         handled_at: the id of the transaction attempt in which the errors in ``handled`` occurred.
-        undo_until_s: maps an agent to the monotonic time until which it takes savepoints. A
-            savepoint allows one record's writes and sends to be undone.
+        undo_until_s: maps an agent to the monotonic time until which it takes rollback points. A
+            rollback point allows one record's writes and sends to be undone.
         aborts: the number of aborted transactions.
         seals_failed: the number of errors in computing a transaction's results, such as a sum that
             overflows, since the last commit.
@@ -411,12 +411,12 @@ class FailureHandler(EpochListener):
 
         Nothing is undone unless all of these conditions hold:
 
-        - A savepoint was taken for the record.
+        - A rollback point was taken for the record.
         - No other record can have caused the failure.
         - The agent instance can be restarted without an abort (``is_restarted_alone``).
 
-        Agents normally take no savepoints. If the record wrote or sent anything, this method
-        turns savepoints on for `_UNDO_S` seconds, so that the agent's next failures can be
+        Agents normally take no rollback points. If the record wrote or sent anything, this method
+        turns rollback points on for `_UNDO_S` seconds, so that the agent's next failures can be
         undone.
         """
         if record.has_no_sends_or_writes:

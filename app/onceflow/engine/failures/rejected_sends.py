@@ -145,7 +145,7 @@ class _DeliveryReportingProducer:
     def __init__(self, transaction: TxnProducerProtocol, tracker: RejectedSendTracker) -> None:
         self._transaction = transaction
         self._tracker = tracker
-        self.poll, self.savepoint = transaction.poll, transaction.savepoint
+        self.poll, self.create_rollback_point = transaction.poll, transaction.create_rollback_point
         self.flush = transaction.flush
 
     @property

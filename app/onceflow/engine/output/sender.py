@@ -49,13 +49,13 @@ from onceflow.engine.execution.record_event import (
     current_record,
     get_current_ref,
 )
-from onceflow.engine.execution.savepoints import Savepoint
 from onceflow.engine.execution.side_effect_guard import (
     SEND,
     admit_send_or_write,
     mark_attempt_uncommittable,
     reject_write_outside_transaction,
 )
+from onceflow.engine.execution.undo_log import RollbackPoint
 from onceflow.engine.output.message_futures import link_message_future
 from onceflow.engine.output.oversized_records import find_size_error, find_size_errors
 from onceflow.engine.output.pending_sends import (
@@ -230,7 +230,7 @@ class OutputRecordSender(EpochListener):
         size_bytes += len(key or b"") if key.__class__ in _ENCODED_TYPES else 0
         if size_bytes > self.size_limits[topic].safe_bytes:
             self._check_size(topic, key, value, headers)
-        transaction = self._check_send_and_get_producer(event, topic, _take_savepoint)
+        transaction = self._check_send_and_get_producer(event, topic, _take_rollback_point)
         if partition is not None:
             self._observe_partition(event, topic, partition)
         try:
@@ -466,12 +466,12 @@ class OutputRecordSender(EpochListener):
             self._delivery.reset(token)
 
     def _check_send_and_get_producer(
-        self, record: RecordEvent, topic: str, savepoint_of: Callable[[Any], Savepoint] | None
+        self, record: RecordEvent, topic: str, create_point: Callable[[Any], RollbackPoint] | None
     ) -> TxnProducerProtocol:
         """Check that an agent may send for ``record``, and return the transactional producer.
 
         If ``record`` fails later, the send must be undone. ``record.has_effects`` is set to True
-        if that would require a transaction abort. See `admit_send_or_write` for ``savepoint_of``
+        if that would require a transaction abort. See `admit_send_or_write` for ``create_point``
         and the errors.
         """
         transaction = self.transaction
@@ -479,8 +479,8 @@ class OutputRecordSender(EpochListener):
             admit_send_or_write(self.gate, record, SEND, topic)
             raise reject_write_outside_transaction(self.gate, f"{SEND} {topic}")
         try:
-            admit_send_or_write(self.gate, record, SEND, topic, transaction, savepoint_of)
-        except Exception as error:  # a savepoint flushes the producer's buffer
+            admit_send_or_write(self.gate, record, SEND, topic, transaction, create_point)
+        except Exception as error:  # a rollback point flushes the producer's buffer
             self._report_producer_error(error)
             raise
         return transaction
@@ -822,8 +822,8 @@ class OutputRecordSender(EpochListener):
         return produced.items()
 
 
-def _take_savepoint(transaction: TxnProducerProtocol) -> Savepoint:
-    return Savepoint(transaction.savepoint())
+def _take_rollback_point(transaction: TxnProducerProtocol) -> RollbackPoint:
+    return RollbackPoint(transaction.create_rollback_point())
 
 
 def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrigin:

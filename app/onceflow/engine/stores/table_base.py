@@ -58,7 +58,11 @@ from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
 from onceflow.engine.stores.table_mapping import TableMapping
-from onceflow.engine.stores.table_partition import ResultSizeCheck, TablePartition, create_savepoint
+from onceflow.engine.stores.table_partition import (
+    ResultSizeCheck,
+    TablePartition,
+    create_rollback_point,
+)
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
 from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
@@ -455,7 +459,7 @@ class StoredTable(TableMapping[K, V]):
             self._check_topic_may_write(record)
         # The partition is missing only if it was revoked, and then the write is rejected.
         part: Any = self.parts.get(batch.number)
-        admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
+        admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_rollback_point)
         return part
 
     def check_copartitioned(self, topic: str) -> int:
@@ -590,7 +594,7 @@ class StoredTable(TableMapping[K, V]):
                 if cell is not None:
                     try:
                         admit_send_or_write(
-                            gate, record, TABLE_WRITE, self.name, part, create_savepoint
+                            gate, record, TABLE_WRITE, self.name, part, create_rollback_point
                         )
                     except WrongThreadError as wrong:
                         wrong.loop.call(self.__setitem__, key, value)

@@ -28,7 +28,7 @@ from onceflow.engine.execution.record_event import (
     get_current_ref,
     identify_failure_suspects,
 )
-from onceflow.engine.execution.savepoints import Savepoint
+from onceflow.engine.execution.undo_log import RollbackPoint
 from onceflow.engine.output.oversized_records import RecordTooLarge, build_size_error
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
@@ -136,9 +136,9 @@ class TablePartition(ExpiringPartition):
         dirty: the cache entries that the current transaction changed.
         row_bytes: the size of the encoded values read or written since the cache was last
             cleared.
-        saved: the previous contents of the cache entries changed since the savepoint; None
-            without a savepoint.
-        saved_marks: the previous key type hints that were replaced since the savepoint.
+        saved: the previous contents of the cache entries changed since the rollback point; None
+            without a rollback point.
+        saved_marks: the previous key type hints that were replaced since the rollback point.
         stream_time: the largest event time written so far, in seconds; -inf before the first
             write.
         settled_time: the value of ``stream_time`` at the last commit.
@@ -186,9 +186,9 @@ class TablePartition(ExpiringPartition):
     `StoredTable` uses fast paths for such partitions.
     """
     is_undoable = True
-    """Whether this class supports savepoints.
+    """Whether this class supports rollback points.
 
-    A savepoint can undo only changes to cache entries and to ``stream_time``. So subclasses
+    A rollback point can undo only changes to cache entries and to ``stream_time``. So subclasses
     do not inherit the value True. They opt in with the class argument ``is_undoable=True``.
     """
 
@@ -877,8 +877,8 @@ class TablePartition(ExpiringPartition):
                 yield store_key, cell.row or cell.mark, value
 
 
-def create_savepoint(part: TablePartition) -> Savepoint | None:
-    """Create a savepoint of ``part``. Return None if ``part`` does not support savepoints."""
+def create_rollback_point(part: TablePartition) -> RollbackPoint | None:
+    """Create a rollback point of ``part``. Return None if its class supports none."""
     if not part.is_undoable:
         return None
     saved = part.saved = {}
@@ -901,7 +901,7 @@ def create_savepoint(part: TablePartition) -> Savepoint | None:
     def release() -> None:
         part.saved = None
 
-    return Savepoint(roll_back, release)
+    return RollbackPoint(roll_back, release)
 
 
 def trim_partition_caches(parts: Iterable[TablePartition], bytes_max: int) -> None:

@@ -90,7 +90,7 @@ _FORWARD = """\
             await suspended_if_carried(forward(), get_runtime(self.app).gate)
 """
 
-_RUN_ACTOR = "(with_savepoints(coro, runtime.gate, undo_until_s) if undo_until_s else coro)"
+_RUN_ACTOR = "(with_undo_log(coro, runtime.gate, undo_until_s) if undo_until_s else coro)"
 _RUNTIME_IMPORT = "from onceflow.engine.runtime.runtime import "
 _IMPORT = (
     "from onceflow.engine.execution.record_delivery_pausing import suspended_if_carried\n"

@@ -266,7 +266,7 @@ async def test_a_record_without_an_id_is_dead_lettered(tmp_path, mode, key, id_,
 async def test_a_failed_record_does_not_suppress_its_duplicates(tmp_path, mode, policy, options):
     app = make_app(mode, fails=lambda payment: payment["n"] < 10, on_error=policy, **options)
     async with TopologyDriver(app, tmp_path) as driver:
-        # The later failures are rolled back to a savepoint, without an abort.
+        # The later failures are rolled back in memory, without an abort.
         for n, id_ in enumerate("abc"):
             await process(driver, (n, id_, 0), (10 + n, id_, 1), (20 + n, id_, 2))
         assert booked(driver) == [10, 11, 12]
@@ -324,7 +324,7 @@ async def test_the_copy_of_a_failed_record_in_the_same_list_is_passed_on(tmp_pat
                 await out.send(value=payment["n"])
 
     async with TopologyDriver(app, tmp_path) as driver:
-        # After the first failure, the agent takes savepoints instead of aborting.
+        # After the first failure, the agent takes rollback points instead of aborting.
         for n, id_ in ((0, "a"), (2, "b"), (4, "c")):
             await process(driver, (n, id_, n), (n + 1, id_, n))
         assert booked(driver) == [1, 3, 5]

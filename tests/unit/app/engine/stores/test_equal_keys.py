@@ -19,7 +19,7 @@ import pytest
 import onceflow
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.stores.equal_key_lookup import iter_equal_keys
-from onceflow.engine.stores.table_partition import create_savepoint
+from onceflow.engine.stores.table_partition import create_rollback_point
 from onceflow.errors import SerializationError
 from onceflow.serialization.tables.key_equality import (
     check_key_lossless,
@@ -291,13 +291,13 @@ async def test_entry_keeps_its_recorded_key_type_until_it_is_deleted(forgets, tm
 
 
 @pytest.mark.parametrize(("first", "second"), [(ID, str(ID)), (1.0, 1)], ids=repr)
-async def test_savepoint_restores_the_key_of_a_replaced_entry(first, second, tmp_path):
+async def test_rollback_point_restores_the_key_of_a_replaced_entry(first, second, tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     table = app.Table("seen", default=int)
 
     def step(*_):
         table[first] = 1
-        roll_back, release = create_savepoint(table.parts[0])
+        roll_back, release = create_rollback_point(table.parts[0])
         table[second] = table.pop(first) + 10
         roll_back()
         release()

@@ -1,8 +1,8 @@
 """Wraps an agent instance (actor), so that a failed record's effects can be rolled back.
 
-The effects are table writes and sends, and savepoints undo them; see `savepoints`. A
-savepoint is valid only until the actor suspends at an ``await``. The wrapper therefore
-drives the actor's coroutine itself, and discards the savepoints at each suspension.
+The effects are table writes and sends, and rollback points undo them; see `undo_log`. A
+rollback point is valid only until the actor suspends at an ``await``. The wrapper therefore
+drives the actor's coroutine itself, and discards the rollback points at each suspension.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import partial
 from types import coroutine
 from typing import TYPE_CHECKING, Any
 
-from onceflow.engine.execution.savepoints import RecordUndoLog
+from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.environment import env
 
 if TYPE_CHECKING:
@@ -20,21 +20,19 @@ if TYPE_CHECKING:
 
 
 @coroutine
-def with_savepoints(
+def with_undo_log(
     actor: Awaitable[None], gate: RecordDeliveryGate, until_s: float
 ) -> Generator[Any, Any, None]:
     """Run an agent instance so that a failed record's writes and sends can be rolled back.
 
     ``actor`` is the instance's coroutine. Once the monotonic clock passes ``until_s``, the
-    instance keeps running, but without savepoints.
+    instance keeps running, but without rollback points.
     """
     steps: Any = actor.__await__()
     resume: Callable[[], Any] = partial(next, steps)
     while True:
         try:
-            awaited = (
-                resume() if env.monotonic() > until_s else _resume_with_savepoints(resume, gate)
-            )
+            awaited = resume() if env.monotonic() > until_s else _resume_with_undo_log(resume, gate)
         except StopIteration:
             return
         try:
@@ -47,12 +45,12 @@ def with_savepoints(
             resume = partial(steps.throw, error)
 
 
-def _resume_with_savepoints(resume: Callable[[], Any], gate: RecordDeliveryGate) -> Any:
-    """Run an agent instance until it next suspends, with savepoints enabled.
+def _resume_with_undo_log(resume: Callable[[], Any], gate: RecordDeliveryGate) -> Any:
+    """Run an agent instance until it next suspends, with rollback points enabled.
 
-    A savepoint is taken before a record writes or sends anything, so that a failed record can
-    be rolled back. If the agent raises, the savepoints of its last record are kept for that
-    rollback. If the agent suspends, the savepoints are discarded.
+    A rollback point is taken before a record writes or sends anything, so that a failed record can
+    be rolled back. If the agent raises, the rollback points of its last record are kept for that
+    rollback. If the agent suspends, the rollback points are discarded.
     """
     undo = gate.undo = RecordUndoLog()
     try:

@@ -27,7 +27,7 @@ def sent(driver, topic):
 
 
 async def fail_once(driver, app):
-    """Let the first record fail, which makes the agent take savepoints; return the aborts."""
+    """Let the first record fail, which makes the agent take rollback points; return the aborts."""
     await driver.feed("clicks", -1, key="first", timestamp=1.0)
     await driver.settle()
     assert aborts(app) > 0
