@@ -73,6 +73,7 @@ nav:
           - repartitioning.md
           - keys.md
           - timers.md
+          - recipes.md
           - state-ttl.md
           - deduplication.md
           - batches.md

@@ -1,10 +1,12 @@
-"""The programs of the guides on windows, joins, repartitioning and timers do what the text says."""
+"""The programs of the development guides and the recipes do what the text says."""
 
 from __future__ import annotations
 
 import json
 import re
 from datetime import datetime
+
+import pytest
 
 from codebase.sources import ROOT
 from onceflow.testing import TopologyDriver
@@ -124,3 +126,80 @@ async def test_a_calendar_month_ends_at_local_midnight_and_a_late_charge_is_bill
             {"from": "2025-03-01", "cents": 4},
             {"from": "2025-04-01", "cents": 30},
         ]
+
+
+async def test_a_foreign_key_join_follows_both_sides(tmp_path):
+    app = app_of("joins.md", "onceflow.App(", "open_orders = ")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, "order-changes", ("7", {"customer_id": "c1"}, 0))
+        await feed(driver, "customer-changes", ("c1", "Ann", 1))
+        assert values(driver, "enriched-orders") == [
+            {"customer_id": "c1", "customer": customer} for customer in (None, "Ann")
+        ]
+        await feed(driver, "order-changes", ("7", None, 2))
+        assert [each.value for each in driver.outputs("enriched-orders")[2:]] == [None]
+
+
+async def test_batches_are_processed_with_polars_duckdb_and_pandas(tmp_path):
+    orders = [
+        {"customer": customer, "cents": cents}
+        for customer, cents in [("ann", 300), ("bob", 250_000), ("ann", 500)]
+    ]
+    app = app_of("batches.md", "with_polars", "with_pandas")
+    async with TopologyDriver(app, tmp_path) as driver:
+        for order in orders:
+            await driver.feed("orders", json.dumps(order).encode(), key=order["customer"].encode())
+        await driver.settle()
+        assert values(driver, "large-orders") == [orders[1]]
+        assert driver.table("spent") == {"ann": 800, "bob": 250_000}
+        assert driver.table("largest") == {"ann": 500, "bob": 250_000}
+
+
+async def feed_orders(driver, times_s, is_backlog):
+    """Feed the orders of one shop, at these seconds after noon."""
+    for seconds in times_s:
+        await driver.feed("orders", {}, key="a", timestamp=NOON + seconds)
+        if not is_backlog:
+            await driver.settle()
+    await driver.settle()
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+async def test_early_results_precede_the_final_one_and_none_follows_it(tmp_path, is_backlog):
+    async with TopologyDriver(app_of("recipes.md", "emit_early"), tmp_path) as driver:
+        await feed_orders(driver, [5, 40, 3570, 3610, 50], is_backlog)
+        await driver.advance(60)
+        assert values(driver, "counts") == [
+            {"from": NOON, "orders": 2, "final": False},
+            {"from": NOON, "orders": 3, "final": False},
+            {"from": NOON, "orders": 3, "final": True},
+            {"from": NOON + 3600, "orders": 1, "final": False},
+        ]
+        assert len(driver.outputs("orders-late")) == 1
+        assert driver.diagnostics == []
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+async def test_a_straggler_corrects_its_window_until_that_closes(tmp_path, is_backlog):
+    def get_counts_of_noon():
+        results = values(driver, "counts")
+        return [(each["orders"], each["final"]) for each in results if each["from"] == NOON]
+
+    async with TopologyDriver(app_of("recipes.md", "emit_count"), tmp_path) as driver:
+        await feed_orders(driver, [5, 69], is_backlog)
+        assert get_counts_of_noon() == []
+        await feed_orders(driver, [70, 1800, 20], is_backlog)
+        assert get_counts_of_noon() == [(1, False), (2, False)]
+        await feed_orders(driver, [3659, 59.999, 3900, 30], is_backlog)
+        await driver.finish()
+        assert get_counts_of_noon() == [(1, False), (2, False), (3, False), (3, True)]
+        assert len(driver.outputs("orders-late")) == 1
+        assert driver.diagnostics == []
+
+
+async def test_all_listed_topics_feed_one_table(tmp_path, monkeypatch):
+    monkeypatch.setenv("ORDER_TOPICS", "orders.de\norders.fr")
+    async with TopologyDriver(app_of("recipes.md", "ORDER_TOPICS"), tmp_path) as driver:
+        await feed(driver, "orders.de", ("ann", {"cents": 3}, 0))
+        await feed(driver, "orders.fr", ("ann", {"cents": 4}, 1))
+        assert driver.table("spent") == {"ann": 7}
