@@ -709,6 +709,9 @@ CLUSTER_POLL_TIMEOUT_S = 2.0
 HTTP_TOKEN_CHARS_MIN = 16
 """Minimum length of a status server token. 16 random hexadecimal digits are 64 bits."""
 
+HOLD_S_MAX = 30.0
+"""The longest pause of a worker for a savepoint. It is far below the shortest stall timeout."""
+
 LOG_IDLE_TIMEOUT_S = 90.0
 """How long a CLI command waits for the next record when it reads a topic to its end.
 

@@ -65,7 +65,7 @@ LEVELS_KEPT = {
         task_closed record_retried run_goes_on run_over nothing_subscribed
         setting_without_effect incarnation_fenced branches_resolved replica_following
         http_listening http_stopped participants_opened outbox_opened outbox_moved
-        coordinator_connected role_changed
+        coordinator_connected role_changed savepoint_hold_ended
     """,
     "any": "library_log",
 }

@@ -85,6 +85,9 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
     "reset": _CommandModuleAndHelp(
         "onceflow.cli.reset", "Reset the offsets and state of a stopped application."
     ),
+    "savepoint": _CommandModuleAndHelp(
+        "onceflow.cli.savepoint", "Back up, inspect and restore an application's state."
+    ),
     "rescale": _CommandModuleAndHelp(
         "onceflow.cli.rescale", "Increase the partition count and redistribute state."
     ),

@@ -117,6 +117,10 @@ class LogEvent(StrEnum):
     run ``onceflow rescale`` again with ``--execute``.
     """
 
+    SAVEPOINT_HOLD_ENDED = "savepoint_hold_ended"
+    """info: The worker has waited for ``paused_s`` seconds between two transactions, so that
+    ``onceflow savepoint create`` could find a consistent cut."""
+
     ROLE_CHANGED = "role_changed"
     """info: The role of this version in a blue/green upgrade has changed. ``role`` is ``speaks``
     (active), ``follows`` (shadow mode), ``finishes`` (draining), ``ready`` (about to become active)

@@ -244,10 +244,10 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _watch_versions(self) -> None:
-        """Watch for changes of this application version's role in a blue/green upgrade."""
+        """Watch for changes of this version's role in an upgrade, and for savepoint holds."""
         if self.runtime.inbox.is_running:
             with _exit_on_fatal_error(self.runtime):
-                await self.runtime.upgrade_watcher.run()
+                await self.runtime.upgrade_watcher.run(self.runtime.epochs.hold.check)
 
     @Service.task
     async def _stop_bounded_run(self) -> None:

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
     from onceflow.engine.commit.open_epoch_effects import OpenEpoch
     from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
+    from onceflow.engine.commit.savepoint_hold import SavepointHold
     from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
     from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
@@ -104,6 +105,7 @@ class EpochDriver:
     unassigned: UnassignedSendCommitter
     failures: FailureHandler
     pending_effects: EffectApplier
+    hold: SavepointHold
     take_over: Callable[[fx.BeginPartitionTakeover], PartitionTakeoverDriver]
     replace_incarnation: Callable[[], Awaitable[None]]
 
@@ -249,6 +251,7 @@ class EpochDriver:
                 await self.transactions.begin(effect)
                 await self.upgrade_listener.begin_epoch()
             case fx.ResumeRecordDelivery():
+                await self.hold.wait()
                 self._resume_delivery(effect)
 
     def _reject_sends_and_writes(self) -> None:

@@ -28,6 +28,7 @@ from onceflow.engine.metadata.records import Fate, Kind
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.values import (
     DeadLetterLocation,
+    Hold,
     SinkBaseline,
     StartRejection,
     StateCorrection,
@@ -92,6 +93,12 @@ PAUSED_AGENT = Kind(
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
 """Who has paused an agent. Only an operator resumes it."""
+
+HOLD = Kind(
+    "hold ", keys.SINGLE, values.json(Hold),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The pause in which a savepoint finds its cut. It expires."""
 
 # -- state --
 

@@ -32,6 +32,13 @@ class StoredRelease(NamedTuple):
     is_assumption: bool
 
 
+class Hold(Struct, frozen=True):
+    """Asks the workers to begin no epoch for ``length_ms``, from the Unix time ``start_ms`` on."""
+
+    start_ms: int
+    length_ms: int
+
+
 class SinkKey(NamedTuple):
     """Identifies a two-phase sink or an outbox sink."""
 

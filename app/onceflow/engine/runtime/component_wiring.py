@@ -30,6 +30,7 @@ from onceflow.engine.commit.open_epoch_effects import OpenEpoch
 from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
 from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+from onceflow.engine.commit.savepoint_hold import SavepointHold
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
 from onceflow.engine.commit.standby_manager import StandbyManager
 from onceflow.engine.delivery.callback_pausing import CallbackPauser
@@ -592,6 +593,7 @@ class EngineComponents:
             unassigned=unassigned,
             failures=self.failures,
             pending_effects=self.pending_effects,
+            hold=SavepointHold(self.offset_backup, self.inbox),
             take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,
         )

@@ -240,7 +240,7 @@ class UpgradeRoleWatcher:
             )
         return expand_renames(renamed, self.context, self.state_registry)
 
-    async def run(self) -> None:
+    async def run(self, on_polled: Callable[[], None]) -> None:
         """Poll this version's blue/green upgrade role until the worker stops.
 
         Raises:
@@ -254,6 +254,7 @@ class UpgradeRoleWatcher:
                 continue  # its topics are not known yet, or it may not write there
             try:
                 await self.poll_role()
+                on_polled()
             except OffsetsPending as pending:
                 self.context.transient_errors.record(pending)
             except OnceflowError as error:

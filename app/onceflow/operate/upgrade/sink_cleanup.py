@@ -95,13 +95,30 @@ def _describe_in_doubt_transactions(sink: Participant, scope: Scope) -> str:
 async def _describe_undelivered_rows(
     runtime: EngineRuntime, sink: OutboxSink, scope: Scope, version: str, topic: TopicDescription
 ) -> str:
+    if not await has_undelivered_rows(runtime, sink, scope, version, topic):
+        return ""
+    return (
+        f"{topic.name} has rows that were not delivered to {sink.where}: run one of its workers "
+        "until they are. If that version writes to another database, run this command with its code"
+    )
+
+
+async def has_undelivered_rows(
+    runtime: EngineRuntime,
+    sink: OutboxSink,
+    scope: Scope,
+    version: str,
+    topic: TopicDescription,
+    ends: Mapping[Partition, int] | None = None,
+) -> bool:
+    """Return whether a sink lacks any rows of its outbox ``topic``, or any before ``ends``."""
     clients, numbers = runtime.clients, frozenset(range(topic.partition_count))
     name, backup = topic.name, OffsetBackup(version, clients, runtime.topic_creator)
     has_backup = await clients.admin.describe_topics([backup.topic])
     metadata = await backup.read_stable_metadata() if has_backup else backup.store.snapshot
     lows = await clients.admin.fetch_start_offsets(Partition(name, number) for number in numbers)
 
-    def has_undelivered_rows() -> bool:
+    def compare_with_progress() -> bool:
         with closing(sink):
             identity = sink.open(scope)
             progress, rejected = sink.progress(), sink.untold(numbers)
@@ -120,14 +137,10 @@ async def _describe_undelivered_rows(
                 at = checkpoint
             if at is not None and is_same_topic(at.topic_id, topic.topic_id):
                 starts[partition] = max(low, at.offset)
-        return bool(rejected) or _has_unread_records(runtime, starts)
+        behind = {each: at for each, at in starts.items() if ends is None or at < ends[each]}
+        return bool(rejected) or _has_unread_records(runtime, behind)
 
-    if not await asyncio.to_thread(has_undelivered_rows):
-        return ""
-    return (
-        f"{name} has rows that were not delivered to {sink.where}: run one of its workers until "
-        "they are. If that version writes to another database, run this command with its code"
-    )
+    return await asyncio.to_thread(compare_with_progress)
 
 
 def _has_unread_records(runtime: EngineRuntime, starts: Mapping[Partition, int]) -> bool:
