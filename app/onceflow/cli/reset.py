@@ -223,12 +223,12 @@ def load_app_and_in_doubt_txns(
     from onceflow.coordinator.messages import TxnCategory
     from onceflow.engine.adapter.agent import Agent
     from onceflow.engine.runtime.runtime import get_runtime
-    from onceflow.operate.rescale.execute import is_rescale_unfinished
+    from onceflow.operate.rescale.execute import has_unfinished_command
 
     application = load_connected_app(app_path, broker)
     agents = application.agents.values()
     has_participants = any(isinstance(each, Agent) and each.participants for each in agents)
-    if not has_participants or asyncio.run(is_rescale_unfinished(application)):
+    if not has_participants or asyncio.run(has_unfinished_command(application)):
         return application, []
     document = coordinator.run_request(
         application,
@@ -318,7 +318,7 @@ def print_reset_plan(document: Mapping[str, Any], *, is_each: bool = False) -> N
             for move in moves
         )
     else:
-        print_table(_summarize_offset_changes(moves))
+        print_table(summarize_offset_changes(moves))
         print_message("Add --all to list every partition.")
     print_table(document["tables"], title="tables to empty")
     for directory in document["directories"]:
@@ -326,7 +326,7 @@ def print_reset_plan(document: Mapping[str, Any], *, is_each: bool = False) -> N
     print_text(f"not changed by a reset: {', '.join(document['untouched'])}")
 
 
-def _summarize_offset_changes(moves: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, object]]:
+def summarize_offset_changes(moves: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, object]]:
     """Summarize the offset changes of a reset in one table row per topic.
 
     A row shows how many offsets are reprocessed and how many are skipped.

@@ -14,6 +14,7 @@ from onceflow.cli.console_output import (
     print_table,
     print_text,
 )
+from onceflow.cli.savepoint_restore import restore
 from onceflow.cli.shared_options import LISTED_PARTITIONS_MAX, AllPartitionsOption, OutputOption
 from onceflow.cli.target_app_options import (
     AppPath,
@@ -161,3 +162,6 @@ def _render(summary: dict[str, Any], verb: str, *, is_each: bool) -> None:
         f"{verb} {summary['location']}: the state of {summary['app']} at {summary['created']}, "
         f"in {summary['size_bytes']:,} bytes."
     )
+
+
+app.command()(restore)

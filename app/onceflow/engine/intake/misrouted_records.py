@@ -84,7 +84,7 @@ class MisroutedRecordHandler:
             find_records_with_recipients(self.context.accepted_app_ids, run) if run.headers else []
         )
         if rescaled is not None:
-            places = [_compute_correct_partition(key, run.number, rescaled) for key in run.keys]
+            places = [compute_correct_partition(key, run.number, rescaled) for key in run.keys]
             misrouted = [index for index, place in enumerate(places) if place != run.number]
             found = sorted({*found, *misrouted})
         return found
@@ -105,7 +105,7 @@ class MisroutedRecordHandler:
         rescaled = _get_rescale(self.context, run)
         if rescaled is None:
             return None
-        target = _compute_correct_partition(run.keys[0], run.number, rescaled)
+        target = compute_correct_partition(run.keys[0], run.number, rescaled)
         return None if target == run.number else target
 
     def forward_record(self, batch: InFlightBatch) -> None:
@@ -164,7 +164,7 @@ def _get_rescale(context: WorkerContext, run: RecordRun) -> RescaledTopic | None
 def is_misrouted(context: WorkerContext, run: RecordRun, index: int) -> bool:
     """Return whether a record will be forwarded to another partition instead of being processed."""
     at, number = _get_rescale(context, run), run.number
-    return at is not None and _compute_correct_partition(run.keys[index], number, at) != number
+    return at is not None and compute_correct_partition(run.keys[index], number, at) != number
 
 
 def route_shuffled_record(key: bytes | None, number: int, topic: RescaledTopic) -> tuple[int, int]:
@@ -181,7 +181,7 @@ def route_shuffled_record(key: bytes | None, number: int, topic: RescaledTopic) 
     return (chosen if count and chosen is not None else number), count
 
 
-def _compute_correct_partition(key: bytes | None, number: int, rescaled: RescaledTopic) -> int:
+def compute_correct_partition(key: bytes | None, number: int, rescaled: RescaledTopic) -> int:
     """Return the number of the partition in which a record belongs after a rescale.
 
     ``number`` is the partition that the record was read from. A record without a key stays there.

@@ -81,7 +81,8 @@ def find_release_history(metadata: MetadataRecords) -> ReleaseHistory | None:
         release, source = workers[-1].release, ReleaseSource.LAST_WORKER
     else:
         # A reset before the first start also backs up offsets, but without commit markers.
-        has_run = any(at.metadata for at in metadata.scan(kinds.POSITION).values())
+        positions = metadata.scan(kinds.POSITION).values()
+        has_run = any(at.metadata and not at.metadata.startswith("unfinished ") for at in positions)
         release, source = "0.1.1" if has_run else None, ReleaseSource.LAST_WORKER
     if release is None:
         return None

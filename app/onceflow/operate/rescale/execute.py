@@ -66,17 +66,18 @@ from onceflow.operate.reset.planning import (
     ResetStartPosition,
     StoppedAppState,
     TableResetMode,
+    strip_offset_guard,
 )
 from onceflow.sinks.gid import Scope
 
 
-async def is_rescale_unfinished(app: Any) -> bool:
-    """Return whether a rescale has begun to move table entries and has not finished.
+async def has_unfinished_command(app: Any) -> bool:
+    """Return whether a command, such as a rescale or a restore, has locked out the workers.
 
-    The rescale command may still be running, or may have been killed.
+    The command may still be running, or may have been killed.
 
     If the result is True, the caller need not look for sink transactions that are in doubt.
-    There were none when the rescale began, and no worker has started since.
+    There were none when the command began, and no worker has started since.
     """
     config = get_runtime(app).clients.config
     async with open_admin_clients(config) as (admin, offsets):
@@ -84,7 +85,7 @@ async def is_rescale_unfinished(app: Any) -> bool:
         found = await offsets.fetch_committed(
             app.conf.id, all_partitions, OffsetReadConsistency.LATEST, ADMIN_S_MAX
         )
-    return is_rescale_in_progress(found)
+    return any(strip_offset_guard(at.metadata) != at.metadata for at in found.values())
 
 
 def _map_outbox_sinks(app: Any) -> dict[str, Any]:

@@ -237,7 +237,7 @@ class PreservedOffsetMetadata(NamedTuple):
             if no metadata is known.
         tables: The materialized tables that have received all records of the partition so
             far, or None if unknown. The names come from the ``OffsetBackupRecord``.
-        delay_ms, held_ms: See ``OffsetBackupRecord``. Only a rescale keeps them.
+        delay_ms, held_ms: See ``OffsetBackupRecord``. A reset does not keep them.
     """
 
     marker: str = ""
@@ -507,17 +507,18 @@ def _get_preserved_metadata(
     # Keep the marker: without its watermark, closed windows would reopen. A table-table join also
     # needs its last owner, to detect that the application has run without the join.
     marker = _parse_marker_or_none(last.metadata)
-    if marker is not None:
-        # Drop the two-phase-commit sinks, because the reset may rewind the offset.
-        marker = replace(
-            marker,
-            released=PartitionReleaseState.RELEASED,
-            attempts=0,
-            with_participants=NO_COMMIT_EPOCH,
-            participants=(),
-        )
-    return PreservedOffsetMetadata(
-        "" if marker is None else marker.encode(), None if backup is None else backup.tables
+    text = "" if marker is None else release_marker(marker).encode()
+    return PreservedOffsetMetadata(text, None if backup is None else backup.tables)
+
+
+def release_marker(marker: CommitMarker) -> CommitMarker:
+    """Return a marker for an offset that may be rewound: without attempts and two-phase sinks."""
+    return replace(
+        marker,
+        released=PartitionReleaseState.RELEASED,
+        attempts=0,
+        with_participants=NO_COMMIT_EPOCH,
+        participants=(),
     )
 
 

@@ -7,7 +7,7 @@ next to the offset by their timestamps, keys and values, which a mirror preserve
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from hashlib import blake2b
 from itertools import islice
@@ -18,6 +18,7 @@ import msgspec
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool, read_to_end
 from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.records import RecordRun
 
 _ANCHOR_RECORDS: Final = 16
 """How many records an anchor identifies. One is not enough, because records can be identical."""
@@ -82,10 +83,14 @@ def iter_hashed_records(
     """Yield the committed records of a partition. This call does blocking I/O."""
     with closing(read_to_end(pool, partition, start, until=until)) as polls:
         for run in (run for runs, _ in polls for run in runs):
-            columns = run.offsets, run.kafka_timestamps, run.keys, run.values
-            for offset, at_ms, key, value in zip(*columns, strict=True):
-                content = msgspec.msgpack.encode((at_ms, key, value))
-                yield HashedRecord(offset, at_ms, blake2b(content, digest_size=8).hexdigest())
+            yield from hash_records(run)
+
+
+def hash_records(run: RecordRun) -> Iterator[HashedRecord]:
+    columns = run.offsets, run.kafka_timestamps, run.keys, run.values
+    for offset, at_ms, key, value in zip(*columns, strict=True):
+        content = msgspec.msgpack.encode((at_ms, key, value))
+        yield HashedRecord(offset, at_ms, blake2b(content, digest_size=8).hexdigest())
 
 
 def match_anchor(anchor: Anchor, records: Iterable[HashedRecord]) -> list[int]:

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
@@ -138,9 +138,14 @@ async def _count_unprocessed_records(
 
 
 async def add_version_effects_to_reset_plan(
-    runtime: EngineRuntime, plan: ResetPlan, state: StoppedAppState
+    runtime: EngineRuntime,
+    plan: ResetPlan,
+    state: StoppedAppState,
+    is_reprocessed: Callable[[DeadLetterLocation], bool] | None = None,
 ) -> tuple[ResetPlan, list[tuple[Partition, int]]]:
     """Complete a reset plan with its effects on dead letters and on other app versions.
+
+    ``is_reprocessed`` is for a caller that knows better than the offsets which failures repeat.
 
     Returns:
         The completed plan, and the original (partition, offset) of each failed record that
@@ -156,11 +161,10 @@ async def add_version_effects_to_reset_plan(
     # A standby leaves out the records that failed in an active version, also after a reset.
     has_modes = is_standby and family.was_active(own)
     affected = [each for each in failures if each.is_shadow or not has_modes]
-    obsolete = {
-        each
-        for each in _find_reprocessed_failures(affected, plan, state)
-        if not each.was_replayed and each not in earlier
-    }
+    reprocessed = _find_reprocessed_failures(affected, plan, state)
+    if is_reprocessed is not None:
+        reprocessed = [e for e in affected if e.offset < NO_OFFSET and is_reprocessed(e)]
+    obsolete = {each for each in reprocessed if not each.was_replayed and each not in earlier}
     records = [*_build_lineage_reset_records(metadata, plan.tables)]
     records += build_obsolete_dead_letter_records(failures, obsolete)
     has_repairs = is_standby and plan.tables is TableResetMode.KEPT

@@ -1,0 +1,127 @@
+"""Builds the commit markers and the metadata records of a restored application."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import TypeVar
+
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
+from onceflow.decisions.event_time.old_partition_times import OldPartitionTimes
+from onceflow.decisions.order.sort_state import get_source_id
+from onceflow.decisions.progress.initial_load import OPEN
+from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
+from onceflow.engine.clients.rescale_state_storage import decode_rescale_state
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.fates import build_restore_records, find_unfinished_loads
+from onceflow.engine.metadata.first_topic_ids import UNKNOWN_FIRST_IDS, iter_first_id_records
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.renaming import Renaming
+from onceflow.ids import Partition
+from onceflow.operate.reset.planning import PreservedOffsetMetadata, release_marker
+from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
+from onceflow.operate.savepoint.restore_records import RecordAdapter
+
+V = TypeVar("V")
+
+
+def build_offset_metadata(plan: RestorePlan, at: RestoredInput) -> PreservedOffsetMetadata:
+    """Return the saved watermark and materialized tables of a partition."""
+    saved, text = at.saved, ""
+    if marker := parse_marker(saved.marker):
+        text = replace(release_marker(marker), sort=None if at.is_moved else marker.sort).encode()
+    tables = saved.tables and tuple(plan.tables[e] for e in saved.tables if e in plan.tables)
+    return PreservedOffsetMetadata(text, tables, saved.delay_ms, saved.held_ms)
+
+
+def _list_unfinished_loads(plan: RestorePlan) -> dict[Partition, RestoredInput]:
+    offsets = {at.saved.partition: at.saved.offset or 0 for at in plan.inputs.values()}
+    found = find_unfinished_loads(plan.savepoint.manifest.metadata, offsets)
+    return {partition: at for partition, at in plan.inputs.items() if at.saved.partition in found}
+
+
+def check_initial_loads(plan: RestorePlan) -> None:
+    """Refuse an initial load that ends at an offset of a topic that is now a mirror."""
+    metadata = plan.savepoint.manifest.metadata
+    mirrored = {
+        get_source_id(at.saved.partition): at.saved.offset or 0
+        for at in plan.inputs.values()
+        if at.source is OffsetSource.ANCHOR
+    }
+    for partition, at in _list_unfinished_loads(plan).items():
+        sources = metadata.get(kinds.LOAD_SOURCES, at.saved.partition) or ()
+        if at.source is OffsetSource.ANCHOR or any(
+            end > mirrored.get(e, end) for e, end in sources
+        ):
+            plan.refuse(
+                f"the initial load of {partition.topic} was not finished at the cut, and its end "
+                "cannot be found in a mirror: use a later savepoint"
+            )
+
+
+def iter_metadata_records(
+    plan: RestorePlan, load_ends: Mapping[Partition, int]
+) -> Iterator[MetadataRecord]:
+    """Yield the records that follow those of a reset.
+
+    ``load_ends`` has the offset after the appended records that belong to an initial load.
+    """
+    saved, adapter = plan.savepoint.manifest.metadata, RecordAdapter(plan)
+    moved = {each.topic for each in plan.savepoint.manifest.inputs} - plan.topics.keys()
+    renaming = Renaming(
+        topics=plan.topics,
+        tables=plan.tables,
+        agents=plan.new_names,
+        topic_ids={at.saved.topic_id: plan.topic_ids[p.topic] for p, at in plan.inputs.items()},
+        moved_topics=moved | {at.saved.topic for at in plan.inputs.values() if at.is_moved},
+        copied_tables=plan.tables,
+        is_same_app_id=plan.is_same_app_id,
+    )
+    yield from build_restore_records(saved, plan.state.metadata, renaming)
+    if not plan.is_same_cluster:  # The old cluster may have had further inputs after the cut.
+        yield from iter_first_id_records(UNKNOWN_FIRST_IDS, plan.state.metadata)
+    for partition, at in _list_unfinished_loads(plan).items():
+        end = saved.get(kinds.INITIAL_LOAD, at.saved.partition)
+        if at.is_moved and end != OPEN:
+            end = load_ends.get(partition, 0)
+        sources = saved.get(kinds.LOAD_SOURCES, at.saved.partition) or ()
+        yield kinds.INITIAL_LOAD.encode(partition, end)
+        yield kinds.LOAD_SOURCES.encode(partition, [adapter.adapt_source(*e) for e in sources])
+
+
+def build_rescale_state(plan: RestorePlan) -> RescaleState | None:
+    """Return the record of earlier rescales, which workers need for misrouted and late records."""
+    manifest = plan.savepoint.manifest
+    if not manifest.rescale:
+        return None
+    saved = decode_rescale_state(manifest.rescale.encode())
+    own = plan.state.rescale or RescaleState(RescaleStage.DONE, saved.since_ms, {})
+    earlier = {
+        name: replace(each, topic_id=plan.topic_ids[name])
+        for name, each in _rename(saved.completed_topics, plan.topics).items()
+        if name not in own.topics
+    }
+    old_times = tuple(_adapt_old_times(plan, each) for each in saved.old_times)
+    return replace(own, earlier={**own.earlier, **earlier}, old_times=old_times)
+
+
+def _adapt_old_times(plan: RestorePlan, old: OldPartitionTimes) -> OldPartitionTimes:
+    adapt = RecordAdapter(plan).adapt_source
+    inputs = {
+        topic: [
+            at._replace(offset=adapt(get_source_id(Partition(topic, number)), at.offset)[1])
+            for number, at in enumerate(partitions)
+        ]
+        for topic, partitions in old.inputs.items()
+    }
+    return OldPartitionTimes(
+        old.count,
+        _rename(inputs, plan.topics),
+        _rename(old.closed_ms, plan.tables),
+        _rename(old.newest_ms, plan.tables),
+        [plan.tables[each] for each in old.json_keyed if each in plan.tables],
+    )
+
+
+def _rename(values: Mapping[str, V], names: Mapping[str, str]) -> dict[str, V]:
+    return {names[name]: each for name, each in values.items() if name in names}

@@ -1,0 +1,178 @@
+"""Accounts for the records that were dead-lettered, replayed or forwarded since the cut.
+
+``dlq replay`` appends a copy of a record to its topic, and so does a worker that finds a misrouted
+record. The copy is addressed to one application id. After a restore, exactly one of the original
+and the copy must take effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from onceflow.decisions.rescale_plan import RescaledTopic
+from onceflow.engine.clients.rescale_state_storage import decode_rescale_state
+from onceflow.engine.failures.dead_letters import is_for_other_app
+from onceflow.engine.intake.misrouted_records import compute_correct_partition
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.values import DeadLetterLocation
+from onceflow.ids import Partition, is_same_topic
+from onceflow.kafka.changelog_reader import ReaderPool, read_to_end
+from onceflow.kafka.cli_transaction_writer import OutgoingRecord
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.dlq.dead_letters import DeadLetterId, open_dlq_of_version
+from onceflow.operate.dlq.redrive import REPLAY_HEADER
+from onceflow.operate.progress_reporting import PrintLine, pluralize
+from onceflow.operate.reset.planning import block_reset_if_redrives_duplicate
+from onceflow.operate.savepoint.manifest import Manifest
+from onceflow.operate.savepoint.restore_plan import OffsetSource, RestorePlan
+from onceflow.operate.upgrade.dead_letter_impact import (
+    add_version_effects_to_reset_plan,
+    read_agent_failures,
+)
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import EngineRuntime
+    from onceflow.operate.upgrade_version_history import AppVersionFamily
+
+_DLQ_SUFFIX = "-dead-letter"
+
+
+async def plan_resent_records(
+    runtime: EngineRuntime,
+    plan: RestorePlan,
+    family: AppVersionFamily,
+    pool: ReaderPool,
+    report: PrintLine,
+) -> None:
+    """Add the effects on dead letters to ``plan``, and refuse copies that would count twice."""
+    starts = {partition: after for partition, _, after in plan.reset.moves}
+
+    def is_reprocessed(failure: DeadLetterLocation) -> bool:
+        at = plan.inputs.get(failure.source)
+        if at is not None and at.source is not OffsetSource.END:
+            return failure.source not in plan.state.made_again and failure.offset >= at.offset
+        is_read_again = failure.offset >= starts.get(failure.source, failure.offset + 1)
+        return is_read_again or not (plan.request.start_at or _failed_before_cut(plan, failure))
+
+    plan.reset, replayed = await add_version_effects_to_reset_plan(
+        runtime, plan.reset, plan.state, is_reprocessed
+    )
+    if count := plan.reset.obsolete_letters:
+        plan.warnings.append(
+            f"{pluralize(count, 'dead-letter record')} can no longer be replayed after the "
+            "restore, because the original input is processed again."
+        )
+    if not plan.refusals:
+        found = await asyncio.to_thread(_count_copies, plan, pool, report)
+        replayed += _judge_copies(plan, found)
+    if not plan.request.skips_replayed:
+        plan.reset = block_reset_if_redrives_duplicate(plan.reset, replayed)
+    await _withdraw_receipts(runtime, plan, family)
+
+
+def _precedes_cut(manifest: Manifest, version: str, number: int, offset: int) -> bool:
+    """Return whether a version had written this dead letter before the cut."""
+    if version != manifest.app_id:
+        return version in manifest.metadata.scan(kinds.FORMER_VERSION)
+    queue = Partition(version + _DLQ_SUFFIX, number)
+    return any(each.partition == queue and offset < each.end for each in manifest.outputs)
+
+
+def _failed_before_cut(plan: RestorePlan, failure: DeadLetterLocation) -> bool:
+    manifest = plan.savepoint.manifest
+    is_replaced = any(
+        each.topic == failure.version + _DLQ_SUFFIX
+        and not is_same_topic(each.topic_id, failure.queue_id)
+        for each in manifest.outputs
+    )
+    return not is_replaced and _precedes_cut(manifest, failure.version, *failure.place)
+
+
+async def _withdraw_receipts(
+    runtime: EngineRuntime, plan: RestorePlan, family: AppVersionFamily
+) -> None:
+    """Let earlier dead letters be replayed again if the restore skips their copies."""
+    skipped = {partition for partition, at in plan.inputs.items() if at.source is OffsetSource.END}
+    places = [
+        DeadLetterId(*each.place)
+        for each in await read_agent_failures(runtime, family, plan.app_id)
+        if each.was_replayed and each.source in skipped and _failed_before_cut(plan, each)
+    ]
+    if not places:
+        return
+    queue = await open_dlq_of_version(runtime, family, plan.app_id)
+    receipts = await asyncio.to_thread(queue.read_receipts)
+    plan.withdrawn_receipts = [
+        OutgoingRecord(queue.replayed_topic, 0, queue.build_receipt_key(each), None)
+        for each in places
+        if receipts[each].unix_ms > plan.savepoint.manifest.created_ms
+    ]
+    if count := len(plan.withdrawn_receipts):
+        plan.warnings.append(
+            f"The restore undoes the replay of {pluralize(count, 'dead-letter record')} from "
+            "before the cut. Afterwards, run 'onceflow dlq replay' again."
+        )
+
+
+def _count_copies(
+    plan: RestorePlan, pool: ReaderPool, report: PrintLine
+) -> Counter[tuple[Partition, str]]:
+    """Read the input since the cut, where no receipts show which copies it has."""
+    manifest, found = plan.savepoint.manifest, Counter[tuple[Partition, str]]()
+    rescale = decode_rescale_state(manifest.rescale.encode()) if manifest.rescale else None
+    has_failures = any(each.topic.endswith(_DLQ_SUFFIX) and each.end for each in manifest.outputs)
+    for partition, at in plan.inputs.items():
+        rescaled = rescale.completed_topics.get(at.saved.topic) if rescale else None
+        is_needed = not plan.is_same_cluster if plan.is_same_app_id else has_failures
+        if (is_needed or rescaled) and at.offset < plan.state.bounds[partition].high:
+            report(
+                f"searching {partition.topic}[{partition.number}] for records that were sent again"
+            )
+            for runs, _ in read_to_end(pool, partition, at.offset):
+                found.update(
+                    (partition, e) for run in runs for e in _classify(manifest, run, rescaled)
+                )
+    return found
+
+
+def _classify(manifest: Manifest, run: RecordRun, rescaled: RescaledTopic | None) -> Iterator[str]:
+    if rescaled is not None:
+        places = (compute_correct_partition(key, run.number, rescaled) for key in run.keys)
+        yield from ("misrouted" for each in places if each != run.number)
+    for index, headers in enumerate(run.headers or ()):
+        if not is_for_other_app((), run, index) or is_for_other_app((manifest.app_id,), run, index):
+            continue
+        if tag := dict(headers or ()).get(REPLAY_HEADER):
+            queue, number, offset = tag.decode().split("/")
+            is_old = _precedes_cut(
+                manifest, queue.removesuffix(_DLQ_SUFFIX), int(number), int(offset)
+            )
+            yield "failed before" if is_old else "failed after"
+        else:
+            yield "forwarded"
+
+
+def _judge_copies(
+    plan: RestorePlan, found: Counter[tuple[Partition, str]]
+) -> list[tuple[Partition, int]]:
+    """Return a position for each replayed record whose original is read again too."""
+    total = Counter(kind for _, kind in found.elements())
+    original = plan.savepoint.manifest.app_id
+    if not plan.is_same_app_id:
+        if count := total["failed before"] + max(0, total["forwarded"] - total["misrouted"]):
+            plan.warnings.append(
+                f"{plan.app_id} will lack {pluralize(count, 'record')} from before the cut, which "
+                f"were replayed or forwarded only to {original}. A later savepoint includes them."
+            )
+        return []
+    if total["forwarded"] and total["misrouted"]:
+        plan.refuse(
+            "records that were produced with the partition count from before a rescale have been "
+            "forwarded since the cut, and would count twice: use a later savepoint, or another "
+            "application id"
+        )
+    twice = [p for p, kind in found.elements() if kind == "failed after"]
+    return [] if plan.is_same_cluster else [(each, plan.inputs[each].offset) for each in twice]

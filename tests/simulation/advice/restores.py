@@ -1,0 +1,305 @@
+"""The refusals of ``savepoint restore``, and restores whose offsets differ from the saved ones."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from functools import partial
+
+from onceflow.operate.reset import execute
+from onceflow.operate.savepoint import restore
+from simulation.advice.shop import (
+    CARDS,
+    CHANGELOG,
+    PAYMENTS,
+    balances,
+    fail,
+    follows,
+    interrupt,
+    topic,
+)
+
+
+def save(shop, name="monday"):
+    """Create a savepoint, and return the command that restores it."""
+    location = shop.simulation.directory / name
+    shop.run(f"savepoint create MODULE:APP {location}")
+    return f"savepoint restore MODULE:APP {location} --execute"
+
+
+def refuse(shop, command):
+    """Run a command that must change nothing, and return its error."""
+
+    def observe():
+        return [len(shop.kafka.records(e)) for e in (CHANGELOG, "shop-onceflow-positions")]
+
+    before, error = observe(), shop.run(command, 4)
+    assert observe() == before
+    return error
+
+
+def mirror(shop, records, name="payments"):
+    shop.recreate(name)
+    for each in records:
+        shop.kafka.append(
+            name, each.key, each.value, partition=each.partition, timestamp_ms=each.timestamp_ms
+        )
+
+
+def relay(app, *, is_internal=True, name="cards", **options):
+    """Pass the payments through another topic, whose reader can be paused."""
+    payments, balance = topic(app, "payments"), app.Table("balance", default=int)
+    between, totals = topic(app, "deposits"), topic(app, "totals")
+    accepts = options.pop("accepts", lambda _: True)
+
+    async def forward(stream):
+        async for key, value in stream.items():
+            await between.send(key=key, value=value)
+
+    async def book(stream):
+        async for key, value in stream.items():
+            accepts(value)
+            balance[key] += value
+            await totals.send(key=key, value=balance[key])
+
+    if is_internal:
+        between = app.group_by(payments, lambda _: "all", name=name)
+    else:
+        app.agent(payments, name="forward")(forward)
+    app.agent(between, name="book", **options)(book)
+
+
+def save_with_records_in_flight(shop):
+    shop.start()
+    shop.pay()
+    shop.run("agent pause MODULE:APP book")
+    shop.sleep(15)
+    shop.pay()
+    shop.stop()
+    shop.run("agent resume MODULE:APP book")
+    return save(shop)
+
+
+def expect_total(shop, missing=0):
+    """Check the single balance of a `relay` through an internal topic."""
+    shop.start()
+    shop.pay()
+    shop.sleep(5)
+    assert shop.read("totals")[-1] == ("all", shop.expected.total() - missing)
+    shop.stop()
+
+
+@follows("a restore has written only part", "unfinished onceflow restore")
+def interrupted_restore(shop):
+    shop.deploy(relay)
+    command = save_with_records_in_flight(shop)
+    expect_total(shop)
+    for owner, step in (
+        (restore, "_write_tables"),
+        (restore, "build_rescale_state"),
+        (execute, "remove_stores"),
+    ):
+        shop.before(owner, step, interrupt)
+        shop.run(command, 3)
+        shop.fail_to_start()
+    for other in (
+        "reset MODULE:APP --execute --keep-tables --to kept",
+        "rescale MODULE:APP payments=4 --execute",
+        "state set MODULE:APP balance all 7 --partition 0 --execute",
+        f"savepoint create MODULE:APP {shop.simulation.directory / 'half'}",
+    ):
+        assert "restore" in refuse(shop, other)
+    shop.run(f"{command} -o json")
+    assert sum(each["in_flight"] for each in json.loads(shop.output)["offsets"]) == len(CARDS)
+    expect_total(shop)
+
+
+@follows("active members are", "has run meanwhile")
+def rollback_on_another_machine(shop):
+    shop.work()
+    command = save(shop)
+    shop.deploy(partial(balances, accepts=lambda event: event.key > "card5"))
+    shop.start()
+    shop.pay()
+    shop.run(command, 4)
+    shop.stop()
+    shop.before(restore, "create_missing_topics", lambda: shop.stop(shop.start()))
+    shop.run(command, 4)
+    shop.run("state set MODULE:APP balance stray 7 --execute")
+    shop.deploy(balances)
+    assert "sent again to totals" in shop.run(command.removesuffix(" --execute"))
+    shop.run(command, on=shop.add_machine())
+    assert dict(shop.read(CHANGELOG))['"stray"'] is None
+    shop.work()
+
+
+@follows("the application has no table", "declare it as it was")
+def restore_of_tables_that_do_not_fit(shop):
+    shop.work()
+    command = save(shop)
+    shop.deploy(partial(balances, table="cents"))
+    assert "--renamed NEW=balance" in refuse(shop, command)
+    shop.run(f"{command} --renamed cents=balanse", 2)
+    shop.run(f"{command} --renamed cents=balance")
+    shop.work()
+    shop.deploy(lambda app: (balances(app, table="cents"), app.Table("balance", default=list)))
+    assert "--drop balance" in refuse(shop, command)
+    shop.run(f"{command} --drop balance --to latest")
+    shop.expected = Counter()
+    shop.work()
+
+
+@follows("which the application does not")
+def restore_of_a_renamed_repartition_under_another_id(shop):
+    shop.deploy(relay)
+    command = save_with_records_in_flight(shop)
+    shop.deploy(partial(relay, name="sum"), version=2)
+    shop.worker = shop.add_machine(2)
+    old = re.findall(r"--drop (\S+)\. ", refuse(shop, command))[0]
+    new = old.replace("shop", "shop-v2").replace("cards", "sum")
+    shop.run(f"{command} --renamed {new}={old}")
+    expect_total(shop)
+
+
+@follows("accept the gap with")
+def restore_after_input_has_expired(shop):
+    shop.work()
+    command = save(shop)
+    lost = shop.pay()
+    shop.expected -= lost
+    for partition, end in shop.find_ends().items():
+        shop.kafka.delete_records(partition, end)
+    shop.run(" ".join([command, *re.findall(r"--offset \S+=\d+", refuse(shop, command))]))
+    shop.work()
+
+
+@follows("is not the saved topic", "does not exist: mirror it", "partitions instead of")
+def restore_on_a_mirror(shop):
+    shop.work()
+    expired = shop.find_ends()
+    shop.work()
+    older, lagging = save(shop), shop.kafka.records("payments")
+    shop.work()
+    newer, records = save(shop, "tuesday"), shop.kafka.records("payments")
+    shop.kafka.delete_topic("payments")
+    refuse(shop, newer)
+    shop.kafka.create_topic("payments", 3)
+    refuse(shop, newer)
+    mirror(shop, lagging)
+    refuse(shop, newer)
+    shop.run(older)
+    mirror(shop, records * 2)
+    assert "both offset" in refuse(shop, newer)
+    shop.run(
+        " ".join([newer, *(f"--offset {t}:{n}={e}" for (t, n), e in shop.find_ends().items())])
+    )
+    mirror(shop, [each for each in records if each.offset >= expired[PAYMENTS[each.partition]]])
+    shop.run(older)
+    shop.work()
+
+
+@follows("both writes and reads", "stop it for good")
+def restore_with_a_topic_between_agents(shop):
+    for version in (1, 2):
+        shop.deploy(partial(relay, is_internal=False), version)
+    command = save_with_records_in_flight(shop)
+    shop.run(command)
+    shop.work()
+    assert "--at-end deposits" in refuse(shop, command)
+    shop.run(command := f"{command} --at-end deposits")
+    shop.work()
+    shop.start()
+    shop.run(command, 4, on=(copy := shop.add_machine(2)))
+    shop.stop()
+    shop.worker = copy
+    shop.run(command)
+    shop.work()
+
+
+@follows()
+def restore_with_dead_letters_on_both_sides_of_the_cut(shop):
+    shop.deploy(partial(relay, accepts=fail, on_error="dead_letter", retries=0))
+    shop.start()
+    before = shop.pay()
+    command = save(shop)
+    shop.pay()
+    shop.stop()
+    shop.deploy(relay)
+    for _ in range(2):  # The second restore undoes the replay.
+        shop.run(command)
+        expect_total(shop, missing=before.total())
+        shop.run("dlq replay MODULE:APP --all --execute")
+        expect_total(shop)
+
+
+@follows()
+def restore_of_an_outer_join_whose_offsets_repeat(shop):
+    def declare(app):
+        totals = topic(app, "totals")
+
+        @app.agent(
+            app.join(
+                topic(app, "payments"), topic(app, "deposits"), within=(0, 150), grace=1, how="left"
+            )
+        )
+        async def report(pairs):
+            async for key, (payment, deposit) in pairs.items():
+                await totals.send(key=key, value=payment + (deposit or 0))
+
+    shop.deploy(declare)
+    shop.start()
+    shop.pay()
+    shop.pay()
+    shop.stop()
+    command = save(shop)
+    mirror(shop, [each for each in shop.kafka.records("payments") if each.value == b"100"])
+    shop.run(command)
+    shop.start()
+    shop.pay()
+    shop.kafka.append("deposits", b"card0", b"1")
+    shop.sleep(240)
+    expected = [(card, cents + (card == "card0")) for card in CARDS for cents in (10, 100, 1000)]
+    assert sorted(shop.read("totals")) == sorted(expected), shop.read("totals")
+
+
+@follows()
+def restore_of_sorted_records_whose_source_has_lower_offsets(shop):
+    def pay(amounts):
+        for cents in amounts:
+            shop.kafka.append("payments", b"card0", b"%d" % cents, timestamp_ms=at_ms)
+        shop.sleep(3)
+
+    shop.deploy(relay)
+    shop.start()
+    shop.run("agent pause MODULE:APP book")
+    shop.sleep(15)
+    at_ms = shop.kafka.records("shop-onceflow-positions")[-1].timestamp_ms + 20_000
+    pay(range(10))
+    shop.stop()
+    command = save(shop)
+    mirror(shop, shop.kafka.records("payments")[-2:])
+    pay(range(10, 20))
+    shop.run(command)
+    shop.stop(shop.start())
+    shop.run("agent resume MODULE:APP book")
+    shop.start()
+    assert shop.read("totals") == [("all", sum(range(n + 1))) for n in range(20)], shop.read(
+        "totals"
+    )
+
+
+@follows("use a savepoint from after")
+def restore_after_a_rescale(shop):
+    shop.work()
+    older = save(shop)
+    shop.kafka.add_partitions("payments", 3)
+    shop.follow(shop.fail_to_start(), "rescale", "--record-key balance=same --producers-stopped")
+    shop.work()
+    refuse(shop, older)
+    newer = save(shop, "tuesday")
+    shop.deploy(balances, 2)
+    for worker in (shop.worker, shop.add_machine(2)):
+        shop.worker = worker
+        shop.run(newer)
+        shop.work()
