@@ -43,7 +43,7 @@ The timeout is needed because an open transaction can block the read.
 
 _SETTING_ADVICE: Final = (
     'Set typed_keys="quoted" to continue as onceflow 0.1.3 did, or typed_keys="plain" to '
-    "continue as all other releases do. See 'onceflow docs keys'."
+    "continue as all other releases do. See 'onceflow docs upgrading#quoted-keys'."
 )
 
 
