@@ -106,7 +106,7 @@ def test_an_outage_changes_no_result(seeds):
     "seeds", [16, pytest.param(600, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
 )
 def test_agents_in_key_order_give_the_results_of_a_sequential_program(seeds: int):
-    named = [110695, 111105, 101_007, 101_023, 102_297, 103_763]  # reservations, and rejected rows
+    named = [101_007, 101_023, 102_297, 103_763, 110_695, 111_105]  # reservations, rejected rows
     outcomes = run_requests({"seed": e, "scenario": "key_order"} for e in (*range(seeds), *named))
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 

@@ -666,7 +666,7 @@ class DueCallbackPunctuator:
             read = {p: self.cursors(p) for p in task.watermarks.inputs if p.topic in feeds}
             readers: list[ReaderWatermark] = []
             if (
-                _has_event_time_callback(table)
+                (_has_event_time_callback(table) or self._is_window_used_by_callback(table))
                 and all(read.values())
                 and (has_timers_or_ttl(table) or not has_shared)
             ):
@@ -681,6 +681,15 @@ class DueCallbackPunctuator:
         for each in tables:
             each.overdue_windows = self._create_window_finder(task, each, tables)
         return _TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
+
+    def _is_window_used_by_callback(self, table: StoredTable) -> bool:
+        """Return whether a table must reject the records that a callback could no longer see."""
+        flow = self.graph.flow
+        return (
+            table.windows is not None
+            and table.name not in flow.shared_tables
+            and any(table.name in used for used in flow.downstream_tables.values())
+        )
 
     def _list_ordered_cursors(self, table: StoredTable, number: int) -> list[SubscriptionCursor]:
         """Return the subscriptions that a callback affects, if it may precede the watermark."""
