@@ -740,8 +740,8 @@ Such a transaction takes milliseconds and is cheap to retry.
 REPLAY_BYTES_MAX = 8_000_000
 """The size at which ``onceflow dlq replay`` stops adding records to a transaction."""
 
-TOMBSTONES_MAX = 100_000
-"""Maximum table entries that a reset deletes in one transaction.
+TRANSACTION_ROWS_MAX = 100_000
+"""Maximum table rows that a command writes or deletes in one transaction.
 
 A transaction of this size takes less than a second.
 """

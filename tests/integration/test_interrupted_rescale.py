@@ -17,6 +17,9 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.rescale.row_migration import PLAIN_KEY_FORMS, RowPartitionMover
 from onceflow.operate.state import changelog_rows
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
+from onceflow.operate.state.changelog_writer import (
+    ChangelogRowWriter,
+)
 
 pytestmark = pytest.mark.kafka
 
@@ -77,9 +80,9 @@ def test_a_deleted_entry_does_not_reappear_in_its_new_partition(log):
 
 def test_a_deleted_entry_does_not_reappear_when_the_rescale_is_undone(log):
     log.fill(1)
-    log.writer.write([next(log.mover.iter_undo_writes(0, was_interrupted=False))])
+    writer = ChangelogRowWriter(log.mover.rows, log.writer.write)
+    writer.merge(0, [next(log.mover.iter_undo_rows(0, was_interrupted=False))])
     assert log.keys(0) == [GONE]
     log.forget(1)
-    for rows in log.mover.iter_undo_writes(0, was_interrupted=True):
-        log.writer.write([rows])
+    writer.merge(0, log.mover.iter_undo_rows(0, was_interrupted=True))
     assert log.keys(0) == sorted(KEPT)

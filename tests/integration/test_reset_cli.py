@@ -31,6 +31,7 @@ from onceflow.kafka.committed_offsets import commit_as_non_member
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.operate.reset import execute
 from onceflow.operate.reset.planning import RESET_GUARD
+from onceflow.operate.state import changelog_writer
 from onceflow.sinks.gid import Scope
 from onceflow.state.store_directory import StoreDirectory
 
@@ -105,7 +106,7 @@ def test_an_application_starts_from_scratch_even_after_a_reset_killed_at_any_ste
     # Killed behind the guard, in the middle of the changelogs, and before the last commit.
     for step in (
         "_empty_changelogs",
-        "_tombstone_changelog_partition",
+        "ChangelogRowWriter",
         "remove_stores",
         "commit_as_non_member",
     ):
@@ -145,7 +146,7 @@ def _interrupt(monkeypatch, step):
         if step == "commit_as_non_member" and len(calls) == 1:
             return real(*arguments)
         # Some changelogs are emptied, others are not.
-        if step == "_tombstone_changelog_partition" and len(calls) == 1:
+        if step == "ChangelogRowWriter" and len(calls) == 1:
             return real(*arguments)
         message = f"killed in {step}"
         raise Unreachable(message)
@@ -197,7 +198,7 @@ def test_a_stalled_reset_changes_nothing_after_another_reset_finished(shop, monk
     shop.send(changelog, [(b'"a"', b"1", 0, None), (b'"b"', b"1", 0, None)])
     # Each commit spends the writer, as one does that takes long, so that it takes its id anew.
     monkeypatch.setattr(limits, "SLOW_END_TXN_S", 0.0)
-    monkeypatch.setattr(execute, "TOMBSTONES_MAX", 1)
+    monkeypatch.setattr(changelog_writer, "TRANSACTION_ROWS_MAX", 1)
     take_over, calls = CliTransactionWriter.take_over, []
 
     def take_over_late(writer):

@@ -24,7 +24,7 @@ STEPS = (
     None,
     None,
     "_empty_changelogs",
-    "_tombstone_changelog_partition",
+    "ChangelogRowWriter",
     "remove_stores",
     "commit_as_non_member",
 )

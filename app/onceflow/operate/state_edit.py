@@ -21,7 +21,6 @@ import asyncio
 import re
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from itertools import chain
 from typing import Any, NamedTuple
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
@@ -37,7 +36,6 @@ from onceflow.engine.tables.row_decoders import TableRowDecoder, iter_key_encodi
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
-from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
@@ -56,7 +54,8 @@ from onceflow.operate.reset.planning import (
     find_worker_instances_to_fence,
     iter_unfinished_blockers,
 )
-from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
+from onceflow.operate.state.table_reader import TableChangelogSource
 from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.stored_value import is_row_expired
@@ -155,11 +154,12 @@ def _find_matching_rows(
     The key is tried in each possible encoding. The result is keyed by (partition, store key).
     """
     encodings, rows = {*iter_key_encodings(key)}, dict[tuple[int, bytes], bytes | None]()
+    table = ChangelogRowAccessor(source.table, source.topic, source.shape)
     for number in source.numbers:
-        read = read_to_end(config, Partition(source.topic, number))
-        for run in chain.from_iterable(runs for runs, _ in read):
-            changed = fold_changelog_to_rows(StoreKeyLayout.PLAIN, run.keys, run.values)
-            rows |= {(number, each): changed[each] for each in encodings & changed.keys()}
+        for keys, values in table.iter_changes(config, number):
+            rows |= {
+                (number, k): row for k, row in zip(keys, values, strict=True) if k in encodings
+            }
     return {place: row for place, row in rows.items() if row is not None}
 
 

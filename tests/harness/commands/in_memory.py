@@ -126,6 +126,7 @@ async def reset(app, log, directory, monkeypatch, wish, *, killed_in=None):
             changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
         )
         memory.setattr(lag, "KafkaAdmin", lambda *_: CommandAdmin(log))
+        memory.setattr(execute, "open_reader_pool", nullcontext)
         memory.setattr(execute, "describe_group", nobody)
         for module in (lag, execute):
             memory.setattr(module, "CommittedOffsetReader", lambda _: BlockingOffsets(log))

@@ -67,6 +67,13 @@ CAPACITIES = {
 }
 """The values that a seed may give to each capacity."""
 
+SMALL_COMMAND_CAPACITIES = (
+    ("operate.state.changelog_writer.TRANSACTION_ROWS_MAX", 5),
+    ("operate.state.scratch_store._MEMORY_BYTES", 500),
+    ("operate.state.scratch_store._BLOCK_BYTES", 400),
+    ("operate.state.scratch_store._MERGED_SPILLS_MAX", 2),
+)
+"""These make commands spill a few rows to disk, and write them in several transactions."""
 
 _FEW_RECORDS = [path for path in CAPACITIES if path.endswith(".FEW_RECORDS_MAX")]
 """These modules must agree on when a column is a list instead of an Arrow array."""

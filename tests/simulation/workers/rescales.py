@@ -21,7 +21,7 @@ from onceflow.simulation.simulation import CommandKilled, Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import WorkerExit
 from simulation.rescale_command import run_rescale
-from simulation.workers.capacities import override_capacities
+from simulation.workers.capacities import SMALL_COMMAND_CAPACITIES, override_capacities
 from simulation.workers.model import WRITES
 from simulation.workers.rescale_design import APP_ID, INPUT, SETTLE_S, Design, Step, draw_design
 from simulation.workers.rescale_input import Producers
@@ -255,6 +255,7 @@ def rescales(simulation: Simulation) -> None:
     design = draw_design(simulation.scheduler.get_random("rescales"))
     simulation.scheduler.trace("design", str(design))
     capacities = [(f"operate.{each}.RESCALE_PIECE_RECORDS", 5) for each in _CHUNKING_MODULES]
+    capacities += SMALL_COMMAND_CAPACITIES
     with override_capacities(capacities * design.has("small limits")), suppress(_RunFailedError):
         Run(simulation, design).run()
     simulation.problems[:] = [

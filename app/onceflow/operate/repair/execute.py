@@ -20,7 +20,6 @@ from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.topic_id_check import unpin_topics
-from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.cli_transaction_writer import (
@@ -30,7 +29,7 @@ from onceflow.kafka.cli_transaction_writer import (
 )
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import fence_transactional_id
-from onceflow.limits import FENCE_S_MAX, RESCALE_PIECE_BYTES, RESCALE_PIECE_RECORDS
+from onceflow.limits import FENCE_S_MAX
 from onceflow.operate.repair.changelog_check import start_next_generation
 from onceflow.operate.repair.planning import (
     PartitionRepair,
@@ -41,8 +40,14 @@ from onceflow.operate.repair.planning import (
 )
 from onceflow.operate.reset.execute import RESET_WRITER_NAME, find_store_directories
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
-from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.window_key_codec import from_changelog_key, to_changelog_key
+from onceflow.operate.state.changelog_writer import (
+    Batches,
+    ChangelogRowWriter,
+)
+from onceflow.operate.state.scratch_store import (
+    ScratchStore,
+    group_into_batches,
+)
 
 _Row = tuple[bytes, bytes | None]
 
@@ -75,8 +80,7 @@ async def execute_repairs(app: Any, accepted: RepairSource | None) -> list[Parti
             unpin_topics(directory, recreated)
         for repair in repairs:
             if repair.source is not None:
-                decoder = create_row_decoder(sources[repair.table])
-                rows = ChangelogRowAccessor(repair.table, repair.partition.topic, decoder)
+                rows = ChangelogRowAccessor.for_source(sources[repair.table])
                 await asyncio.to_thread(rewriter.repair_partition, repair, rows)
     return repairs
 
@@ -102,33 +106,37 @@ class _Rewriter:
 
     def repair_partition(self, repair: PartitionRepair, rows: ChangelogRowAccessor) -> None:
         last: OutgoingRecord | None = None
-        for chunk in _split_into_transactions(self._iter_rows_to_write(repair, rows)):
-            batch = rows.build_records(repair.partition.number, [*chunk], [*chunk.values()])
-            self._write([batch])
+
+        def commit(batches: list[OutgoingPartitionBatch]) -> None:
+            nonlocal last
+            self._write(batches)
             env.reach("changelog_rewritten")
-            last = OutgoingRecord(*repair.partition, batch.keys[-1], batch.values[-1])
+            key, value = batches[-1].keys[-1], batches[-1].values[-1]
+            if last is None or value is not None:  # Compaction soon removes a tombstone.
+                last = OutgoingRecord(*repair.partition, key, value)
+
+        if repair.store is not None and repair.source is RepairSource.STORE:
+            with read_store(repair.store.path) as (store, _):
+                batches = group_into_batches(store.scan(repair.table))
+                stored = ((rows.from_store_keys(keys), values) for keys, values in batches)
+                self._rewrite(repair, ChangelogRowWriter(rows, commit), stored)
         self._write(self._iter_final_records(repair, last))
 
-    def _iter_rows_to_write(
-        self, repair: PartitionRepair, rows: ChangelogRowAccessor
-    ) -> Iterator[_Row]:
-        if repair.store is None or repair.source is not RepairSource.STORE:
-            return
-        logged: set[bytes] = set()
-        for chunk in rows.read_partition_chunks(self.config, repair.partition.number):
-            logged.update(*rows.collect_latest_values(chunk.runs))
-        is_windowed = rows.layout is StoreKeyLayout.WINDOWED
-        with read_store(repair.store.path) as (store, _):
-            # Without its head, the changelog still has the latest record of each of its keys.
+    def _rewrite(
+        self, repair: PartitionRepair, writer: ChangelogRowWriter, stored: Batches
+    ) -> None:
+        number = repair.partition.number
+        with ScratchStore() as scratch:
             if repair.checkpoint.loss is not ChangelogLoss.HEAD:
-                for key in sorted(logged):
-                    store_key = from_changelog_key(key) if is_windowed else key
-                    if store.get(repair.table, store_key) is None:
-                        yield key, None
-                logged.clear()
-            for key, value in store.scan(repair.table):
-                if key not in logged:
-                    yield to_changelog_key(key) if is_windowed else key, value
+                writer.replace(self.config, number, stored, scratch)
+                return
+            # Without its head, the changelog still has the latest record of each of its keys.
+            missing = scratch.create_rows()
+            for batch in stored:
+                missing.update(*batch)
+            for keys, _ in writer.table.iter_changes(self.config, number):
+                missing.delete(keys)
+            writer.merge(number, missing.iter_batches())
 
     def _iter_final_records(
         self, repair: PartitionRepair, last: OutgoingRecord | None
@@ -152,15 +160,3 @@ class _Rewriter:
                 "stores are unchanged. Run the command again."
             )
         self.writer.write(records)
-
-
-def _split_into_transactions(rows: Iterable[_Row]) -> Iterator[dict[bytes, bytes | None]]:
-    chunk, size_bytes = dict[bytes, bytes | None](), 0
-    for key, value in rows:
-        chunk[key] = value
-        size_bytes += len(key) + len(value or b"")
-        if len(chunk) >= RESCALE_PIECE_RECORDS or size_bytes >= RESCALE_PIECE_BYTES:
-            yield chunk
-            chunk, size_bytes = {}, 0
-    if chunk:
-        yield chunk

@@ -31,12 +31,12 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.reset.planning import PreservedOffsetMetadata, ResetPlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
+from onceflow.operate.state.scratch_store import ScratchStore
 from onceflow.schemas.registered_schema import (
     VALUE_HEADER,
     prepend_header_schema_ids,
 )
-from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.window_key_codec import GRACE_KEY, from_changelog_key, to_changelog_key
+from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key
 
 _CLOSE_TIME_KEYS: Final = frozenset({to_changelog_key(GRACE_KEY), window_state_codec.GRACE_KEY})
 
@@ -121,18 +121,20 @@ class _PartitionSummary(NamedTuple):
 def _summarize(
     config: ClientConfig, rows: ChangelogRowAccessor, number: int, *, expires: bool
 ) -> _PartitionSummary:
-    metadata, live = dict[bytes, bytes | None](), set[bytes]()
-    if expires or rows.get_metadata_keys():
-        for chunk in rows.read_partition_chunks(config, number):
-            own, changed = rows.collect_latest_values(chunk.runs)
-            metadata |= own
-            live.difference_update(changed)
-            live.update(key for key, row in changed.items() if row is not None)
-    if not (expires and live):
-        return _PartitionSummary(metadata, bool(live))
-    keys = map(from_changelog_key, live) if rows.layout is StoreKeyLayout.WINDOWED else live
-    window = rows.shape.split_key(max(keys)).window
-    return _PartitionSummary(metadata, bool(live), None if window is None else window.start_ms)
+    metadata = dict[bytes, bytes | None]()
+    with ScratchStore() as scratch:
+        live = scratch.create_rows()
+        if expires or rows.get_metadata_keys():
+            for chunk in rows.read_partition_chunks(config, number):
+                own, changed = rows.collect_latest_values(chunk.runs)
+                metadata |= own
+                live.update(
+                    rows.to_store_keys([*changed]), [row and b"" for row in changed.values()]
+                )
+        newest = max((each.keys[-1] for each in live.iter_batches()), default=None)
+    window = rows.shape.split_key(newest).window if expires and newest is not None else None
+    start_ms = None if window is None else window.start_ms
+    return _PartitionSummary(metadata, newest is not None, start_ms)
 
 
 def _merge_metadata_rows(old: Sequence[_PartitionSummary]) -> dict[bytes, bytes | None]:

@@ -26,7 +26,6 @@ import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, replace
-from itertools import chain
 from typing import Any
 from uuid import uuid4
 
@@ -48,7 +47,6 @@ from onceflow.engine.clients.worker_context import offset_backup_topic_name, wal
 from onceflow.engine.metadata.fates import build_rescale_tombstones
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
-from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
@@ -64,7 +62,7 @@ from onceflow.kafka.committed_offsets import (
 )
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX
-from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
+from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.rescale.planning import (
     RescaleDirection,
     RescaleFacts,
@@ -75,7 +73,6 @@ from onceflow.operate.rescale.preconditions import (
     is_outer_join_timer_table,
 )
 from onceflow.operate.rescale.row_migration import (
-    MovedKeyCache,
     RowPartitionMover,
     select_record_key_converters,
 )
@@ -96,12 +93,11 @@ from onceflow.operate.reset.planning import (
     strip_offset_guard,
 )
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
-
-_BATCH_BYTES = 200_000
-"""Producer batch size for moving table entries during a rescale.
-
-It is well below Kafka's default limit of one million bytes.
-"""
+from onceflow.operate.state.changelog_writer import (
+    BULK_BATCH_BYTES,
+    ChangelogRowWriter,
+)
+from onceflow.operate.state.scratch_store import ScratchStore
 
 ImportFunction = Callable[[str], Any]
 """A callable that takes a ``module:name`` string and returns the imported object."""
@@ -110,21 +106,14 @@ ImportFunction = Callable[[str], Any]
 def create_changelog_row_accessor(
     app: Any, source: Any, form: str, import_function: ImportFunction, report: PrintLine
 ) -> ChangelogRowAccessor:
-    decoder = create_row_decoder(source)
+    rows = ChangelogRowAccessor.for_source(source, report)
     has_bytes = any(agent.channel.key_type in (None, bytes) for agent in app.agents.values())
     forms = (
         {"deduplicate": extract_record_keys}
         if isinstance(source, DeduplicationTable)
-        else select_record_key_converters(decoder, form, import_function, has_bytes=has_bytes)
+        else select_record_key_converters(rows.shape, form, import_function, has_bytes=has_bytes)
     )
-    topic = str(source.changelog_topic_name)
-    return ChangelogRowAccessor(
-        str(source.name),
-        topic,
-        decoder,
-        forms,
-        create_progress_reporter(f"reading {topic}", report),
-    )
+    return replace(rows, forms=forms)
 
 
 @dataclass(eq=False)
@@ -187,7 +176,7 @@ class RescaleExecutor:
 
     def _create_transactional_writer(self) -> CliTransactionWriter:
         return CliTransactionWriter(
-            self.config, transactional_id(self.plan.app_id, RESET_WRITER_NAME), _BATCH_BYTES
+            self.config, transactional_id(self.plan.app_id, RESET_WRITER_NAME), BULK_BATCH_BYTES
         )
 
     def migrate_state(self) -> int:
@@ -270,19 +259,16 @@ class RescaleExecutor:
             at = self.rescale.topics[partition.topic]
             others = list_new_partitions_for_split(partition.number, at.before, at.count)
             mover = self._create_row_mover(sources[partition.topic])
+            changelog = self._create_row_writer(writer, guard, mover)
             if self.rescale.is_fully_copied(partition):
-                for back in mover.iter_undo_writes(
-                    partition.number, was_interrupted=was_interrupted
-                ):
-                    self.moved_rows += len(back.keys)
-                    self._write_with_progress(writer, guard, [back], self.rescale)
+                back = mover.iter_undo_rows(partition.number, was_interrupted=was_interrupted)
+                self.moved_rows += changelog.merge(partition.number, back)
                 self._write_with_progress(
                     writer, guard, [], self.rescale.with_entries_moved_back(partition)
                 )
-            for tombstones in chain.from_iterable(
-                mover.rows.iter_clearing_tombstones(self.config, each) for each in others
-            ):
-                self._write_with_progress(writer, guard, [tombstones], self.rescale)
+            with ScratchStore() as scratch:
+                for other in others:
+                    changelog.replace(self.config, other, (), scratch)
             self._write_with_progress(
                 writer, guard, [], self.rescale.without_copy_progress(partition)
             )
@@ -390,19 +376,43 @@ class RescaleExecutor:
             self.report(f"moving the rows of {table}")
             all_partitions = [Partition(mover.rows.topic, number) for number in range(mover.before)]
             for partition, is_copied in [*iter_unfinished_partitions(self.rescale, all_partitions)]:
-                at = self.rescale.copied.get(partition)
-                known = MovedKeyCache(at)
-                if not is_copied:
-                    for copies in mover.iter_copy_batches(partition.number, at):
-                        self.moved_rows += len(copies.left)
-                        rescale = self.rescale.with_copy_progress(partition, copies.copied)
-                        self._write_with_progress(writer, guard, copies.written, rescale)
-                        known.add(copies)
-                at = self.rescale.copied[partition]
-                for deleted in mover.iter_tombstones(partition.number, at.end, known):
-                    self._write_with_progress(writer, guard, [deleted], self.rescale)
-                rescale = self.rescale.with_copy_progress(partition, at._replace(is_cleaned=True))
-                self._write_with_progress(writer, guard, [], rescale)
+                self._move_partition(writer, guard, mover, partition, is_copied=is_copied)
+
+    def _move_partition(
+        self,
+        writer: CliTransactionWriter,
+        guard: WorkerLockoutGuard,
+        mover: RowPartitionMover,
+        partition: Partition,
+        *,
+        is_copied: bool,
+    ) -> None:
+        number, changelog = partition.number, self._create_row_writer(writer, guard, mover)
+        if is_copied:
+            end = self.rescale.copied[partition].end
+            changelog.delete(number, mover.iter_moving_keys(number, end))
+        else:
+            with ScratchStore() as scratch:
+                moved = scratch.create_rows()
+                for copies in mover.iter_copy_batches(number, self.rescale.copied.get(partition)):
+                    self.moved_rows += len(copies.left)
+                    rescale = self.rescale.with_copy_progress(partition, copies.copied)
+                    self._write_with_progress(writer, guard, copies.written, rescale)
+                    moved.update(copies.left, [b""] * len(copies.left))
+                changelog.delete(number, (each.keys for each in moved.iter_batches()))
+        done = self.rescale.copied[partition]._replace(is_cleaned=True)
+        self._write_with_progress(
+            writer, guard, [], self.rescale.with_copy_progress(partition, done)
+        )
+
+    def _create_row_writer(
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard, mover: RowPartitionMover
+    ) -> ChangelogRowWriter:
+        return ChangelogRowWriter(
+            mover.rows,
+            lambda records: self._write_with_progress(writer, guard, records, self.rescale),
+            self.report,
+        )
 
     def _write_with_progress(
         self,

@@ -31,6 +31,7 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import find_count_of_placement, partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
+from onceflow.operate.state.scratch_store import ScratchStore
 
 
 def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
@@ -124,12 +125,13 @@ def marks_pending_records(runtime: EngineRuntime, source: Any) -> bool:
 
 
 def _has_live_rows(config: ClientConfig, rows: ChangelogRowAccessor, old_count: int) -> bool:
-    live: set[tuple[int, bytes]] = set()
-    for number in range(old_count):
-        for chunk in read_log_chunks(config, Partition(rows.topic, number)):
-            for key, value in rows.collect_latest_values(chunk.runs)[1].items():
-                (live.discard if value is None else live.add)((number, key))
-    return bool(live)
+    with ScratchStore() as scratch:
+        for number in range(old_count):
+            live = rows.load_partition(config, number, scratch, keys_only=True)
+            live.delete([*rows.get_metadata_keys()])
+            if any(live.iter_batches()):
+                return True
+    return False
 
 
 def find_misplaced_record(

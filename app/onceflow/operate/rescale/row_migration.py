@@ -9,7 +9,7 @@ by record keys at all.
 
 All rows are copied first, chunk by chunk in changelog order. Only then are they deleted from
 their old partition. An earlier deletion could let Kafka compact away rows that are not yet
-copied. Memory use is limited to one chunk and a bounded cache of the keys to delete.
+copied. Meanwhile, a `ScratchStore` holds the keys to delete.
 
 If the copy of a partition was interrupted, its copies are deleted and the copy
 restarts. Resuming could bring back a deleted row. Suppose that the copy stops after a row's
@@ -42,9 +42,9 @@ from onceflow.kafka.changelog_reader import LOG_START
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import find_count_of_placement, partitions_for
-from onceflow.limits import RESCALE_MEMORY_BYTES
 from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
 from onceflow.operate.state.changelog_rows import ChangedRows, ChangelogRowAccessor, KeyForm, Keys
+from onceflow.operate.state.scratch_store import RowBatch, RowChanges
 from onceflow.state.join_buffer_codec import strip_timer_names
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES, unquote_raw_bytes
@@ -208,31 +208,6 @@ class RowCopyBatch(NamedTuple):
     copied: PartitionCopyProgress
 
 
-class MovedKeyCache:
-    """Remembers the keys that a rescale has copied, so that it can delete the old rows.
-
-    A rescale first copies rows to their new partitions, and only then deletes them from the
-    old partition. The cache has a memory limit. Keys that do not fit must be read from the
-    changelog a second time.
-    """
-
-    def __init__(self, at: PartitionCopyProgress | None) -> None:
-        self.rows: list[Keys] = []
-        self.position = LOG_START
-        self._left_bytes = 0 if at is not None else RESCALE_MEMORY_BYTES
-
-    def add(self, copies: RowCopyBatch) -> None:
-        """Cache the keys of a copied batch, unless the memory limit is reached."""
-        self._left_bytes -= sum(map(len, copies.left)) + len(copies.left) * _BYTES_OBJECT_OVERHEAD
-        if self._left_bytes > 0:
-            self.rows.append(copies.left)
-            self.position = copies.copied.position
-
-
-_BYTES_OBJECT_OVERHEAD = 41
-"""Python's memory overhead for one ``bytes`` object in a list."""
-
-
 @dataclass(frozen=True, slots=True)
 class RowPartitionMover:
     """Moves the rows of a table from its old partitions into new ones."""
@@ -286,67 +261,38 @@ class RowPartitionMover:
 
     def _delete_copies(self, number: int, other: int) -> Iterator[OutgoingPartitionBatch]:
         """Yield tombstones for the rows that partition ``other`` has received from ``number``."""
-        if not self.is_shuffle:
-            yield from self.rows.iter_clearing_tombstones(self.config, other)
-            return
         for chunk in self.rows.read_partition_chunks(self.config, other):
-            _, changed = self.rows.collect_latest_values(chunk.runs)
+            metadata, changed = self.rows.collect_latest_values(chunk.runs)
             live = {row: value for row, value in changed.items() if value is not None}
-            if keys := self._group_by_new_partition(number, live)[other][0]:
+            if self.is_shuffle:
+                keys = self._group_by_new_partition(number, live)[other][0]
+            else:
+                keys = [*metadata, *live]
+            if keys:
                 yield self.rows.build_records(other, keys, [None] * len(keys))
 
-    def iter_tombstones(
-        self, number: int, end: int, known: MovedKeyCache
-    ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield tombstones that delete the moved rows from their old partition, ``number``.
-
-        The partition's changelog was copied up to the offset ``end``. ``known`` has the keys
-        that were cached during that copy. Any further keys are read from the changelog again.
-        """
-        for moved_keys in filter(None, known.rows):
-            yield self.rows.build_records(number, moved_keys, [None] * len(moved_keys))
-        # Read the keys that did not fit into the cache from the changelog again.
-        if known.position < end:
-            yield from self._scan_for_tombstones(number, known.position, end)
-
-    def _scan_for_tombstones(
-        self, number: int, start: int = LOG_START, end: int | None = None
-    ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield tombstones that delete the moving rows from the old partition ``number``.
-
-        A row moves if the rescale assigns its key to a new partition. The keys are found by
-        reading the old partition from offset ``start`` to ``end``.
-        """
-        for chunk in self.rows.read_partition_chunks(self.config, number, start, end):
+    def iter_moving_keys(self, number: int, end: int | None = None) -> Iterator[Keys]:
+        """Read the old partition ``number`` up to ``end``, and yield the keys that leave it."""
+        for chunk in self.rows.read_partition_chunks(self.config, number, end=end):
             _, changed = self.rows.collect_latest_values(chunk.runs)
-            moved_keys = [
-                row
-                for rows, _ in self._group_by_new_partition(number, changed).values()
-                for row in rows
-            ]
-            if moved_keys:
-                yield self.rows.build_records(number, moved_keys, [None] * len(moved_keys))
+            yield from (keys for keys, _ in self._group_by_new_partition(number, changed).values())
 
-    def iter_undo_writes(
-        self, number: int, *, was_interrupted: bool
-    ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield the changelog records that undo a rescale for the old partition ``number``.
-
-        The records copy rows from the new partitions back to the old partition.
+    def iter_undo_rows(self, number: int, *, was_interrupted: bool) -> Iterator[RowChanges]:
+        """Yield the rows to write to the old partition ``number``, to undo a rescale.
 
         ``was_interrupted`` means that an earlier undo did not finish. The old partition may then
         already hold copies of the moved rows, so tombstones for these copies are yielded first.
         This call does blocking I/O.
         """
         if was_interrupted:
-            yield from self._scan_for_tombstones(number)
+            yield from (
+                RowBatch(keys, [None] * len(keys)) for keys in self.iter_moving_keys(number)
+            )
         for other in list_new_partitions_for_split(number, self.before, self.count):
             for chunk in self.rows.read_partition_chunks(self.config, other):
-                _, changed = self.rows.collect_latest_values(
-                    chunk.runs
-                )  # the old partition still has its metadata
-                if changed := self._strip_timer_names(changed):
-                    yield self.rows.build_records(number, [*changed], [*changed.values()])
+                # The old partition still has its metadata.
+                changed = self._strip_timer_names(self.rows.collect_latest_values(chunk.runs)[1])
+                yield RowBatch([*changed], [*changed.values()])
 
     def _group_by_new_partition(
         self, number: int, changed: ChangedRows

@@ -28,7 +28,6 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
-from itertools import islice
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -50,10 +49,10 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.stores.topic_id_check import FILE_NAME
-from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
+from onceflow.kafka.changelog_reader import open_reader_pool
 from onceflow.kafka.cli_transaction_writer import (
     CliTransactionWriter,
     OutgoingPartitionBatch,
@@ -66,14 +65,14 @@ from onceflow.kafka.committed_offsets import (
 )
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import fence_transactional_id
-from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX, TOMBSTONES_MAX
+from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX
 from onceflow.operate.lag import (
     fetch_committed_offsets,
     fetch_last_rescale,
     load_offset_backup,
     open_admin_clients,
 )
-from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
+from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.reset.planning import (
     EMPTYING_SUFFIX,
     ChangelogInfo,
@@ -85,6 +84,10 @@ from onceflow.operate.reset.planning import (
     TableResetMode,
 )
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
+from onceflow.operate.state.changelog_writer import (
+    ChangelogRowWriter,
+)
+from onceflow.operate.state.scratch_store import ScratchStore
 from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
 
@@ -343,19 +346,16 @@ class GuardedWriter:
 
 
 def _empty_changelogs(app: Any, writer: GuardedWriter, report: PrintLine) -> dict[str, int]:
-    sources = get_runtime(app).state_registry.list_state_sources()
-    decoders = {each.name: create_row_decoder(each) for each in sources}
+    sources = {each.name: each for each in get_runtime(app).state_registry.list_state_sources()}
     emptied: dict[str, int] = {}
-    for table, topic, partitions, _ in writer.plan.changelogs:
-        report(f"emptying {table} ({topic})")
-        on_progress = create_progress_reporter(f"reading {topic}", report)
-        rows = ChangelogRowAccessor(table, topic, decoders[table], seen=on_progress)
-        emptied[table] = sum(
-            _tombstone_changelog_partition(
-                writer.guard, writer.transactions, rows, partition.number, report
+    with ScratchStore() as scratch, open_reader_pool(writer.config) as pool:
+        for table, topic, partitions, _ in writer.plan.changelogs:
+            report(f"emptying {table} ({topic})")
+            rows = ChangelogRowAccessor.for_source(sources[table], report)
+            changelog = ChangelogRowWriter(rows, writer.write, report)
+            emptied[table] = sum(
+                changelog.replace(pool, each.number, (), scratch).deleted for each in partitions
             )
-            for partition in partitions
-        )
     return emptied
 
 
@@ -427,30 +427,6 @@ def take_over_reset_transactional_id(
     writer.take_over()
     # A reset that sets its guard after this check takes over the id later too, and fences this one.
     guard.check_still_held()
-
-
-def _tombstone_changelog_partition(
-    guard: WorkerLockoutGuard,
-    writer: CliTransactionWriter,
-    rows: ChangelogRowAccessor,
-    number: int,
-    report: PrintLine,
-) -> int:
-    """Write a tombstone for each row of a changelog partition. Return the number of rows."""
-    live: set[bytes] = set()
-    for chunk in rows.read_partition_chunks(guard.config, number):
-        for part in rows.collect_latest_values(chunk.runs):
-            live.difference_update(part)
-            live.update(row for row, value in part.items() if value is not None)
-    deleted, on_progress = 0, create_progress_reporter(f"emptying {rows.topic}[{number}]", report)
-    left = iter(live)
-    while batch := [*islice(left, TOMBSTONES_MAX)]:
-        if not writer.holds_transactional_id:
-            take_over_reset_transactional_id(writer, guard)
-        writer.write([rows.build_records(number, batch, [None] * len(batch))])
-        deleted += len(batch)
-        on_progress(deleted, len(live) - deleted)
-    return len(live)
 
 
 def remove_stores(directory: Path) -> None:

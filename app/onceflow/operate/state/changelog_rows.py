@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Any, NamedTuple, Self, cast
 
 from onceflow.columns.window_state_codec import START_BYTES
@@ -187,27 +186,7 @@ class ChangelogRowAccessor:
 
         Progress is reported to the callback ``self.seen``. See also `read_log_chunks`.
         """
-        records = 0
-        for chunk in read_log_chunks(source, Partition(self.topic, number), start, end):
-            records += sum(map(len, chunk.runs))
-            if self.seen is not None:
-                self.seen(records, chunk.end - chunk.position)
-            yield chunk
-
-    def iter_clearing_tombstones(
-        self, config: ClientConfig, number: int
-    ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield tombstones for all rows of a partition.
-
-        This call does blocking I/O.
-        """
-        for chunk in self.read_partition_chunks(config, number):
-            changed = chain.from_iterable(
-                part.items() for part in self.collect_latest_values(chunk.runs)
-            )
-            live_keys = [row for row, value in changed if value is not None]
-            if live_keys:
-                yield self.build_records(number, live_keys, [None] * len(live_keys))
+        return read_log_chunks(source, Partition(self.topic, number), start, end, self.seen)
 
 
 def convert_records_to_rows(
@@ -242,19 +221,19 @@ def read_log_chunks(
     partition: Partition,
     start: int = LOG_START,
     end: int | None = None,
+    on_progress: ProgressCallback | None = None,
 ) -> Iterator[LogChunk]:
     """Yield a partition's records in chunks of limited size, with blocking I/O.
 
-    ``end`` defaults to the partition's current end.
+    Reading stops at the partition's current end, or at ``end`` if that is lower.
     """
     runs: list[RecordRun] = []
-    records = size_bytes = 0
-    last = 0
-    for found, reading in read_to_end(source, partition, start):
-        last = reading.end if end is None else end
+    total = records = size_bytes = last = 0
+    for found, (last, left) in read_to_end(source, partition, start, until=end):
+        total += sum(map(len, found))
+        if on_progress is not None:
+            on_progress(total, left)
         for run in found:
-            if run.offsets[0] >= last:
-                continue
             runs.append(run)
             records += len(run)
             size_bytes += run.size_bytes

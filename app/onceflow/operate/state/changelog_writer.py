@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from onceflow.kafka.changelog_reader import ReaderPool
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.limits import RESCALE_PIECE_BYTES, TOMBSTONES_MAX
+from onceflow.limits import RESCALE_PIECE_BYTES, TRANSACTION_ROWS_MAX
 from onceflow.operate.progress_reporting import PrintLine, pluralize, throttle_lines
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, Keys
 from onceflow.operate.state.scratch_store import (
@@ -56,6 +56,10 @@ class ChangelogRowWriter:
         """Write rows to the partition ``number``, leave its other rows, and return the count."""
         return self._write("writing", number, batches)
 
+    def delete(self, number: int, keys: Iterable[Keys]) -> int:
+        """Write tombstones for batches of row keys, and return their count."""
+        return self._write("deleting from", number, ((each, [None] * len(each)) for each in keys))
+
     def replace(
         self,
         source: ClientConfig | ReaderPool,
@@ -69,8 +73,7 @@ class ChangelogRowWriter:
         """
         surplus = self.table.load_partition(source, number, scratch, keys_only=True)
         written = self.merge(number, _subtract_from(surplus, batches))
-        tombstones = ((keys, [None] * len(keys)) for keys, _ in surplus.iter_batches())
-        deleted = self._write("deleting from", number, tombstones)
+        deleted = self.delete(number, (each.keys for each in surplus.iter_batches()))
         surplus.clear()
         return RowCounts(written, deleted)
 
@@ -93,10 +96,10 @@ def _subtract_from(surplus: ScratchRows, batches: Batches) -> Batches:
 def _group_into_transactions(batches: Batches) -> Iterator[RowChanges]:
     keys, values, size_bytes = list[bytes](), list[bytes | None](), 0
     for batch in batches:
-        for part in split_batch(RowBatch(*batch), TOMBSTONES_MAX, RESCALE_PIECE_BYTES):
+        for part in split_batch(RowBatch(*batch), TRANSACTION_ROWS_MAX, RESCALE_PIECE_BYTES):
             part_bytes = estimate_memory_bytes(*part)
             if keys and (
-                len(keys) + len(part.keys) > TOMBSTONES_MAX
+                len(keys) + len(part.keys) > TRANSACTION_ROWS_MAX
                 or size_bytes + part_bytes > RESCALE_PIECE_BYTES
             ):
                 yield RowBatch(keys, values)

@@ -77,6 +77,19 @@ def split_batch(batch: RowChanges, rows_max: int, bytes_max: int) -> Iterator[Ro
         count = max(1, min(rows_max, int(0.9 * len(part.keys) * bytes_max / size_bytes)))
 
 
+def group_into_batches(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[RowBatch[bytes]]:
+    keys, values, size_bytes = list[bytes](), list[bytes](), 0
+    for key, value in rows:
+        keys.append(key)
+        values.append(value)
+        size_bytes += len(key) + len(value) + _ROW_OVERHEAD_BYTES
+        if size_bytes >= _BLOCK_BYTES:
+            yield RowBatch(keys, values)
+            keys, values, size_bytes = [], [], 0
+    if keys:
+        yield RowBatch(keys, values)
+
+
 class ScratchStore:
     """A context manager for sets of rows that share one memory budget and one temporary file.
 

@@ -39,11 +39,11 @@ from onceflow.http.access_control import read_token
 from onceflow.http.query_api import QueryClient, StateQuery
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool, read_to_end
+from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
 from onceflow.operate.lag import read_offset_backup_topic
-from onceflow.operate.state.changelog_rows import convert_records_to_rows
+from onceflow.operate.state.changelog_rows import convert_records_to_rows, read_log_chunks
 from onceflow.operate.state.ttl_cutoffs import fetch_ttl_cutoffs_ms
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import from_changelog_keys
@@ -164,13 +164,14 @@ def read_state_from_changelog(
 
     def read_changes(pool: ReaderPool, number: int) -> Iterator[ChangelogBatch]:
         nonlocal read
-        partition = Partition(source.topic, number)
-        until = None if historical_ends is None else historical_ends.get(partition)
-        for runs, reached in read_to_end(pool, partition, until=until):
-            yield from ((run.keys, run.values) for run in runs)
-            read += sum(map(len, runs))
-            ends[number] = reached.end
-            on_progress(read, reached.left)
+        partition, earlier = Partition(source.topic, number), read
+        end = None if historical_ends is None else historical_ends.get(partition)
+        for chunk in read_log_chunks(
+            pool, partition, end=end, on_progress=lambda n, left: on_progress(earlier + n, left)
+        ):
+            yield from ((run.keys, run.values) for run in chunk.runs)
+            read += sum(map(len, chunk.runs))
+            ends[number] = chunk.end
 
     with open_reader_pool(config) as pool:
         for number in source.numbers:
