@@ -762,13 +762,6 @@ RESCALE_PIECE_BYTES = 50_000_000
 In Python, these records take about three times this much memory.
 """
 
-RESCALE_MEMORY_BYTES = 200_000_000
-"""Memory limit for remembering which keys a rescale has copied to a new partition.
-
-These keys must still be deleted from their old partition. About three million fit. Further keys are
-read from Kafka again.
-"""
-
 YOUNG_OBJECTS_MAX = 100_000
 """The number of allocations after which Python's garbage collector scans new objects.
 

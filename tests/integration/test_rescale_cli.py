@@ -16,8 +16,7 @@ from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.errors import Unreachable
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter
 from onceflow.kafka.partitioner import partition_for
-from onceflow.operate.rescale import row_migration
-from onceflow.operate.state import changelog_rows
+from onceflow.operate.state import changelog_rows, scratch_store
 
 pytestmark = pytest.mark.kafka
 
@@ -190,10 +189,10 @@ def test_partitions_that_others_added_get_their_state(shop):
 
 
 def test_state_moves_with_its_keys_while_no_producer_runs(shop, monkeypatch):
-    # Each transaction moves a few rows, and memory holds the keys of the first ones only.
+    # Each transaction moves a few rows, and their keys are spilled to disk.
     monkeypatch.setattr(limits, "RUN_RECORDS_MAX", 20)
     monkeypatch.setattr(changelog_rows, "RESCALE_PIECE_RECORDS", 20)
-    monkeypatch.setattr(row_migration, "RESCALE_MEMORY_BYTES", 1_000)
+    monkeypatch.setattr(scratch_store, "_MEMORY_BYTES", 1_000)
     shop.publish([1, 2], 2)
     assert shop.work("a") == shop.expected()
     planned = shop.rescale("--producers-stopped")

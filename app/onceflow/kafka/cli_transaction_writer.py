@@ -14,8 +14,8 @@ skip step 2.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, Self
@@ -25,13 +25,16 @@ from confluent_kafka import KafkaError, Message
 from onceflow.errors import (
     DataAtRisk,
     Fenced,
+    OnceflowError,
     OutcomeUnknown,
 )
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import (
     ProducerFull,
 )
 from onceflow.kafka.producer import TransactionalProducer, TxnEndOutcome, TxnEndResult
+from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
 from onceflow.kafka.records import Headers
 from onceflow.limits import COMMIT_S_MAX, FENCE_S_MAX, FLUSH_S_MAX
 
@@ -44,11 +47,23 @@ transaction blocks read_committed consumers for this long, or until the command 
 
 _QUEUE_FULL_WAIT_S = 0.1
 
-_BATCH_BYTES = 10_000
+SAFE_BATCH_BYTES = 10_000
 """The producer ``batch.size`` of CLI commands.
 
 It is below the message size limit of any topic, so commands need not fetch topic configs.
 """
+
+_BULK_BATCH_BYTES = 200_000
+"""The ``batch.size`` for writing whole tables, which needs far fewer requests."""
+
+
+async def choose_bulk_batch_bytes(admin: KafkaAdmin, topics: Collection[str]) -> int:
+    """Return a large ``batch.size`` that all of these existing topics accept."""
+    with suppress(OnceflowError):  # Speed must not require another ACL.
+        configs = await admin.fetch_topic_configs(topics)
+        limits = [int(configs.get(each, {}).get(TOPIC_LIMIT_CONFIG, 0)) for each in topics]
+        return max(SAFE_BATCH_BYTES, min(_BULK_BATCH_BYTES, min(limits, default=0) // 2))
+    return SAFE_BATCH_BYTES
 
 
 class OutgoingRecord(NamedTuple):
@@ -88,7 +103,7 @@ class CliTransactionWriter:
         self,
         config: ClientConfig,
         transactional_id: str,
-        batch_bytes: int = _BATCH_BYTES,
+        batch_bytes: int = SAFE_BATCH_BYTES,
         timeout_ms: int = _TIMEOUT_MS,
     ) -> None:
         self._timeout_ms = timeout_ms

@@ -26,6 +26,7 @@ from onceflow.kafka.cli_transaction_writer import (
     CliTransactionWriter,
     OutgoingPartitionBatch,
     OutgoingRecord,
+    choose_bulk_batch_bytes,
 )
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import fence_transactional_id
@@ -40,14 +41,8 @@ from onceflow.operate.repair.planning import (
 )
 from onceflow.operate.reset.execute import RESET_WRITER_NAME, find_store_directories
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
-from onceflow.operate.state.changelog_writer import (
-    Batches,
-    ChangelogRowWriter,
-)
-from onceflow.operate.state.scratch_store import (
-    ScratchStore,
-    group_into_batches,
-)
+from onceflow.operate.state.changelog_writer import Batches, ChangelogRowWriter
+from onceflow.operate.state.scratch_store import ScratchStore, group_into_batches
 
 _Row = tuple[bytes, bytes | None]
 
@@ -66,7 +61,11 @@ async def execute_repairs(app: Any, accepted: RepairSource | None) -> list[Parti
         for each in transactional_ids(app.conf.id, owner):
             await asyncio.to_thread(fence_transactional_id, config, each, FENCE_S_MAX)
     sources = {each.name: each for each in runtime.state_registry.list_state_sources()}
-    with CliTransactionWriter(config, transactional_id(app.conf.id, RESET_WRITER_NAME)) as writer:
+    written = [topic, *(each.changelog_topic_name for each in sources.values())]
+    existing = await runtime.clients.admin.describe_topics(written)
+    batch_bytes = await choose_bulk_batch_bytes(runtime.clients.admin, existing)
+    writer_id = transactional_id(app.conf.id, RESET_WRITER_NAME)
+    with CliTransactionWriter(config, writer_id, batch_bytes) as writer:
         await asyncio.to_thread(writer.take_over)
         rewriter, repairs = _Rewriter(config, writer, topic), await plan_repairs(app, accepted)
         recreated = {r.partition.topic for r in repairs if r.checkpoint.loss is ChangelogLoss.TOPIC}

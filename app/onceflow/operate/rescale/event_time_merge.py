@@ -32,10 +32,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.reset.planning import PreservedOffsetMetadata, ResetPlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.scratch_store import ScratchStore
-from onceflow.schemas.registered_schema import (
-    VALUE_HEADER,
-    prepend_header_schema_ids,
-)
+from onceflow.schemas.registered_schema import VALUE_HEADER, prepend_header_schema_ids
 from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key
 
 _CLOSE_TIME_KEYS: Final = frozenset({to_changelog_key(GRACE_KEY), window_state_codec.GRACE_KEY})

@@ -63,19 +63,12 @@ from onceflow.kafka.committed_offsets import (
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.progress_reporting import PrintLine
-from onceflow.operate.rescale.planning import (
-    RescaleDirection,
-    RescaleFacts,
-    RescalePlan,
-)
+from onceflow.operate.rescale.planning import RescaleDirection, RescaleFacts, RescalePlan
 from onceflow.operate.rescale.preconditions import (
     find_unread_record_with_moving_key,
     is_outer_join_timer_table,
 )
-from onceflow.operate.rescale.row_migration import (
-    RowPartitionMover,
-    select_record_key_converters,
-)
+from onceflow.operate.rescale.row_migration import RowPartitionMover, select_record_key_converters
 from onceflow.operate.reset.execute import (
     RESET_WRITER_NAME,
     WorkerLockoutGuard,
@@ -93,10 +86,7 @@ from onceflow.operate.reset.planning import (
     strip_offset_guard,
 )
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
-from onceflow.operate.state.changelog_writer import (
-    BULK_BATCH_BYTES,
-    ChangelogRowWriter,
-)
+from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchStore
 
 ImportFunction = Callable[[str], Any]
@@ -176,7 +166,9 @@ class RescaleExecutor:
 
     def _create_transactional_writer(self) -> CliTransactionWriter:
         return CliTransactionWriter(
-            self.config, transactional_id(self.plan.app_id, RESET_WRITER_NAME), BULK_BATCH_BYTES
+            self.config,
+            transactional_id(self.plan.app_id, RESET_WRITER_NAME),
+            self.facts.state.batch_bytes,
         )
 
     def migrate_state(self) -> int:

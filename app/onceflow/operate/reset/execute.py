@@ -57,6 +57,7 @@ from onceflow.kafka.cli_transaction_writer import (
     CliTransactionWriter,
     OutgoingPartitionBatch,
     OutgoingRecord,
+    choose_bulk_batch_bytes,
 )
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
@@ -84,9 +85,7 @@ from onceflow.operate.reset.planning import (
     TableResetMode,
 )
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
-from onceflow.operate.state.changelog_writer import (
-    ChangelogRowWriter,
-)
+from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchStore
 from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
@@ -123,6 +122,7 @@ async def collect_app_state(
         partitions = {
             topic: [each for each in own if each.topic == topic] for topic in changelogs.values()
         }
+        written = {*changelogs.values(), *topics, offset_backup_topic_name(app.conf.id)}
         return StoppedAppState(
             committed,
             await _fetch_offset_bounds(admin, existing, request),
@@ -154,6 +154,7 @@ async def collect_app_state(
             backup.metadata,
             await _find_compacted_topics(admin, {each.topic for each in existing}),
             await fetch_last_rescale(config, admin, app.conf.id),
+            await choose_bulk_batch_bytes(admin, written & {p.topic for p in all_partitions}),
         )
 
 
@@ -255,7 +256,8 @@ def lock_out_workers(app: Any, plan: ResetPlan, report: PrintLine) -> Generator[
     report("locking the committed offsets, so that no worker can start meanwhile")
     guard = WorkerLockoutGuard(config, plan, f"{plan.guard} ({uuid4()})")
     guard.install()
-    with CliTransactionWriter(config, transactional_id(plan.app_id, RESET_WRITER_NAME)) as kafka:
+    writer_id = transactional_id(plan.app_id, RESET_WRITER_NAME)
+    with CliTransactionWriter(config, writer_id, plan.batch_bytes) as kafka:
         writer = GuardedWriter(plan, guard, kafka)
         # Needed even without rows: it fences another reset that was suspended in the middle.
         take_over_reset_transactional_id(kafka, guard)

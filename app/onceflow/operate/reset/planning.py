@@ -40,6 +40,7 @@ from onceflow.engine.runtime.topology_description import EdgeKind, Topology, fin
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Incarnation, Partition
 from onceflow.kafka.admin import GroupMember
+from onceflow.kafka.cli_transaction_writer import SAFE_BATCH_BYTES
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 
 
@@ -227,6 +228,7 @@ class StoppedAppState:
     metadata: MetadataRecords = NO_METADATA
     compacted: frozenset[str] = frozenset()
     rescale: RescaleState | None = None
+    batch_bytes: int = SAFE_BATCH_BYTES
 
 
 class PreservedOffsetMetadata(NamedTuple):
@@ -286,6 +288,7 @@ class ResetPlan:
     obsolete_letters: int = 0
     first_id_records: Sequence[MetadataRecord] = ()
     rescale: RescaleState | None = None
+    batch_bytes: int = SAFE_BATCH_BYTES
     guard: str = RESET_GUARD
 
 
@@ -338,6 +341,7 @@ def plan_reset(
         state.known_topics,
         state.has_past,
         rescale=state.rescale,
+        batch_bytes=state.batch_bytes,
         guard=guard,
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)

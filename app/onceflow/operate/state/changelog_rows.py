@@ -102,8 +102,8 @@ class ChangelogRowAccessor:
 
     def iter_changes(self, source: ClientConfig | ReaderPool, number: int) -> Iterator[RowChanges]:
         """Yield all changes of the partition ``number`` in order, with blocking I/O."""
-        for chunk in self.read_partition_chunks(source, number):
-            yield from map(self.to_rows, chunk.runs)
+        for runs, _ in read_log(source, Partition(self.topic, number), on_progress=self.seen):
+            yield from map(self.to_rows, runs)
 
     def load_partition(
         self,
@@ -216,6 +216,25 @@ class LogChunk(NamedTuple):
     end: int
 
 
+def read_log(
+    source: ClientConfig | ReaderPool,
+    partition: Partition,
+    start: int = LOG_START,
+    end: int | None = None,
+    on_progress: ProgressCallback | None = None,
+) -> Iterator[tuple[Sequence[RecordRun], int]]:
+    """Yield the records of each poll, and the offset at which reading stops, with blocking I/O.
+
+    That offset is the partition's current end, or ``end`` if that is lower.
+    """
+    records = 0
+    for runs, reading in read_to_end(source, partition, start, until=end):
+        records += sum(map(len, runs))
+        if on_progress is not None:
+            on_progress(records, reading.left)
+        yield runs, reading.end
+
+
 def read_log_chunks(
     source: ClientConfig | ReaderPool,
     partition: Partition,
@@ -223,16 +242,10 @@ def read_log_chunks(
     end: int | None = None,
     on_progress: ProgressCallback | None = None,
 ) -> Iterator[LogChunk]:
-    """Yield a partition's records in chunks of limited size, with blocking I/O.
-
-    Reading stops at the partition's current end, or at ``end`` if that is lower.
-    """
+    """Group the records of `read_log` into chunks that suit one transaction."""
     runs: list[RecordRun] = []
-    total = records = size_bytes = last = 0
-    for found, (last, left) in read_to_end(source, partition, start, until=end):
-        total += sum(map(len, found))
-        if on_progress is not None:
-            on_progress(total, left)
+    records = size_bytes = last = 0
+    for found, last in read_log(source, partition, start, end, on_progress):
         for run in found:
             runs.append(run)
             records += len(run)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from onceflow.kafka.changelog_reader import ReaderPool
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
@@ -24,9 +24,6 @@ from onceflow.operate.state.scratch_store import (
     estimate_memory_bytes,
     split_batch,
 )
-
-BULK_BATCH_BYTES: Final = 200_000
-"""The producer batch size for whole tables, well below Kafka's default limit of a million bytes."""
 
 Batches = Iterable[tuple[Keys, Sequence[bytes | None]]]
 """Row keys and values, in batches of any size. A key's last value counts, and None deletes it."""

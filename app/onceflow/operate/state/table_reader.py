@@ -43,7 +43,7 @@ from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
 from onceflow.operate.lag import read_offset_backup_topic
-from onceflow.operate.state.changelog_rows import convert_records_to_rows, read_log_chunks
+from onceflow.operate.state.changelog_rows import convert_records_to_rows, read_log
 from onceflow.operate.state.ttl_cutoffs import fetch_ttl_cutoffs_ms
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import from_changelog_keys
@@ -166,12 +166,12 @@ def read_state_from_changelog(
         nonlocal read
         partition, earlier = Partition(source.topic, number), read
         end = None if historical_ends is None else historical_ends.get(partition)
-        for chunk in read_log_chunks(
+        for runs, last in read_log(
             pool, partition, end=end, on_progress=lambda n, left: on_progress(earlier + n, left)
         ):
-            yield from ((run.keys, run.values) for run in chunk.runs)
-            read += sum(map(len, chunk.runs))
-            ends[number] = chunk.end
+            yield from ((run.keys, run.values) for run in runs)
+            read += sum(map(len, runs))
+            ends[number] = last
 
     with open_reader_pool(config) as pool:
         for number in source.numbers:
