@@ -17,6 +17,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import CommittedOffsetReader
 from onceflow.operate.reset.planning import RESET_GUARD
 from onceflow.operate.savepoint import cut
+from onceflow.operate.savepoint.create import CreateOptions, create_savepoint
 from onceflow.operate.savepoint.files import open_savepoint
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import CommandKilled, Simulation
@@ -114,8 +115,10 @@ def the_hold_of_a_killed_command_expires(shop):
 
     shop.open()
     shop.during_hold(kill)
-    with suppress(CommandKilled):
-        shop.create()
+    with suppress(CommandKilled):  # A killed command line would keep stdout redirected.
+        shop.simulation.run_command(
+            lambda: create_savepoint(shop.make_app(1), shop.location, CreateOptions(), str)
+        )
     shop.sleep(3)
     assert 1 < shop.longest_pause_s < 2, shop.longest_pause_s
     shop.run(f"savepoint show {shop.location}", code=4)

@@ -47,8 +47,8 @@ _ATTEMPTS_MIN: Final = 4
 
 _POLL_S: Final = 0.02
 
-_CAUGHT_UP_S: Final = 0.5
-"""If reading to the ends has taken no longer, little is left to read during a hold."""
+_CAUGHT_UP_RECORDS: Final = 50_000
+"""If the ends were no further away, the rest is read while a hold is announced."""
 
 _CATCH_UP_ROUNDS_MAX: Final = 10
 
@@ -132,12 +132,12 @@ class CutFinder:
             await asyncio.sleep(10 * _POLL_S)
         self._patience_s = until_s - env.monotonic()
         for _ in range(_CATCH_UP_ROUNDS_MAX):
-            began_s = env.monotonic()
+            changes = self._follower.changes
             committed = await fetch_latest_offsets(self._runtime, self._inputs)
             await self._read_to(await self._admin.fetch_end_offsets(self._written))
             if committed != self._earlier[0]:
                 self._earlier = committed, self._follower.changes
-            if env.monotonic() - began_s < _CAUGHT_UP_S:
+            if self._follower.changes - changes < _CAUGHT_UP_RECORDS:
                 break
         await asyncio.to_thread(self._follower.scratch.make_room)
 

@@ -218,7 +218,7 @@ class Savepoint:
                 group = reader.read_row_group(index, names, use_threads=False)
                 if group[0].null_count:
                     group = group.filter(group[0].is_valid())
-                for batch in filter(len, group.to_batches(_BATCH_ROWS)):
+                for batch in filter(None, group.to_batches(_BATCH_ROWS)):
                     yield [column.to_pylist() for column in batch.columns]
 
 

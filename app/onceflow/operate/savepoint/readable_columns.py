@@ -15,7 +15,7 @@ from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowSchema, ArrowTable, p
 from onceflow.engine.tables.row_decoders import RowDecoder, TableRowDecoder
 from onceflow.serialization.json_parsing import encode_plain_json
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.window_key_codec import from_changelog_keys
+from onceflow.state.window_key_codec import from_changelog_key
 
 
 def build_entry_schema() -> ArrowSchema:
@@ -31,7 +31,7 @@ def build_entry_table(
     schema = build_entry_schema()
     if type(decoder) is TableRowDecoder and not decoder.has_members:
         raw = [pa.array(keys, pa.binary()), pa.array(values, pa.binary())]
-        with suppress(pa.ArrowInvalid):  # Some bytes are no text.
+        with suppress(pa.ArrowInvalid):  # Some bytes are no text, or have another format.
             return pa.table([*_decode_columns(decoder, *raw), *raw], schema=schema)
     columns = zip(*_iter_entries(decoder, keys, values), strict=True)
     return pa.table([*map(list, columns)], schema=schema)
@@ -46,18 +46,23 @@ def _format_text(value: Any) -> str:
 def _iter_entries(
     decoder: RowDecoder, keys: Sequence[bytes], values: Sequence[bytes]
 ) -> Iterator[tuple[object, ...]]:
-    is_windowed = decoder.layout is StoreKeyLayout.WINDOWED
-    store_keys = from_changelog_keys([*keys]) if is_windowed else keys
-    for store_key, raw_key, row in zip(store_keys, keys, values, strict=True):
-        raw = raw_key, row
-        if store_key >= decoder.rows_from:
-            parts = decoder.split_key(store_key)
-            key = _format_text(decoder.format_key(parts.inner))
-            for window, value in decoder.decode_values(parts, row):
-                yield key, _format_text(value), *(window or (None, None)), *raw
-                raw = None, None
-        if raw[0] is not None:
-            yield None, None, None, None, *raw
+    for raw in zip(keys, values, strict=True):
+        try:
+            entries = _decode_row(decoder, *raw)
+        except Exception:  # noqa: BLE001 - a row that cannot be shown must still be saved
+            entries = []
+        for index, entry in enumerate(entries or [(None,) * 4]):
+            yield entry + ((None, None) if index else raw)
+
+
+def _decode_row(decoder: RowDecoder, key: bytes, row: bytes) -> list[tuple[object, ...]]:
+    store_key = from_changelog_key(key) if decoder.layout is StoreKeyLayout.WINDOWED else key
+    if store_key < decoder.rows_from:
+        return []
+    parts = decoder.split_key(store_key)
+    text = _format_text(decoder.format_key(parts.inner))
+    entries = decoder.decode_values(parts, row)
+    return [(text, _format_text(value), *(window or (None, None))) for window, value in entries]
 
 
 def _decode_columns(

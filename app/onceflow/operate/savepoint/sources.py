@@ -69,7 +69,7 @@ def build_refusal(reason: str, advice: str) -> DataAtRisk:
 def build_other_code_error(difference: str) -> ConfigError:
     return ConfigError(
         f"The application's workers last ran other code: {difference}. No savepoint was created. "
-        "Run the command with the code and the settings of the workers."
+        "Run the command with the code and the settings of the workers, or deploy this code."
     )
 
 

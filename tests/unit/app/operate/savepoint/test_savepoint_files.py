@@ -60,6 +60,7 @@ def test_rows_and_records_come_back_exactly(tmp_path, monkeypatch):
         (PLAIN, (rb'"\u00e4\""', rb'"\ud800"'), ('ä"', r"\ud800")),
         (PLAIN, (b'["a",1]', b'{\t\n\r "cents":1}'), ('["a",1]', '{"cents":1}')),
         (RAW, (b'"ann"', b" x"), ('"ann"', " x")),
+        (WINDOWED, (b"foreign", b"2"), (None, None)),
         (RAW, (b"ann", b"\x80"), ("ann", '{"hex":"80"}')),
         (WINDOWED, (b'[["a,",1],[0.0,59.9]]', b"2"), ('["a,",1]', "2")),
         (WINDOWED, (b"[\"b'ann'\",[0.0,59.9]]", b"2"), ("ann", "2")),
