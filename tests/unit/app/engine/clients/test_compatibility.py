@@ -10,6 +10,9 @@ import pytest
 
 import onceflow
 from onceflow.decisions.compatibility import CURRENT_RELEASE, DIFFERENCES, KeptBehavior
+from onceflow.engine.clients.offset_backup import WorkerEndpoint
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition
@@ -159,7 +162,12 @@ async def test_a_running_worker_reports_one_that_differs_and_overwrites_nothing(
         for _ in range(2):
             await shop.runtime.topic_watcher.check_all()
         assert shop.runtime.compatibility.release == "0.1.3"
-        assert not shop.runtime.offset_backup.compatibility_records
+        endpoint = WorkerEndpoint("w", "i", "", "")
+        claim = NO_METADATA.with_records(
+            shop.runtime.offset_backup.build_metadata_records((), endpoint)
+        )
+        assert claim.get(kinds.WORKER, "w")
+        assert not claim.select(kinds.RELEASE, kinds.KEY_FORMAT)
     assert caplog.text.count("compatibility_differs") == 1
 
 
