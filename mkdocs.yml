@@ -111,6 +111,7 @@ nav:
           - troubleshooting.md
           - alerts.md
           - in-doubt.md
+          - savepoints.md
           - disaster-recovery.md
           - backfills.md
           - replay.md

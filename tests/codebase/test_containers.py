@@ -442,3 +442,13 @@ def test_autoscaling_goes_by_a_metric_that_is_exported():
         assert all(isinstance(value, str) for value in trigger["metadata"].values())
         [metric] = re.findall(r"onceflow_\w+", trigger["metadata"]["query"])
         assert metric in (ROOT / "app/docs/metrics.md").read_text("utf-8")
+
+
+def test_each_scheduled_savepoint_has_its_own_location_and_the_workers_image():
+    [job] = manifests(DOCKER / "kubernetes" / "savepoints.yaml")
+    [container] = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    service = service_of(container)
+    command, parameters = parsed(service)
+    assert (command.name, parameters["location"]) == ("create", "s3://backups/shop/1")
+    assert container["image"] == pods()["worker"]["containers"][0]["image"]
+    assert service["environment"]["TMPDIR"] == container["volumeMounts"][0]["mountPath"]
