@@ -69,7 +69,7 @@ def parse(arguments):
     parser.add_argument(
         "--rows", type=int, nargs="+", help=f"of a large table, and of larger ones; {FULL.rows:,}"
     )
-    parser.add_argument("--entries", type=int, help=f"of failover's table; {FULL.entries:,}")
+    parser.add_argument("--entries", type=int, help=f"of failover and savepoint; {FULL.entries:,}")
     parser.add_argument("--row-bytes", type=int, help=f"of each row's value; {FULL.row_bytes}")
     parser.add_argument("--round-trip-ms", type=int, help=f"of round-trip; {FULL.round_trip_ms}")
     parser.add_argument(
@@ -97,7 +97,7 @@ def parse(arguments):
     parser.add_argument(
         "--rounds",
         type=int,
-        help=f"{ROUNDS}; {SIDE_BY_SIDE_ROUNDS} with --side-by-side, or 1 for iceberg",
+        help=f"{ROUNDS}; {SIDE_BY_SIDE_ROUNDS} with --side-by-side, or 1 for iceberg and savepoint",
     )
     parser.add_argument(
         "--only", default="", help="names or their first words, comma separated; * matches any text"
@@ -162,7 +162,7 @@ def selected(turns, only):
         sys.exit(f"bench: nobody is called {', '.join(unknown)}; there are {known}")
     if not wanted:
         on_request = (UNMEASURED, GROWTH, BESIDE, ROUND_TRIP, PREFIX, *LARGE_STATE_BY_TIME)
-        on_request += (orders.GROWTH, "failover", "iceberg")
+        on_request += (orders.GROWTH, "failover", "iceberg", "savepoint")
         return [turn for turn in turns if not turn[0].startswith(on_request)]
     return [turn for turn in turns if any(is_selected(turn[0], name) for name in wanted)]
 
@@ -176,7 +176,7 @@ def choose_turns(turns, options):
 def run_rounds(bench, turns, options):
     """Yield the lines of all rounds. Contestants that cannot run side by side take turns."""
     names = [name for name, _, _ in turns]
-    is_single = options.quick or all(name.startswith("iceberg") for name in names)
+    is_single = options.quick or all(name.startswith(("iceberg", "savepoint")) for name in names)
     usual_rounds = SIDE_BY_SIDE_ROUNDS if options.side_by_side else ROUNDS
     rounds = options.rounds or (1 if is_single else usual_rounds)
     for group in group_by_workload(names) if options.side_by_side else ():

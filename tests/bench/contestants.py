@@ -316,3 +316,4 @@ FAILOVER_STREAMS = Contestant(
 FOLLOWING = Contestant(
     "failover-following", "ours, cost of a replica", replace(SMALL, partitions=1), FAILOVER.command
 )
+SAVEPOINT = replace(FAILOVER, name="savepoint", title="ours, a savepoint created and restored")

@@ -136,6 +136,8 @@ class OnceflowWorker:
 class Deployment:
     """The workers of one application under a steady load. ``start`` creates a worker's process."""
 
+    REPLICAS = 1
+
     def __init__(self, job, start, worker_type, partitions, entries):
         self._job, self._start, self._worker_type = job, start, worker_type
         self._partitions, self._entries = partitions, entries
@@ -193,8 +195,7 @@ class Deployment:
             "verified": not (ledger.wrong or ledger.pending or found.get("diagnostics")),
         }
 
-    @contextmanager
-    def _run_workers(self, count):
+    def _fill_table(self):
         job, changelog = self._job, f"{self._job.group}-rows-changelog"
         make_topics(job.bootstrap, [job.source, job.output], self._partitions)
         make_topics(job.bootstrap, [changelog], self._partitions, cleanup="compact")
@@ -205,6 +206,10 @@ class Deployment:
         with closing(Consumer(group)) as consumer:
             consumer.committed(offsets, TIMEOUT_S)  # This waits for the group's coordinator.
             consumer.commit(offsets=offsets, asynchronous=False)
+
+    @contextmanager
+    def _run_workers(self, count):
+        self._fill_table()
         with self._exits:
             for _ in range(count):
                 self._start_worker()
@@ -276,7 +281,7 @@ class Deployment:
         def is_settled(statuses):
             running, warm, cold = zip(*statuses, strict=True)
             is_balanced = sum(running) == self._partitions and max(running) - min(running) <= 1
-            return is_balanced and sum(warm) >= self._partitions and not any(cold)
+            return is_balanced and sum(warm) >= self.REPLICAS * self._partitions and not any(cold)
 
         self._wait("warm replicas", is_settled)
         self._wait_for(CALM_S)
@@ -287,7 +292,7 @@ class Deployment:
         until_s = time.monotonic() + seconds
         self._wait("the clock", lambda _: time.monotonic() > until_s)
 
-    def _wait(self, subject, is_done):
+    def _wait(self, subject, is_done, look_s=LOOK_S):
         deadline_s = time.monotonic() + TIMEOUT_S
         while not is_done(statuses := [each.read_status() for each in self._live]):
             if self._load and self._load.done():
@@ -296,7 +301,7 @@ class Deployment:
                 if not process.alive() or time.monotonic() > deadline_s:
                     raise RunFailed(f"waiting for {subject}: {statuses}\n{process.log_tail()}")
                 self._peak_rss_mb = max(self._peak_rss_mb, ProcessTree(process.pid).peak_rss_mb())
-            time.sleep(LOOK_S)
+            time.sleep(look_s)
 
 
 def _measure_cpu_s(workers, seconds):

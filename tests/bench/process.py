@@ -68,6 +68,10 @@ class ContestantProcess:
         os.kill(self.pid, signal.SIGKILL)
         self._guard.wait(STOP_S)
 
+    def exit_code(self):
+        """Return the exit code, or None while the process runs."""
+        return self._guard.poll()
+
     def alive(self):
         """Whether the process runs: the guard ends with it."""
         return self._guard.poll() is None

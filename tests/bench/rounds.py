@@ -30,6 +30,7 @@ from bench.contestants import (
     LATENCY_WITH,
     ON_REQUEST,
     RESTORING,
+    SAVEPOINT,
     Job,
     Output,
 )
@@ -44,6 +45,7 @@ from bench.pipeline import Pipeline
 from bench.places import NotRun, RunFailed
 from bench.process import ContestantProcess
 from bench.restore import Restore
+from bench.savepoint import SavepointRun
 from bench.state import KINDS, State
 from bench.topics import drop_topics, make_topics
 from bench.verify import Truth
@@ -59,7 +61,7 @@ class Size:
     Nexmark and of the whole application, rows of a large table and of larger ones, their bytes
     and how many change; the round-trip time to a distant Kafka; the portions of the orders
     application, and another version of onceflow that runs it as well; the entries of the table
-    that fails over; the snapshots of an Iceberg table."""
+    that fails over or is saved; the snapshots of an Iceberg table."""
 
     events: int
     restored: int
@@ -117,6 +119,7 @@ class Bench:
         for each, worker_type in ((FAILOVER, OnceflowWorker), (FAILOVER_STREAMS, StreamsWorker)):
             found.append((each.name, each.title, self._failover, (each, worker_type)))
         found.append((FOLLOWING.name, FOLLOWING.title, self._following, ()))
+        found.append((SAVEPOINT.name, SAVEPOINT.title, self._savepoint, ()))
         found.append((CALLS.name, CALLS.title, self._answers, ()))
         for hangs, topic in calls.HANGING.items():
             title = f"ours, a counter beside an agent that hangs on {topic}"
@@ -251,6 +254,11 @@ class Bench:
     def _failover(self, contestant, worker_type):
         with self._deploy(contestant, worker_type, self._size.entries) as deployment:
             return deployment.measure_pauses()
+
+    def _savepoint(self):
+        start = functools.partial(_process, SAVEPOINT, None)
+        with self._job(SAVEPOINT.name, None, COMMIT_MS) as job:
+            return SavepointRun(job, start, self._size.entries).measure()
 
     def _following(self):
         entries = self._size.entries // FAILOVER.source.partitions

@@ -11,7 +11,9 @@ from bench.orders.workload import MODEL_STAGES, STAGES
 SCENARIOS = ("steady", "add", "remove", "replace", "lose")
 """The scenarios of the failover benchmark."""
 
-ICEBERG_TABLES = (
+SAVEPOINT_STEPS = ("create", "rollback", "clone")
+
+EXTRA_TABLES = (
     {
         "plain_per_cpu_s": "plain loop, events/s CPU",
         "plain_peak_rss_mb": "its peak MB",
@@ -19,8 +21,15 @@ ICEBERG_TABLES = (
         "plain_ratio_with_start": "with start-up",
     },
     {"agent_pause_s": "longest pause of the agent, s", "output_pause_s": "of committed output, s"},
+    {
+        "worker_restore_s": "a worker's restore, s",
+        "create_s": "create, s",
+        "rollback_s": "restore, same id, s",
+        "clone_s": "restore, new id, s",
+        "files_mb": "files, MB",
+    },
 )
-"""The measures of the Iceberg benchmark, with their headings."""
+"""The measures of the Iceberg and savepoint benchmarks, with their headings."""
 
 MEASURES = (
     "per_wall_s",
@@ -35,8 +44,10 @@ MEASURES = (
     *(f"{scenario}_pause_s" for scenario in SCENARIOS),
     "following_share",
     "kept_share",
+    "create_pause_s",
+    *(f"{step}_{measure}" for step in SAVEPOINT_STEPS for measure in ("ratio", "rss_mb")),
     "rocksdb_mb",
-    *(measure for table in ICEBERG_TABLES for measure in table),
+    *(measure for table in EXTRA_TABLES for measure in table),
 )
 
 
@@ -91,6 +102,9 @@ GOALS = (
     Goal("failover-onceflow", "lose_pause_s", 10 + 2, at_most=True),  # The session timeout is 10 s.
     Goal("failover-onceflow", "rocksdb_mb", 256, at_most=True),
     Goal("failover-following", "following_share", 0.25, at_most=True),
+    Goal("savepoint", "create_pause_s", 2, at_most=True),
+    *(Goal("savepoint", f"{step}_ratio", 3, at_most=True) for step in SAVEPOINT_STEPS),
+    *(Goal("savepoint", f"{step}_rss_mb", 10**9 >> 20, at_most=True) for step in SAVEPOINT_STEPS),
     Goal("iceberg-arrow", "plain_ratio", 0.5),
     Goal("iceberg-arrow", "peak_rss_mb", 10**9 >> 20, at_most=True),
     Goal("iceberg-pause-commits", "output_pause_s", 0.5, at_most=True),
@@ -230,7 +244,7 @@ def render(lines, titles, goals=GOALS, *, full=True):
     ]
     if failovers:
         text.append(_columns([("longest pause, s", *SCENARIOS), *failovers]))
-    text += _iceberg_tables(found)
+    text += _extra_tables(found)
     reached = [
         (row["goal"], row["wanted"], _goal_number(row["value"]), VERDICTS[row["holds"]])
         for row in verdicts(found, goals, lines, full=full)
@@ -240,8 +254,8 @@ def render(lines, titles, goals=GOALS, *, full=True):
     return "\n\n".join(text)
 
 
-def _iceberg_tables(found):
-    for headings in ICEBERG_TABLES:
+def _extra_tables(found):
+    for headings in EXTRA_TABLES:
         rows = [
             (name, *(_goal_number(each[measure]) for measure in headings))
             for name, each in found.items()
