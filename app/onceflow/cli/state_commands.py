@@ -24,6 +24,7 @@ from onceflow.cli.shared_options import (
     timestamp_option,
     with_dataclass_options,
 )
+from onceflow.cli.state_import import import_file
 from onceflow.cli.target_app_options import (
     AppPath,
     BrokerOption,
@@ -41,7 +42,7 @@ app = typer.Typer(
     help="Read or edit entries of state tables.\n\n'get' and 'scan' show committed entries, also "
     "while workers are running. They query the workers if interactive queries are enabled "
     "(http_state_token_file), and otherwise read the changelog topic. Stop all workers before "
-    "'set', 'delete' or 'repair'.",
+    "'set', 'delete', 'import' or 'repair'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 key not found or failure, 2 usage or configuration error, 3 Kafka "
     "is not reachable, 4 data at risk.",
@@ -299,6 +300,9 @@ def _set_or_delete_table_entry(
         print_message(caveat)
     if not is_executed:
         print_message("dry run: nothing was changed; add --execute to apply the change")
+
+
+app.command("import")(import_file)
 
 
 @app.command()

@@ -7,10 +7,18 @@ sign bit and take the remainder by the number of partitions (Kafka's ``BuiltInPa
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import repeat
+from typing import Final
 
-from confluent_kafka import murmur2
+from confluent_kafka import consistent, fnv1a, murmur2
+
+PARTITIONERS: Final[Mapping[str, Callable[[bytes, int], int]]] = {
+    "murmur2": murmur2,
+    "crc32": consistent,
+    "fnv1a": fnv1a,
+}
+"""The default partitioners of Java, librdkafka and Sarama, which other producers may use."""
 
 
 def partitions_for(keys: Iterable[bytes], partition_count: int) -> list[int]:

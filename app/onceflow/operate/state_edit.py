@@ -21,7 +21,7 @@ import asyncio
 import re
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
@@ -30,9 +30,13 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_standby_plan
 from onceflow.engine.metadata.values import StateCorrection
-from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.stores.table_base import StoredTable
-from onceflow.engine.tables.row_decoders import TableRowDecoder, iter_key_encodings
+from onceflow.engine.tables.row_decoders import (
+    TableRowDecoder,
+    create_row_decoder,
+    iter_key_encodings,
+)
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
@@ -55,7 +59,7 @@ from onceflow.operate.reset.planning import (
     iter_unfinished_blockers,
 )
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
-from onceflow.operate.state.table_reader import TableChangelogSource
+from onceflow.operate.state.table_reader import TableChangelogSource, find_state_source
 from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.stored_value import is_row_expired
@@ -73,6 +77,31 @@ class StateEdit(NamedTuple):
     shown: Mapping[str, Any]
 
 
+def find_editable_table(runtime: EngineRuntime, name: str) -> StoredTable:
+    """Return a table whose entries a command may write; raise `ConfigError` for any other."""
+    table = find_state_source(runtime, name)
+    joined = [
+        name
+        for join in runtime.state_registry.table_joins
+        for name in (join.left.name, join.right.name)
+    ]
+    decoder = create_row_decoder(table)
+    if (
+        not isinstance(table, StoredTable)
+        or type(decoder) is not TableRowDecoder
+        or decoder.layout is not StoreKeyLayout.PLAIN
+        or table.materialized_topics
+        or table.name in joined
+    ):
+        raise ConfigError(
+            f"The table {table.name} cannot be edited directly: it is a windowed, set or "
+            "versioned table, is materialized from a topic, or is part of a table-table join, so "
+            "its entries depend on other data. Nothing was changed. To change it, send an input "
+            "record with 'onceflow topic send'."
+        )
+    return table
+
+
 def plan_state_edit(
     app: Any, source: TableChangelogSource, key: str, value: str | None
 ) -> StateEdit:
@@ -87,29 +116,10 @@ def plan_state_edit(
         value: The new value as JSON or text. None deletes the entry.
     """
     runtime = get_runtime(app)
-    table = next(
-        each for each in runtime.state_registry.list_state_sources() if each.name == source.table
+    table, decoder = (
+        find_editable_table(runtime, source.table),
+        cast("TableRowDecoder", source.shape),
     )
-    joined = [
-        name
-        for join in runtime.state_registry.table_joins
-        for name in (join.left.name, join.right.name)
-    ]
-    decoder = source.shape
-    if (
-        not isinstance(table, StoredTable)
-        or not isinstance(decoder, TableRowDecoder)
-        or type(decoder) is not TableRowDecoder
-        or decoder.layout is not StoreKeyLayout.PLAIN
-        or table.materialized_topics
-        or table.name in joined
-    ):
-        raise ConfigError(
-            f"The table {table.name} cannot be edited directly: it is a windowed, set or "
-            "versioned table, is materialized from a topic, or is part of a table-table join, so "
-            "its entries depend on other data. Nothing was changed. To change it, send an input "
-            "record with 'onceflow topic send'."
-        )
     found = _find_matching_rows(runtime.clients.config, source, key)
     if len(found) > 1:
         places = ", ".join(f"{key.decode(errors='replace')} in partition {n}" for n, key in found)

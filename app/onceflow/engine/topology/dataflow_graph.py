@@ -197,7 +197,7 @@ class DataflowGraph:
             processors = find_transitive_closure({CALLBACK + name}, users)
             agents = [each for each in processors if each.startswith(AGENT)]
             topics = set[str]().union(*map(get_direct_inputs, agents))
-            if topics and not any(map(self._may_repartition, agents)):
+            if topics and not any(map(self.may_repartition, agents)):
                 found[name] = topics
         return found
 
@@ -249,10 +249,10 @@ class DataflowGraph:
             and Edge(processor, Access.READS, each) not in self.expected.origins
             for each in read
         )
-        is_unknown = has_repartitioned or (is_starting and self._may_repartition(processor))
+        is_unknown = has_repartitioned or (is_starting and self.may_repartition(processor))
         return frozenset() if is_unknown else read
 
-    def _may_repartition(self, agent: str) -> bool:
+    def may_repartition(self, agent: str) -> bool:
         names = self._find_names(agent.removeprefix(AGENT))
         return any(each.startswith(("group_by", "through")) for each in names)
 

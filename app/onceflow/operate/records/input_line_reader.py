@@ -33,17 +33,17 @@ _BYTE_ORDER_MARKS = (
 )
 
 
-_INVALID_BYTE_MARK = "\udcff"
+INVALID_BYTE_MARK = "\udcff"
 """The character that replaces undecodable input bytes, so that they can be detected later.
 
 It is a lone surrogate, which no decoder returns for valid input.
 """
 
-_ERROR_HANDLER_NAME = "onceflow-marking"
+MARK_INVALID_BYTES = "onceflow-marking"
 _MISSING = object()
 
 codecs.register_error(
-    _ERROR_HANDLER_NAME, lambda error: (_INVALID_BYTE_MARK, cast("UnicodeDecodeError", error).end)
+    MARK_INVALID_BYTES, lambda error: (INVALID_BYTE_MARK, cast("UnicodeDecodeError", error).end)
 )
 
 
@@ -61,7 +61,7 @@ def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]
     identifies it in error messages.
     """
     chunk, encoding = _detect_encoding(source)
-    decoder = codecs.getincrementaldecoder(encoding)(_ERROR_HANDLER_NAME)
+    decoder = codecs.getincrementaldecoder(encoding)(MARK_INVALID_BYTES)
     number, is_open = 0, True
     partial_line = io.StringIO()  # The unfinished line; concatenation would copy it each time.
     while is_open:
@@ -80,7 +80,7 @@ def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]
             texts.append(partial_line.getvalue())
         batch: list[InputLine] = []
         for number, text in enumerate(texts, number + 1):  # noqa: B020 - continues counting
-            if _INVALID_BYTE_MARK in text:
+            if INVALID_BYTE_MARK in text:
                 if batch:
                     yield batch
                 raise ConfigError(

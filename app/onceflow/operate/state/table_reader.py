@@ -23,7 +23,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
-from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.row_decoders import (
     RowDecoder,
     RowFilter,
@@ -112,17 +112,23 @@ class StateQueryResult:
     ends: dict[int, int]
 
 
+def find_state_source(runtime: EngineRuntime, table: str) -> Any:
+    """Return the table or aggregate that the user has named."""
+    sources = {source.name: source for source in runtime.state_registry.list_state_sources()}
+    source = sources.get(table)
+    if source is None:
+        names = ", ".join(sorted(sources)) or "none"
+        raise ConfigError(f"The application has no table {table!r}. Its tables are: {names}.")
+    return source
+
+
 async def find_table_changelog(app: Any, table: str, number: int | None) -> TableChangelogSource:
     """Look up a table by name, and return the information needed to read its changelog.
 
     ``number`` selects one partition, and None selects all partitions.
     """
     runtime = get_runtime(app)
-    sources = {source.name: source for source in runtime.state_registry.list_state_sources()}
-    source = sources.get(table)
-    if source is None:
-        names = ", ".join(sorted(sources)) or "none"
-        raise ConfigError(f"The application has no table {table!r}. Its tables are: {names}.")
+    source = find_state_source(runtime, table)
     topic: str = source.changelog_topic_name
     with closing(KafkaAdmin(runtime.clients.config)) as admin:
         found = await admin.describe_topics([topic])

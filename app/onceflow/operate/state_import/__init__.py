@@ -1,0 +1,1 @@
+"""``onceflow state import``: fills a table from a Parquet, CSV or JSON Lines file."""

@@ -1,0 +1,211 @@
+"""Converts the cells of one column to numbers, text, times and other scalars.
+
+A conversion either is exact or raises ValueError. Where a cell has two readings, as ``1,234`` and
+``01/02/2026`` do, the error names the option that decides.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from decimal import Decimal
+from typing import Any, Final, Literal, NoReturn
+from uuid import UUID
+
+from onceflow.columns.timestamp_parsing import (
+    is_long_numeric_string,
+    parse_event_time,
+    parse_timestamp_ms,
+)
+from onceflow.serialization.json_parsing import parse_iso_time
+
+_DATABASE_NULLS: Final = frozenset({"\\N", "NULL"})
+_NULLS: Final = frozenset({"", "\\n", "null", "none", "na", "n/a", "#n/a", "nan", "nat"})
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "0"), False),
+}
+_NUMBERS: Final = {
+    point: re.compile(
+        rf"(?P<whole>[+-]?(?:[0-9]*|[1-9][0-9]{{0,2}}([{group}'\u2019 \xa0\u202f])"
+        rf"(?:[0-9]{{3}}\2)*[0-9]{{3}}))(?:[{point}](?P<fraction>[0-9]*))?"
+        r"(?P<exponent>[eE][+-]?[0-9]{1,3})?"
+    )
+    for point, group in (".,", ",.")
+}
+_ISO_DAY: Final = re.compile(r"\d{4}-\d\d?-\d\d?(?:$|[Tt ])|\d{8}T")
+_EXACT_FLOAT_END: Final = 2**53
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+@dataclass(frozen=True, slots=True)
+class CellFormat:
+    """The user's answers for cells that are ambiguous; None where there is no answer."""
+
+    decimal_separator: Literal[".", ","] | None = None
+    date_format: str | None = None
+    zone: tzinfo | None = None
+    null: str | None = None
+    spaces: Literal["trim", "keep"] | None = None
+
+
+def reject(cell: object, cause: str) -> NoReturn:
+    """Raise the ValueError that says what is wrong with a cell."""
+    message = f"{cell!r:.80} {cause}"
+    raise ValueError(message)
+
+
+class ScalarParser:
+    """Parses one column, whose numbers must all have the same decimal separator.
+
+    ``delimiter`` is that of the CSV file, or "" if the cells have types.
+    """
+
+    def __init__(self, form: CellFormat, delimiter: str) -> None:
+        self._form = form
+        self._delimiter = delimiter
+        self._point: str | None = form.decimal_separator
+        self.by_type: dict[Any, Callable[[Any], Any]] = {
+            str: self._parse_text,
+            bytes: self._parse_bytes,
+            int: self._parse_integer,
+            float: self._parse_float,
+            Decimal: self._parse_decimal,
+            bool: _parse_boolean,
+            UUID: _parse_uuid,
+            date: self._parse_date,
+            datetime: self._parse_datetime,
+        }
+
+    def is_null(self, cell: Any, kind: Any) -> bool:
+        """Return whether a cell that should have the type ``kind`` stands for a missing value."""
+        if cell.__class__ is not str or not self._delimiter:
+            return cell is None
+        if kind in self.by_type and kind not in (str, bytes):
+            return cell == self._form.null or cell.strip().lower() in _NULLS
+        return cell == (self._form.null or "")
+
+    def _parse_text(self, cell: Any) -> str:
+        if cell.__class__ in (int, UUID):
+            return str(cell)
+        if cell.__class__ is bytes:
+            return cell.decode()
+        if cell.__class__ is not str:
+            reject(cell, "is not text")
+        if not self._delimiter:
+            return cell
+        if cell in _DATABASE_NULLS and self._form.null is None:
+            reject(cell, f"may be text or a missing value; add --null '{cell}', or --null ''")
+        if cell and cell == self._form.null:
+            reject(cell, "is a missing value, which the type does not allow")
+        if (trimmed := cell.strip(" \t\xa0\u200b")) != cell and self._form.spaces != "keep":
+            if self._form.spaces is None:
+                reject(cell, "has spaces around it; add --spaces trim or --spaces keep")
+            if trimmed[:1] == '"' != cell[0]:
+                reject(cell, "has a space before its opening quote; remove the space")
+            cell = trimmed
+        # This formula keeps a spreadsheet from dropping leading zeros.
+        return cell[2:-1] if cell[:2] == '="' and re.fullmatch(r'="[^"]*"', cell) else cell
+
+    def _parse_bytes(self, cell: Any) -> bytes:
+        return cell if cell.__class__ is bytes else self._parse_text(cell).encode()
+
+    def _parse_integer(self, cell: Any) -> int:
+        if cell.__class__ is int or (cell.__class__ is str and cell.isdecimal()):
+            return int(cell)
+        number = self._parse_decimal(cell, is_whole=True)
+        if number != number.to_integral_value():
+            reject(cell, "is not a whole number")
+        is_short = cell.__class__ is str and int(number.as_tuple().exponent) > 0
+        if is_short or (isinstance(cell, float) and abs(cell) >= _EXACT_FLOAT_END):
+            reject(cell, "may have been rounded; export the column with all its digits")
+        return int(number)
+
+    def _parse_float(self, cell: Any) -> float:
+        if isinstance(cell, float):
+            return float(cell)
+        number = float(self._parse_decimal(cell))
+        return number if math.isfinite(number) else reject(cell, "is too large for a float")
+
+    def _parse_decimal(self, cell: Any, *, is_whole: bool = False) -> Decimal:
+        if cell.__class__ is str:
+            return self._read_number(cell.strip().replace("\u2212", "-"), is_whole=is_whole)
+        if isinstance(cell, float) and math.isfinite(cell):
+            return Decimal(getattr(cell, "digits", None) or repr(cell))
+        if cell.__class__ not in (int, Decimal):
+            reject(cell, "is not a number")
+        return Decimal(cell)
+
+    def _read_number(self, text: str, *, is_whole: bool) -> Decimal:
+        points = self._point or ".,"
+        found = {each: n for each in points if (n := _match_number(text, each)) is not None}
+        if not found:
+            rule = f" with the decimal separator {points!r}" if self._point else ""
+            reject(text, f"is not a plain number{rule}")
+        if len({*found.values()}) > 1:
+            # Programs that write decimal commas separate cells with something else.
+            if is_whole or "," in text or self._delimiter not in ("", ","):
+                reject(
+                    text,
+                    f"is {found['.']} with --decimal-separator '.', and {found[',']} with "
+                    "--decimal-separator ','; add one of them",
+                )
+            del found[","]
+        if len(found) == 1:
+            [self._point] = found
+        return next(iter(found.values()))
+
+    def _read_time(self, cell: Any) -> datetime:
+        if isinstance(cell, date):
+            return cell if isinstance(cell, datetime) else datetime.combine(cell, time())
+        text, pattern = str(cell).strip(), self._form.date_format
+        for each in (pattern, f"{pattern} %H:%M:%S", f"{pattern} %H:%M") if pattern else ():
+            try:
+                return datetime.strptime(text, each)  # noqa: DTZ007 - as the file has it
+            except ValueError:
+                continue
+        if is_long_numeric_string(text):
+            zone = self._form.zone or UTC
+            since = timedelta(milliseconds=parse_event_time(text, None, zone))
+            return (_UNIX_EPOCH + since).astimezone(zone)
+        if not _ISO_DAY.match(text):
+            advice = "add its format, such as --date-format %d.%m.%Y or --date-format %m/%d/%Y"
+            reject(cell, f"does not match {pattern}" if pattern else f"is not ISO 8601; {advice}")
+        try:
+            return parse_iso_time(text)
+        except ValueError as error:
+            reject(cell, f"is not a valid time ({error}); correct it, or add --date-format")
+
+    def _parse_datetime(self, cell: Any) -> datetime:
+        found, zone = self._read_time(cell), self._form.zone
+        if found.tzinfo is not None or zone is None:
+            return found.replace(tzinfo=UTC) if str(found.tzinfo) == "UTC" else found
+        parse_timestamp_ms(found, None, zone)  # It rejects a time within a change of the clocks.
+        return found.replace(tzinfo=zone)
+
+    def _parse_date(self, cell: Any) -> date:
+        found = self._read_time(cell)
+        return found.date() if found.time() == time() else reject(cell, "has a time of day")
+
+
+def _match_number(text: str, point: str) -> Decimal | None:
+    match = _NUMBERS[point].fullmatch(text)
+    if match is None or not (match["whole"].strip("+-") or match["fraction"]):
+        return None
+    whole = match["whole"].replace(match[2], "") if match[2] else match["whole"]
+    return Decimal(f"{whole}.{match['fraction'] or ''}{match['exponent'] or ''}")
+
+
+def _parse_boolean(cell: Any) -> bool:
+    found = _BOOLEANS.get(str(cell).strip().lower())
+    return reject(cell, "is neither true nor false") if found is None else found
+
+
+def _parse_uuid(cell: Any) -> UUID:
+    try:
+        return UUID(bytes=cell) if isinstance(cell, bytes) else UUID(str(cell).strip())
+    except ValueError:
+        reject(cell, "is not a UUID")

@@ -1,0 +1,261 @@
+"""``onceflow state import``: its advice, and what workers make of the imported entries."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from functools import partial
+from uuid import UUID
+
+from onceflow.decisions.compatibility import CURRENT_RELEASE
+from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.environment import env
+from onceflow.operate.reset import execute
+from onceflow.operate.state_import import table_import
+from simulation.advice.shop import CARDS, CHANGELOG, balances, follows, interrupt, topic
+
+OPENING = {card: 1 + n for n, card in enumerate(CARDS)}
+JAVA = "--partitioner murmur2"
+
+
+def export(shop, rows, table="balance", header="card,cents"):
+    """Write a CSV file, and return the command that imports it."""
+    path = shop.simulation.directory / f"{table}.csv"
+    pairs = rows.items() if isinstance(rows, dict) else rows
+    path.write_text("\n".join([header, *(",".join(map(str, each)) for each in pairs)]))
+    return f"state import MODULE:APP {table} {path} --key card --execute"
+
+
+def read_clock(shop):
+    shop.sleep(1)
+    now_ms = int(env.time() * 1000)
+    shop.sleep(1)
+    return now_ms
+
+
+def read_entries(shop, changelog=CHANGELOG):
+    found = {(each.partition, each.key): each.value for each in shop.kafka.records(changelog)}
+    return {place: row for place, row in found.items() if row is not None}
+
+
+@follows("records are waiting in")
+def import_before_the_first_start(shop):
+    apps = []
+    shop.deploy(lambda app: (apps.append(app), balances(app)))
+    shop.expected.update(OPENING)
+    shop.pay()
+    command, exported_ms = export(shop, shop.expected), read_clock(shop)
+    shop.pay()
+    topics = {*shop.kafka.topics()}
+    shop.run(command, 4)
+    for moving in ("latest", "15m", "2999-01-01T00:00:00Z", exported_ms // 1000):
+        assert "not a fixed time" in shop.run(f"{command} --to {moving}", 2)
+    shop.run(f"{command.removesuffix('--execute')} --to {exported_ms} -o json")
+    assert json.loads(shop.output)["entries"]["added"] == len(CARDS)
+    assert {*shop.kafka.topics()} == topics
+    for _ in range(2):
+        shop.run(f"{command} --to {exported_ms}")
+    shop.work()
+    assert get_compatibility(apps[-1]).release == CURRENT_RELEASE
+
+
+@follows("already has other entries", "not at the position where the file ends")
+def import_into_existing_state(shop):
+    shop.work()
+    old, exported_ms = dict(shop.expected), read_clock(shop)
+    shop.run(command := export(shop, {"card0": 7}), 4)
+    shop.run(f"{command} --existing merge")
+    shop.expected["card0"] = 7
+    shop.start()
+    shop.expect_exact()
+    assert "stop all workers" in shop.run(f"{command} --existing replace", 4)
+    shop.stop()
+    shop.expected.clear()
+    shop.expected["card0"] = 7
+    shop.pay()
+    shop.run(f"{command} --existing replace --to kept")
+    shop.work()
+    command = f"{export(shop, old)} --existing replace --to {exported_ms}"
+    shop.follow(shop.run(command, 4), "reset", TIME=exported_ms)
+    shop.run(command)
+    shop.expected.clear()
+    for card, cents in shop.read("payments"):
+        shop.expected[card] += cents
+    shop.work()
+
+
+@follows("unfinished onceflow import", "an import has written only part", "is unfinished: run that")
+def interrupted_import(shop):
+    shop.deploy(lambda app: (balances(app), balances(app, table="saved", inputs=["deposits"])))
+    command, other = (f"{export(shop, OPENING, name)} {JAVA}" for name in ("balance", "saved"))
+    for transactions in range(3):
+        action = interrupt
+        for _ in range(transactions + 1):
+            action = partial(shop.before, execute.GuardedWriter, "write", action)
+        action()
+        shop.run(command, 3)
+        shop.fail_to_start()
+    assert 0 < len(read_entries(shop)) < len(CARDS), read_entries(shop)
+    shop.run(other, 4)
+    shop.run("reset MODULE:APP --keep-tables --to kept --execute", 4)
+    shop.run(command)
+    shop.run(other)
+    shop.expected.update(OPENING)
+    shop.work()
+
+
+@follows("changed while the file was read")
+def worker_runs_during_an_import(shop):
+    shop.work()
+    command = f"{export(shop, {'card0': 7})} --existing merge"
+    shop.before(table_import, "create_missing_topics", shop.work)
+    shop.run(command, 4)
+    shop.run(command)
+    shop.expected["card0"] = 7
+    shop.work()
+
+
+@follows()
+def import_for_librdkafka_producers(shop):
+    command = f"{export(shop, OPENING)} --to kept"
+    assert "too few keys" in shop.run(command, 2)
+    for card in CARDS:
+        shop.kafka.append("payments", key := card.encode(), b"100", partition=zlib.crc32(key) % 2)
+    assert "fit --partitioner crc32" in shop.run(f"{command} {JAVA}", 2)
+    shop.run(command)
+    shop.stop(shop.start())
+    assert dict(shop.read("totals")) == {card: n + 100 for card, n in OPENING.items()}
+    shop.kafka.append("payments", None, b"1", partition=0)
+    assert "the key None" in shop.run(f"{command} --partitioner crc32", 2)
+
+
+def to_card(key):
+    return f"card{key}"
+
+
+@follows()
+def import_of_bad_files(shop):
+    shop.pay()
+    shop.kafka.append("payments", b"007", b"1")
+    topics = {*shop.kafka.topics()}
+    for rows, cause in [
+        ([*OPENING.items(), ("card1", 5)], "line 14: the key 'card1' is already in line 3"),
+        ({**OPENING, "x": "1.5"}, "line 14: in 'cents', '1.5' is not a whole number"),
+        ({"x" * 1_000_000: 1}, "line 2: 'xxx"),
+        ({**OPENING, "7": 1}, "b'007' is not in the file, which has b'7'"),
+        ({"1": 1}, "none of the 13 newest"),
+        ({**OPENING, "Total": 78}, "line 14: the last row looks like a total"),
+        ({}, "has no rows"),
+    ]:
+        assert cause in shop.run(f"{export(shop, rows)} --to kept", 2)
+    assert {*shop.kafka.topics()} == topics
+    command = export(shop, dict.fromkeys(range(len(CARDS)), 1))
+    shop.run(f"{command} --to kept --record-key {__name__}:to_card")
+    places = {(each.partition, b'"%b"' % each.key[4:]) for each in shop.kafka.records("payments")}
+    assert {*read_entries(shop)} < places
+
+
+@dataclass
+class Account:
+    cents: Decimal
+    opened: date
+
+
+def declare_every_kind(app):
+    """Declare tables that differ in the types of their entries, or in the way to them."""
+
+    def fill(table, source, **options):
+        async def write(stream):
+            async for key, n in stream.items():
+                account = Account(Decimal(f"{n}.50"), date(2026, 1, n))
+                table[key] = account if table.value_type else n
+
+        app.agent(source, name=table.name, **options)(write)
+
+    def counts(name, **options):
+        return app.Table(name, default=int, **options)
+
+    cards, grouped = topic(app, "payments"), counts("grouped")
+    fill(app.Table("models", value_type=Account), cards)
+    fill(counts("raw"), app.topic("deposits", value_serializer="json"))
+    fill(counts("quoted"), app.topic("quoted", key_type=str, key_serializer="json"))
+    fill(counts("uuids"), app.topic("uuids", key_type=UUID))
+    fill(counts("expiring", ttl=86_400), cards)
+    fill(app.GlobalTable("shared", default=int), cards)
+    fill(counts("tuples"), app.group_by(cards, key=lambda n: ("a", n), name="pair"))
+    fill(counts("unique"), app.deduplicate(cards, key=str, within=60, name="once"))
+    fill(counts("ordered"), cards, concurrency=2, in_order="key")
+
+    @app.agent(cards, name="regroup")
+    async def regroup(stream):
+        async for n in stream.group_by(lambda n: n * 7, name="sevens"):
+            grouped[n * 7] = n
+
+
+@follows()
+def imported_entries_equal_those_of_agents(shop):
+    shop.deploy(declare_every_kind)
+    at_ms, numbers = read_clock(shop), OPENING.values()
+    for name in ("quoted", "uuids"):
+        shop.kafka.create_topic(name, 2, {})
+    for card, n in OPENING.items():
+        keys = {"payments": card, "deposits": card, "quoted": f'"{card}"', "uuids": UUID(int=n)}
+        for name, key in keys.items():
+            raw = str(key).encode()
+            number = zlib.crc32(raw) % 2 if name == "payments" else None
+            shop.kafka.append(name, raw, b"%d" % n, partition=number, timestamp_ms=at_ms)
+    models = [(card, f"{n}.50", f"2026-01-{n:02}") for card, n in OPENING.items()]
+    files = {
+        "models": (models, "card,cents,opened", ""),
+        "raw": (OPENING, "card,n", "--type card=bytes"),
+        "uuids": ({UUID(int=n).hex.upper(): n for n in numbers}, "card,n", ""),
+        "expiring": ([(*each, at_ms) for each in OPENING.items()], "card,n,at", "--time at"),
+        "shared": (OPENING, "card,n", "--topic payments"),
+        "tuples": (
+            [("a", n, n) for n in numbers],
+            "card,b,n",
+            "--key b --type card=str --type b=int",
+        ),
+        "grouped": ({n * 7: n for n in numbers}, "card,n", "--type card=int"),
+        **dict.fromkeys(("quoted", "unique", "ordered"), (OPENING, "card,n", "")),
+    }
+    for name in ("raw", "grouped"):
+        assert "Add --type 'card=TYPE'" in shop.run(export(shop, OPENING, name), 2)
+    commands = [f"{export(shop, e[0], name, e[1])} {e[2]} --to kept" for name, e in files.items()]
+    for command in commands:
+        shop.run(command)
+    changelogs = [f"shop-{name}-changelog" for name in files]
+    imported = {each: read_entries(shop, each) for each in changelogs}
+    shop.start()
+    shop.wait(lambda: all(len(shop.kafka.records(e)) == 2 * len(CARDS) for e in changelogs))
+    shop.stop()
+    for each in changelogs:
+        assert read_entries(shop, each) == imported[each], each
+    for command in commands:
+        shop.run(f"{command} -o json")
+        assert json.loads(shop.output)["entries"]["unchanged"] == len(CARDS), command
+
+
+@follows()
+def imported_entries_expire(shop):
+    expired = []
+
+    def declare(app):
+        table = app.Table("balance", default=int, ttl=40, on_expire=lambda *e: expired.append(e))
+
+        @app.agent(topic(app, "payments"))
+        async def read(stream):
+            async for event in stream.events():
+                table.get(event.key)
+
+    shop.deploy(declare)
+    shop.pay()
+    shop.run(f"{export(shop, OPENING)} --to kept")
+    shop.start()
+    assert not expired
+    shop.sleep(45)
+    shop.pay()
+    assert sorted(expired) == sorted(OPENING.items()), expired
