@@ -114,6 +114,7 @@ nav:
           - savepoints.md
           - disaster-recovery.md
           - backfills.md
+          - state-import.md
           - replay.md
       - Upgrade:
           - deploying-changes.md

@@ -99,7 +99,7 @@ def find_editable_table(runtime: EngineRuntime, name: str) -> StoredTable:
             "its entries depend on other data. Nothing was changed. To change it, send an input "
             "record with 'onceflow topic send'."
         )
-    return table
+    return cast("StoredTable", table)
 
 
 def plan_state_edit(

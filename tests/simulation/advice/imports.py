@@ -14,6 +14,7 @@ from onceflow.decisions.compatibility import CURRENT_RELEASE
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.environment import env
 from onceflow.operate.reset import execute
+from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state_import import table_import
 from simulation.advice.shop import CARDS, CHANGELOG, balances, follows, interrupt, topic
 
@@ -91,14 +92,15 @@ def import_into_existing_state(shop):
 def interrupted_import(shop):
     shop.deploy(lambda app: (balances(app), balances(app, table="saved", inputs=["deposits"])))
     command, other = (f"{export(shop, OPENING, name)} {JAVA}" for name in ("balance", "saved"))
-    for transactions in range(3):
-        action = interrupt
-        for _ in range(transactions + 1):
-            action = partial(shop.before, execute.GuardedWriter, "write", action)
-        action()
+    interrupt_next_write = partial(shop.before, ChangelogRowWriter, "merge", interrupt)
+    for step in (
+        (execute.GuardedWriter, "write", interrupt),
+        (ChangelogRowWriter, "merge", interrupt_next_write),
+    ):
+        shop.before(*step)
         shop.run(command, 3)
         shop.fail_to_start()
-    assert 0 < len(read_entries(shop)) < len(CARDS), read_entries(shop)
+    assert 0 < len(read_entries(shop)) < len(CARDS)
     shop.run(other, 4)
     shop.run("reset MODULE:APP --keep-tables --to kept --execute", 4)
     shop.run(command)

@@ -9,6 +9,7 @@ from confluent_kafka import Consumer
 from onceflow.environment import env
 from onceflow.operate.upgrade import cutover, finish
 from onceflow.simulation.sinks import SimulatedDatabase
+from simulation.advice.imports import JAVA, OPENING, export
 from simulation.advice.refusals import CORRECT, RESET
 from simulation.advice.shop import CARDS, CONFIG, balances, fail, follows, topic
 from simulation.advice.topics import expect_rows, with_outbox
@@ -98,6 +99,14 @@ def correction_is_repeated(shop):
 def correction_is_carried_over(shop):
     error, _ = _lose_a_correction(shop)
     _reset_and_cut_over(shop, error, balances, upgrade_from="shop")
+
+
+@follows()
+def imported_table_is_carried_over(shop):
+    shop.run(f"{export(shop, OPENING)} {JAVA}")
+    shop.expected.update(OPENING)
+    _start_both(shop, after="shop")
+    _reset_and_cut_over(shop, shop.run(CUTOVER, 4), balances, upgrade_from="shop")
 
 
 @follows("To proceed anyway")

@@ -106,6 +106,9 @@ class EntryBuilder:
         kind = self._object_type = _get_only(kinds)
         self._is_object = bool(list_fields(kind)) or is_mapping(kind)
         self._field_names = {normalize_name(n) for each in list_fields(kind) for n in each.names}
+        self._has_fields = any(
+            "=" in each or normalize_name(each) in self._field_names for each in columns.values
+        )
         typed = {*map(normalize_name, columns.types)}
         for name, kind in zip(columns.keys, self._key_types, strict=True):
             if kind is Any and normalize_name(name) not in typed:
@@ -147,7 +150,7 @@ class EntryBuilder:
             part = None if cell is None else self._builder.convert(column, cell, kind)
             if part in (None, "", b"") and (len(columns) == 1 or cell is None):
                 reject(column, "is empty, but every entry needs a key")
-            if cell.__class__ is str and "E+" in cell and fullmatch(r"\d([.,]\d+)?E\+\d\d", cell):
+            if isinstance(cell, str) and "E+" in cell and fullmatch(r"\d([.,]\d+)?E\+\d\d", cell):
                 reject(cell, "is a key that a spreadsheet has rounded; export the column as text")
             parts.append(part)
         return self._join_key(parts)
@@ -157,8 +160,7 @@ class EntryBuilder:
         if not chosen and self._is_object:
             return self._builder.build_object(kind, row, used)
         names = chosen or [each for each in row if each not in used]
-        is_field = any("=" in each or normalize_name(each) in self._field_names for each in chosen)
-        if len(names) == 1 and not is_field and (chosen or kind is not Any):
+        if len(names) == 1 and not self._has_fields and (chosen or kind is not Any):
             column = _require_column(row, names[0])
             return self._builder.convert(column, row[column], self._types.value)
         if not chosen or not (self._is_object or kind is Any):

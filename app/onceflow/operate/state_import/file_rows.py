@@ -103,7 +103,7 @@ class RowFile:
             return
         lines = self._read_lines(source, _choose_encoding(head, options.encoding))
         first = [*islice(lines, _TITLE_LINES_MAX)]
-        start = next(filter(None, map(str.strip, first)), "")
+        start = "".join(first).lstrip()
         if not start or (start.startswith(("{", "[")) and not options.columns):
             self.rows = self._read_json_lines(chain(first, lines))
         else:
@@ -157,7 +157,7 @@ class RowFile:
         csv.field_size_limit(_LINE_CHARACTERS_MAX)
         if given := [*self._options.columns]:
             for delimiter in reversed(_DELIMITERS):  # Commas also occur in numbers.
-                cells = next(filter(None, csv.reader(lines, delimiter=delimiter)))
+                cells = next(each for each in csv.reader(lines, delimiter=delimiter) if each)
                 if len(cells) == len(given):
                     return 0, delimiter, given
             raise self.build_error(1, f"the line lacks the {len(given)} cells of --columns")

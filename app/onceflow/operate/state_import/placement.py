@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, find_transitive_closure
 from onceflow.engine.adapter.joins import find_declared_topic
@@ -70,7 +70,7 @@ def find_table_inputs(
     runtime: EngineRuntime, table: StoredTable, topic: str | None, read: Iterable[str]
 ) -> list[TableInput]:
     """Return the inputs of the code that uses a table, or the ``topic`` that the user chose."""
-    agents: Mapping[str, Any] = runtime.app.agents
+    agents = cast("Mapping[str, Any]", runtime.app.agents)
     if topic == NO_TOPIC and table.is_global:
         return []
     if topic is None and not table.is_global:

@@ -22,6 +22,7 @@ from onceflow.operate.state_import.file_rows import RowFile
 from onceflow.serialization.stored_value import extract_write_time, strip_write_time
 from onceflow.serialization.tables.key_equality import KeyEncodingCount, encode_canonical_key
 
+_BUFFER_BYTES = 100_000
 _SAMPLED_ENTRIES: Final = 20
 """How many entries of each partition stand for all."""
 
@@ -49,7 +50,7 @@ _unpack: Final = msgspec.msgpack.Decoder(Entry).decode
 
 def iter_rows(rows: ScratchRows) -> Iterator[tuple[bytes, bytes]]:
     for batch in rows.iter_batches():
-        yield from zip(*batch, strict=True)
+        yield from zip(batch.keys, batch.values, strict=True)
 
 
 def sample_rows(partitions: Iterable[ScratchRows]) -> Iterator[Entry]:
@@ -57,6 +58,27 @@ def sample_rows(partitions: Iterable[ScratchRows]) -> Iterator[Entry]:
     for number, rows in enumerate(partitions):
         for key, row in islice(iter_rows(rows), _SAMPLED_ENTRIES):
             yield Entry(0, number, key, row)
+
+
+class _RowBuffer:
+    """Passes single rows to the scratch store in batches, which costs a fraction of the time."""
+
+    def __init__(self) -> None:
+        self._batches: dict[ScratchRows, tuple[list[bytes], list[bytes]]] = {}
+        self._size_bytes = 0
+
+    def put(self, rows: ScratchRows, key: bytes, value: bytes) -> None:
+        keys, values = self._batches.get(rows) or self._batches.setdefault(rows, ([], []))
+        keys.append(key)
+        values.append(value)
+        self._size_bytes += len(key) + len(value)
+        if self._size_bytes > _BUFFER_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        for rows, batch in self._batches.items():
+            rows.update(*batch)
+        self._batches, self._size_bytes = {}, 0
 
 
 class StagedEntries:
@@ -72,13 +94,14 @@ class StagedEntries:
     def __init__(self, scratch: ScratchStore, codec: Any, file: RowFile, count: int) -> None:
         self._scratch, self._codec, self._file = scratch, codec, file
         self._entries = scratch.create_rows(self._reject_duplicate)
+        self._buffer = _RowBuffer()
         self.writes = [scratch.create_rows() for _ in range(count)]
         self.deletions = [scratch.create_rows() for _ in range(count)]
         self.counts = Counter(added=0, changed=0, unchanged=0, kept=0, deleted=0)
         self.samples: list[bytes] = []
 
     def add(self, key: Any, entry: Entry) -> None:
-        self._entries.update([self._identify(key, entry.key)], [_pack(entry)])
+        self._buffer.put(self._entries, self._identify(key, entry.key), _pack(entry))
 
     def _identify(self, key: Any, store_key: bytes) -> bytes:
         """Return bytes that equal keys share, and with which those of no other key begin."""
@@ -95,6 +118,7 @@ class StagedEntries:
 
     def compare(self, stored: list[ScratchRows], mode: ExistingEntries) -> Iterator[None]:
         """Work out the changes to the ``stored`` partitions. Yield after each key, for progress."""
+        self._buffer.flush()
         old = self._scratch.create_rows()
         for number, rows in enumerate(stored):
             for keys, values in rows.iter_batches():
@@ -108,6 +132,7 @@ class StagedEntries:
             found = [each for _, each in group]
             self._compare_key(found.pop(0) if found[0].line else None, found, mode)
             yield
+        self._buffer.flush()
 
     def _build_sort_key(self, entry: Entry) -> bytes:
         key = self._codec.decode_key(entry.key, entry.row)
@@ -121,7 +146,7 @@ class StagedEntries:
                 outcome = "unchanged" if row == new.row else "changed"
             elif mode is ExistingEntries.REPLACE or (new is not None and old.number == new.number):
                 self._count("deleted", old)
-                self.deletions[old.number].update([old.key], [b""])
+                self._buffer.put(self.deletions[old.number], old.key, b"")
             elif new is None:
                 self.counts["kept"] += 1
             else:
@@ -134,7 +159,7 @@ class StagedEntries:
             self._count(outcome, new)
             # An entry with a TTL is written anyway: it may have expired.
             if outcome != "unchanged" or any(each.row != new.row for each in stored):
-                self.writes[new.number].update([new.key], [new.row])
+                self._buffer.put(self.writes[new.number], new.key, new.row)
 
     def _count(self, outcome: str, entry: Entry) -> None:
         self.counts[outcome] += 1

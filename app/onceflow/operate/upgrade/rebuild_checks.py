@@ -569,7 +569,7 @@ class RebuiltTableChecker:
         if keys:
             examples = ", ".join(key.decode(errors="replace") for key in keys[:_EXAMPLES_MAX])
             text = (
-                "Manual corrections ('onceflow state set' or 'state delete') of table "
+                "Manual corrections ('onceflow state set', 'delete' or 'import') of table "
                 f"{table.plan.source} would be lost, because {self._standby.name} computes the "
                 f"table from the input. Corrected entries: {len(keys):,}, such as {examples}. "
                 f"Repeat the corrections in {self._standby.name}."

@@ -23,6 +23,7 @@ import pytest
 import onceflow
 from onceflow.errors import ConfigError
 from onceflow.operate.state import scratch_store
+from onceflow.operate.state_import import staging
 from onceflow.operate.state_import.entries import ColumnChoice, EntryBuilder, infer_entry_types
 from onceflow.operate.state_import.file_rows import FileOptions, open_row_file
 from onceflow.operate.state_import.scalar_parsing import CellFormat
@@ -236,6 +237,7 @@ def test_a_misspelled_column_does_not_leave_a_field_at_its_default(read):
 
 def test_equal_keys_are_duplicates_also_beyond_the_memory_limit(read, monkeypatch):
     monkeypatch.setattr(scratch_store, "_MEMORY_BYTES", 2000)
+    monkeypatch.setattr(staging, "_BUFFER_BYTES", 100)
     rows = "".join(f"{n}.5,1\n" for n in range(100))
     with pytest.raises(ConfigError, match=r"line 102: the key .*1\.50.* is already in line 3"):
         read(f"id,sum\n{rows}1.50,2", key=Decimal)
