@@ -43,6 +43,10 @@ SOURCES = {
             "cli.record_formatting:build_state_document",
             "operate.state.table_reader:StateRow",
         ],
+        "`state import`": [
+            "cli.state_import:_build_document",
+            "operate.state_import.table_import:TableImport._stage_file",
+        ],
         "`state repair`": [
             "cli.state_commands:repair",
             "operate.repair.planning:PartitionRepair.describe",
