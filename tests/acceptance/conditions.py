@@ -129,6 +129,15 @@ def grown_input(run: Run) -> None:
         run.plan_live(30)
 
 
+def restored_savepoint(run: Run) -> None:
+    """A savepoint is taken under load, and restored after the application has moved on."""
+    run.set_up()
+    run.start_and_load()
+    run.plan_live(45)
+    run.wait(18)
+    run.save_and_restore(after_s=10)
+
+
 def slow_dependency(run: Run) -> None:
     run.set_up()
     run.start_and_load()
@@ -167,6 +176,7 @@ CONDITIONS = {
         added_worker,
         many_partitions,
         grown_input,
+        restored_savepoint,
         slow_dependency,
         dependency_down,
     )

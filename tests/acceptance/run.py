@@ -7,6 +7,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
 from itertools import count, cycle
 from operator import attrgetter
@@ -150,6 +151,32 @@ class Run:
         self.downtimes.append(Downtime(began_s, time.time()))
         self._start(workers)
 
+    def save_and_restore(self, after_s: float) -> None:
+        """Take a savepoint, and later return to it. The results in between no longer count."""
+        deployment, began_s = self.deployment, time.time()
+        code, message = self._wait_for(deployment.start_savepoint_command("create"))
+        assert code == 0, message
+        self.wait(after_s)
+        self._stop(deployment.workers)
+        self.wait(1)
+        deployment.forget_results_since_cut()
+        self._interrupted_calls = self._list_calls_without_result()
+        code, message = self._wait_for(deployment.start_savepoint_command("restore", "--execute"))
+        if code and (
+            topics := re.findall(r"--at-end ([\w-]+)", message)
+        ):  # Nobody else writes them.
+            options = ["--execute", *(f"--at-end={each}" for each in topics)]
+            code, message = self._wait_for(deployment.start_savepoint_command("restore", *options))
+        assert code == 0, message
+        self.downtimes.append(Downtime(began_s, time.time()))
+        self._start(deployment.workers)
+
+    def _wait_for(self, command: Future):
+        """Write the planned input until a command has ended, and return its outcome."""
+        while not command.done():
+            self.wait(0.5)
+        return command.result()
+
     def _list_calls_without_result(self) -> list[int]:
         """Return the latest calls, as many as lack a result. All calls take the same time."""
         seen, expected = self.deployment.observe(), self.application.expect(self._written)
@@ -161,9 +188,7 @@ class Run:
         same_keys: list[str] = []
         while True:
             outcome = self.deployment.start_rescale(topic, partitions, METADATA_AGE_S, same_keys)
-            while not outcome.done():
-                self.wait(0.5)
-            text = outcome.result()
+            text = self._wait_for(outcome)
             if text in ("settling", "done"):
                 return text
             asked = re.findall(r"--record-key (\S+)=same", text)

@@ -7,6 +7,7 @@ import logging
 import time
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import partial
 
 import onceflow
 from acceptance.applications import APPLICATIONS
@@ -21,6 +22,7 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.rescale_command import run_rescale
+from simulation.savepoint_command import count_commits_before_cut, run_savepoint_command
 from simulation.workers.run import print_events
 
 MARKER_S = 0.002
@@ -36,6 +38,9 @@ class SimulatedDeployment:
         self._simulation = simulation
         self._kafka = simulation.kafka
         self._seen = Observations()
+        self._savepoint = simulation.directory / "savepoint"
+        self._commits, self._effects = [], []
+        """The broker's commit log, and the results and database rows of each transaction."""
         self._is_down = False
         self._partitions = PARTITIONS
         self._service = Service(lambda each: self._seen.calls.update([each]), lambda: self._is_down)
@@ -88,6 +93,21 @@ class SimulatedDeployment:
                 return str(error)
 
         return self._simulation.spawn(run, "operator").result
+
+    def start_savepoint_command(self, name: str, *options: str) -> Future:
+        """Start ``onceflow savepoint``, whose result is its exit code and its last message."""
+        target = self._simulation, self._make_app, lambda: self._database.prepared
+        run = partial(run_savepoint_command, *target, name, self._savepoint, *options)
+        return self._simulation.spawn(run, "operator").result
+
+    def forget_results_since_cut(self) -> None:
+        cut = count_commits_before_cut(self._commits, self._savepoint)
+        kept = {id(each) for effects in self._effects[:cut] for each in effects}
+        results = self._seen.results
+        self._seen.results = [
+            e for e in results if id(e.value if e.output == DATABASE else e) in kept
+        ]
+        assert 0 < len(self._seen.results) < len(results), "the cut divides no results"
 
     def start(self, worker) -> None:
         worker.start()
@@ -156,11 +176,18 @@ class SimulatedDeployment:
         self._seen.results.append(Result(output, key, value, self._simulation.scheduler.wall_s))
 
     def _on_commit(self, transaction) -> None:
+        known = len(self._seen.results)
         for record in transaction.records:
             if record.topic in self._application.OUTPUTS:
                 self._add_result(record.topic, record.key.decode(), json.loads(record.value))
             elif record.topic == DEAD_LETTERS:
                 self._seen.dead_letters.append(dict(record.headers)["onceflow-error"].decode())
+        effects = self._seen.results[known:]
+        for branch, rows in self._database.prepared.items():
+            if str(branch.incarnation) in transaction.transactional_id:
+                effects += rows
+        self._commits.append(transaction)
+        self._effects.append(effects)
 
     def _watch_rows(self, known: int) -> None:
         for row in self._database.rows[known:]:

@@ -120,6 +120,14 @@ def test_a_rescale_to_any_count_changes_no_result(seeds: int):
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 
+@pytest.mark.parametrize(
+    "seeds", [5, pytest.param(400, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
+def test_a_restored_savepoint_continues_exactly_at_its_cut(seeds: int):
+    outcomes = run_requests({"seed": seed, "scenario": "savepoints"} for seed in range(seeds))
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+
+
 def test_an_outage_changes_results_in_arrival_order():
     [outcome] = run_requests([{"seed": 9, "order": "arrival"}], OUTAGE_TARGET)
     assert "wrong result" in str(outcome.problems)

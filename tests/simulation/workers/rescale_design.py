@@ -17,7 +17,7 @@ SETTLE_S = 1.0
 WINDOW_MS, GAP_MS, TIMER_MS, JOIN_MS, GRACE_MS = 1000, 455, 705, 1505, 200
 """Timestamps are multiples of 10 ms, so none is at the end of a session, timer or join interval."""
 
-_STYLES = {"plain": 6, "ahead": 1, "take": 1, "batches": 1, "key order": 1.5}
+STYLES = {"plain": 6, "ahead": 1, "take": 1, "batches": 1, "key order": 1.5}
 _COUNTS = {(2, 3): 20, (3, 4): 2, (3, 5): 1, (2, 5): 1, (2, 3, 4): 3, (1, 2, 3): 1, (2, 3, 6): 0.5}
 _CHOICES = (
     {"prices": 0.15, "join": 0.1},
@@ -43,7 +43,7 @@ _FAULTS = (
     *[FaultKind.KILL, FaultKind.ABORTABLE_ERROR, FaultKind.ABORTABLE_ERROR] * 2,
     *(FaultKind.STOP, FaultKind.LOST_DISK, FaultKind.UNKNOWN_COMMIT, FaultKind.UNKNOWN_ABORT),
 )
-_POINTS = (None, "after_produce", "before_send_offsets", "before_commit", "after_commit")
+POINTS = (None, "after_produce", "before_send_offsets", "before_commit", "after_commit")
 
 
 class Event(NamedTuple):
@@ -95,6 +95,7 @@ class Design:
     features: tuple[str, ...]
     settings: dict
     steps: tuple[Step, ...]
+    app_id: str = APP_ID
 
     def has(self, *features: str) -> bool:
         return any(each in self.features for each in features)
@@ -105,14 +106,20 @@ class Design:
 
 
 def draw_design(rng: Random) -> Design:
-    features = _draw_features(rng, _CHOICES)
-    style = "plain" if "prices" in features else _draw(rng, _STYLES)
+    features = draw_features(rng, _CHOICES)
+    style = "plain" if "prices" in features else draw_one(rng, STYLES)
     timed = ("windows", "sessions", "timers")
-    agents = [_draw_agent(rng, FIRST, style, timed if style in ("plain", "ahead") else ())]
+    agents = [draw_agent(rng, FIRST, style, timed if style in ("plain", "ahead") else ())]
     if rng.random() < 0.2:
-        agents.append(Agent(SECOND, _draw(rng, _STYLES | {"plain": 1}), ()))
+        agents.append(Agent(SECOND, draw_one(rng, STYLES | {"plain": 1}), ()))
     if rng.random() < 0.25:
-        agents.append(_draw_agent(rng, GROUPED, "plain", timed[: 2 + ("sorted" in features)]))
+        agents.append(draw_agent(rng, GROUPED, "plain", timed[: 2 + ("sorted" in features)]))
+    settings = draw_settings(rng, features)
+    steps = tuple(draw_step(rng, *each) for each in pairwise(draw_one(rng, _COUNTS)))
+    return Design(tuple(agents), features, settings, steps)
+
+
+def draw_settings(rng: Random, features: tuple[str, ...]) -> dict:
     settings = {
         "record_bound_s": 9,  # Timers pause if a backlog delays a commit by a third of it.
         "commit_interval_ms": rng.choice((100, 300, 300, 500)),
@@ -124,32 +131,31 @@ def draw_design(rng: Random) -> Design:
             "commit_records": rng.choice((3, 5, 99)),
             "in_flight_records": rng.choice((4, 8, 20)),
         }
-    steps = tuple(_draw_step(rng, *each) for each in pairwise(_draw(rng, _COUNTS)))
-    return Design(tuple(agents), features, settings, steps)
+    return settings
 
 
-def _draw(rng: Random, weights: dict):
+def draw_one(rng: Random, weights: dict):
     return rng.choices([*weights], [*weights.values()])[0]
 
 
-def _draw_features(rng: Random, groups: tuple[dict[str, float], ...]) -> tuple[str, ...]:
-    return (*filter(None, [_draw(rng, each | {"": 1 - sum(each.values())}) for each in groups]),)
+def draw_features(rng: Random, groups: tuple[dict[str, float], ...]) -> tuple[str, ...]:
+    return (*filter(None, [draw_one(rng, each | {"": 1 - sum(each.values())}) for each in groups]),)
 
 
-def _draw_agent(rng: Random, name: str, style: str, timed: tuple[str, ...]) -> Agent:
+def draw_agent(rng: Random, name: str, style: str, timed: tuple[str, ...]) -> Agent:
     return Agent(name, style, tuple(each for each in timed if rng.random() < 0.4))
 
 
-def _draw_step(rng: Random, before: int, after: int) -> Step:
-    features, grown = _draw_features(rng, _STEP_CHOICES), before
+def draw_step(rng: Random, before: int, after: int) -> Step:
+    features, grown = draw_features(rng, _STEP_CHOICES), before
     if after % before == 0:  # A split keeps the order of each producer, but not between them.
         features = ("producers stopped", *(each for each in features if "backlog" in each))
     elif "outside growth" in features:
         grown = rng.randint(before + 1, after)
     kills = [rng.randrange(rng.choice((12, 50, 99))) for _ in range(rng.choice((0, 0, 0, 1, 1, 2)))]
     faults = [
-        Fault(kind, round(rng.uniform(0, 0.3), 3), rng.randrange(2), 0.1, rng.choice(_POINTS))
+        Fault(kind, round(rng.uniform(0, 0.3), 3), rng.randrange(2), 0.1, rng.choice(POINTS))
         for kind in rng.choices(_FAULTS, k=rng.choice((0, 0, 0, 1, 1, 2)))
     ]
-    features += _draw_features(rng, ({"last kill in the copy": 0.4},))
+    features += draw_features(rng, ({"last kill in the copy": 0.4},))
     return Step(before, grown, after, features, tuple(kills), tuple(faults))

@@ -20,18 +20,19 @@ class Producers:
     Attributes:
         closed: Each window or session that has a result, as its table and one of its events.
         stale_count: The partition count of a producer that has missed a whole rescale, or 0.
+        gaps: The numbers of unused offsets before successive records.
     """
 
     def __init__(self, simulation: Simulation, design: Design) -> None:
         self.events, self.closed = list[Event](), list[tuple[str, Event]]()
-        self.is_running, self.stale_count = False, 0
+        self.is_running, self.stale_count, self.gaps = False, 0, (0,)
         self._simulation, self._design, self._kafka = simulation, design, simulation.kafka
         self._rng = rng = simulation.scheduler.get_random("producers")
         keys = [f"k{each}" for each in rng.sample(range(100), rng.choice((3, 5, 8)))]
-        self._keys = keys + keys[:1] * 2
+        self.keys = keys + keys[:1] * 2
         self._metadata_ages_s = 0, rng.uniform(0, 0.8 * SETTLE_S), 0.8 * SETTLE_S
         self._metadata: list[tuple[float, dict[str, int]]] = []
-        self._previous_tick_s = 0.0
+        self._previous_tick_s, self.intervals_s = 0.0, (0.02, 0.02, 0.1, 0.4)
 
     @property
     def _now_ms(self) -> int:
@@ -44,7 +45,7 @@ class Producers:
 
     def tick(self) -> None:
         """Write a record, and schedule the next call."""
-        scheduler, rng, gaps_s = self._simulation.scheduler, self._rng, (0.02, 0.02, 0.1, 0.4)
+        scheduler, rng, gaps_s = self._simulation.scheduler, self._rng, self.intervals_s
         if self.is_running:
             if self._kafka.topics() != self._metadata[-1][1]:
                 self._metadata.append((self._previous_tick_s, self._kafka.topics()))
@@ -59,7 +60,7 @@ class Producers:
 
     def write_initial_load(self) -> None:
         """Write a price. In an empty table, the first changes may go ahead of older records."""
-        event = Event(len(self.events), self._keys[0], self._now_ms - 1, "prices")
+        event = Event(len(self.events), self.keys[0], self._now_ms - 1, "prices")
         self._write(event, self._kafka.topics()["prices"])
 
     def write_sentinels(self) -> None:
@@ -73,7 +74,7 @@ class Producers:
 
     def _draw_event(self) -> Event:
         rng, design = self._rng, self._design
-        event = Event(len(self.events), rng.choice(self._keys), self._now_ms)
+        event = Event(len(self.events), rng.choice(self.keys), self._now_ms)
         if rng.random() < 0.3:
             return event._replace(topic=design.inputs[-1])
         if design.has("late records") and self.closed and rng.random() < 0.2:
@@ -90,6 +91,7 @@ class Producers:
     def _write(self, event: Event, partitions: int) -> None:
         key, value = event.key and event.key.encode(), json.dumps(event).encode()
         number = partition_for(key, partitions) if key else self._rng.randrange(partitions)
-        at = self._kafka.append(event.topic, key, value, partition=number, timestamp_ms=event.at_ms)
+        place = {"partition": number, "gap": self.gaps[event.number % len(self.gaps)]}
+        at = self._kafka.append(event.topic, key, value, timestamp_ms=event.at_ms, **place)
         self._simulation.scheduler.trace("input", *event, at)
         self.events.append(event)

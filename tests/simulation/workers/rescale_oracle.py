@@ -12,7 +12,6 @@ from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.key_order_oracle import read_table
 from simulation.workers.rescale_design import (
-    APP_ID,
     FIRST,
     GAP_MS,
     GRACE_MS,
@@ -31,10 +30,10 @@ def _list_windows(events: list[Event]) -> list[list[Event]]:
     return [[*each] for _, each in groupby(events, lambda event: event.at_ms // WINDOW_MS)]
 
 
-def _list_sessions(events: list[Event]) -> list[list[Event]]:
+def list_sessions(events: list[Event], gap_ms: int = GAP_MS) -> list[list[Event]]:
     sessions = []
     for event in events:
-        if not sessions or event.at_ms > sessions[-1][-1].at_ms + GAP_MS:
+        if not sessions or event.at_ms > sessions[-1][-1].at_ms + gap_ms:
             sessions.append([])
         sessions[-1].append(event)
     return sessions
@@ -48,13 +47,13 @@ def _list_timers(events: list[Event]) -> list[list[Event]]:
     ]
 
 
-_MODELS = {"windows": _list_windows, "sessions": _list_sessions, "timers": _list_timers}
+_MODELS = {"windows": _list_windows, "sessions": list_sessions, "timers": _list_timers}
 """Each function takes the events of a key, and returns those of each result."""
 
 
 class Oracle:
     def __init__(self, simulation: Simulation, design: Design, producers: Producers) -> None:
-        self.simulation, self.design, self.producers = simulation, design, producers
+        self.simulation, self.design, self.closed = simulation, design, producers.closed
         self.report, self.events = simulation.report_problem, producers.events
         self.results = Counter[tuple]()
         self.tables: dict[str, dict] = {each.name: {} for each in design.agents}
@@ -70,7 +69,7 @@ class Oracle:
                 if (event := Event(*json.loads(record.value))).kind != table:
                     self.report("punctual record is late", f"{event} for {table}")
                 self.add_result("late", event.number)
-            elif record.topic == f"{APP_ID}-dead-letter":
+            elif record.topic.endswith("-dead-letter"):
                 if b'"always"' not in record.value:
                     self.report("wrong dead letter", f"{record.value} {record.headers}")
                 else:
@@ -91,7 +90,7 @@ class Oracle:
         self.add_result(name, *values)
         if name.endswith(("windows", "sessions")):
             events = [self.events[each] for each in values[1:]]
-            self.producers.closed.append((name, events[0]))
+            self.closed.append((name, events[0]))
             if not all(each.is_regular for each in events):
                 self.report("closed window reopened", f"{name} has a result for {events}")
 
@@ -140,7 +139,9 @@ class Oracle:
         missing = sorted(expected - self.results.keys())[:8]
         if self.design.has("two_phase", "outbox") and len(rows) < len(self.list_rows()):
             missing.append("sink rows")
-        return missing or [e for e in self.design.inputs if self.simulation.kafka.lag(APP_ID, [e])]
+        return missing or [
+            e for e in self.design.inputs if self.simulation.kafka.lag(self.design.app_id, [e])
+        ]
 
     def list_rows(self) -> list[int]:
         return [each[1] for each in self.results if each[0] == FIRST]
@@ -153,11 +154,10 @@ class Oracle:
         if self.design.has("two_phase", "outbox") and found != expected:
             self.report("wrong rows", f"by key, they are {found}, not {expected}")
 
-    def check_changelogs(self) -> None:
+    def check_changelogs(self, count: int) -> None:
         """Check that each entry is in the partition of its key, and in no other."""
-        count = self.design.steps[-1].after
         for agent, table in self.tables.items():
-            found = read_table(self.simulation, f"{agent}-last", APP_ID)
+            found = read_table(self.simulation, f"{agent}-last", self.design.app_id)
             expected = {
                 (partition_for(key.encode(), count), json.dumps(key).encode()): b"%d" % number
                 for key, number in table.items()

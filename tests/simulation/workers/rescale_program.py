@@ -17,7 +17,6 @@ import faust
 import onceflow
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.workers.rescale_design import (
-    APP_ID,
     FIRST,
     GAP_MS,
     GRACE_MS,
@@ -43,11 +42,13 @@ class Service:
         self.idempotency_keys = defaultdict[tuple[str, int], set[str]](set)
         self._failed = set[Event]()
 
-    def call(self, agent: Agent, event: Event) -> None:
+    def call(self, agent: Agent, event: Event) -> Event:
+        """Return the event that the agent is to process."""
         self.attempts += 1
         if agent.style not in ("take", "batches"):
             key = faust.current_event().idempotency_key()
             self.idempotency_keys[agent.name, event.number].add(key)
+        return event
 
     def fail_if(self, agent: Agent, event: Event, *failures: str) -> None:
         if agent.name == FIRST and event.failure in failures and event not in self._failed:
@@ -57,8 +58,8 @@ class Service:
 
 
 def make_app(design: Design, partitions: int, service: Service, database: SimulatedDatabase):
-    app = onceflow.App(APP_ID, topic_partitions=partitions, **design.settings)
-    events = _topic(app, INPUT)
+    app = onceflow.App(design.app_id, topic_partitions=partitions, **design.settings)
+    events = json_topic(app, INPUT)
     for agent in design.agents:
         source, options = events, _get_style_options(agent, service)
         tables = {each: _declare_timed(app, f"{agent.name}-{each}") for each in agent.timed}
@@ -67,19 +68,19 @@ def make_app(design: Design, partitions: int, service: Service, database: Simula
             sinks = [database.sink(each) for each in ("two_phase", "outbox") if design.has(each)]
             options |= {"sink": sinks, "retries_max": 3, "retry_backoff_ms": 5}
             if design.has("prices"):
-                tables["prices"] = app.Table("prices").follow(_topic(app, "prices"))
+                tables["prices"] = app.Table("prices").follow(json_topic(app, "prices"))
                 options |= {"after": [tables["prices"]], "wait": inf}
         elif agent.name == GROUPED:
             source = app.group_by(events, lambda e: Event(*e).get_key(GROUPED), name="group")
             options |= {"order": "time"} if design.has("sorted") else {}
-        body = _make_body(agent, service, _topic(app, "out"), **tables)
+        body = _make_body(agent, service, json_topic(app, "out"), **tables)
         app.agent(source, name=agent.name, **options)(_make_loop(agent.style, body))
     if design.has("join"):
-        _declare_join(app, events, _topic(app, "out"))
+        _declare_join(app, events, json_topic(app, "out"))
     return app
 
 
-def _topic(app: onceflow.App, name: str):
+def json_topic(app: onceflow.App, name: str):
     return app.topic(name, key_type=str, value_serializer="json")
 
 
@@ -94,7 +95,7 @@ def _get_style_options(agent: Agent, service: Service) -> dict:
 
 
 def _declare_timed(app: onceflow.App, name: str):
-    out, grace = _topic(app, "out"), GRACE_MS / 1000
+    out, grace = json_topic(app, "out"), GRACE_MS / 1000
 
     async def fire(key: str, number: int) -> None:
         await out.send(value=[name, key, number])
@@ -104,14 +105,14 @@ def _declare_timed(app: onceflow.App, name: str):
 
     if name.endswith("timers"):
         return app.Timers(name, on_due=fire, grace=grace)
-    table = app.Table(name, default=list, on_window_close=close, late=_topic(app, "late"))
+    table = app.Table(name, default=list, on_window_close=close, late=json_topic(app, "late"))
     if name.endswith("windows"):
         return table.tumbling(WINDOW_MS / 1000, grace=grace)
     return table.session(gap=GAP_MS / 1000, grace=grace, merge=operator.add)
 
 
 def _declare_join(app: onceflow.App, events, out) -> None:
-    receipts, within = _topic(app, "receipts"), (0, JOIN_MS / 1000)
+    receipts, within = json_topic(app, "receipts"), (0, JOIN_MS / 1000)
 
     @app.agent(app.join(events, receipts, within=within, grace=1, name="paid"), name="pairs")
     async def report(stream):
@@ -144,8 +145,8 @@ def _make_loop(style: str, body):  # noqa: C901 - one loop for each style
 
 def _make_body(agent, service, out, *, last, prices=None, windows=None, sessions=None, timers=None):
     async def process(event: Event) -> dict:
+        event = service.call(agent, event)
         key, number, previous, price = event.get_key(agent.name), event.number, None, None
-        service.call(agent, event)
         service.fail_if(agent, event, "once", "always")
         await asyncio.sleep(number % 4 * 0.1 if agent.style == "key order" else _WORK_S)
         if key is not None:

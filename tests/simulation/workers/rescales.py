@@ -23,7 +23,7 @@ from onceflow.simulation.worker import WorkerExit
 from simulation.rescale_command import run_rescale
 from simulation.workers.capacities import SMALL_COMMAND_CAPACITIES, override_capacities
 from simulation.workers.model import WRITES
-from simulation.workers.rescale_design import APP_ID, INPUT, SETTLE_S, Design, Step, draw_design
+from simulation.workers.rescale_design import INPUT, SETTLE_S, Design, Step, draw_design
 from simulation.workers.rescale_input import Producers
 from simulation.workers.rescale_oracle import Oracle
 from simulation.workers.rescale_program import Service, make_app
@@ -35,18 +35,18 @@ _CHUNKING_MODULES = "rescale.unread_records", "state.changelog_rows"
 _WRITES = (*WRITES, "CreateTopics", "CreatePartitions", "OffsetCommit", "DeleteRecords")
 
 
-class _RunFailedError(Exception):
+class RunFailedError(Exception):
     """Ends a run at its first problem."""
 
 
 class Run:
-    def __init__(self, simulation: Simulation, design: Design) -> None:
+    def __init__(self, simulation: Simulation, design: Design, partitions: int) -> None:
         self.simulation, self.design, self.kafka = simulation, design, simulation.kafka
         self.rng = simulation.scheduler.get_random("operator")
         self.service, self.database = Service(), SimulatedDatabase(simulation.scheduler)
         self.producers = Producers(simulation, design)
         self.oracle = Oracle(simulation, design, self.producers)
-        self.partitions = design.steps[0].before
+        self.partitions = partitions
         """The partition count in the program's code."""
         self.kills: list[int] = []
         self.kills_in_copy: list[int] = []
@@ -60,12 +60,15 @@ class Run:
         simulation.is_expected_exit = self.is_expected_exit
         self.kafka.network.session_s_max = _SESSION_S
         self.kafka.network.on_request.append(self.kill_command)
-        self.kafka.on_commit.extend([self.oracle.add_commit, self.arm_kills_in_copy])
+        self.kafka.on_commit.extend([self.add_commit, self.arm_kills_in_copy])
 
     def make_app(self):
         app = make_app(self.design, self.partitions, self.service, self.database)
         self.record_keys |= dict.fromkeys(app.tables, "same")  # They have too few keys to verify.
         return app
+
+    def add_commit(self, transaction: CommittedTransaction) -> None:
+        self.oracle.add_commit(transaction)
 
     def is_expected_exit(self, ended: WorkerExit) -> bool:
         return isinstance(ended.error, self.expected_errors)
@@ -83,7 +86,7 @@ class Run:
 
     def note(self, event: str, *details: object) -> None:
         self.simulation.scheduler.trace("operator", event, *details)
-        self.simulation.scheduler.count_path(f"rescale.{event}")
+        self.simulation.scheduler.count_path(f"operator.{event}")
 
     def wait_for(self, describe_missing: Callable[[], object], idle_s: float = 0) -> None:
         simulation = self.simulation
@@ -93,7 +96,7 @@ class Run:
         ):
             simulation.report_problem("no progress", f"after {bound_s:.0f} s: {describe_missing()}")
         if simulation.problems:
-            raise _RunFailedError
+            raise RunFailedError
 
     def list_running(self) -> list:
         return [each for each in self.simulation.workers if each.process]
@@ -101,13 +104,13 @@ class Run:
     def start_workers(self) -> None:
         """Start the workers, and wait until they have claimed the input or exited."""
         self.note("start")
-        before, inputs = self.kafka.committed(APP_ID), self.list_partitions(INPUT)
+        before, inputs = self.kafka.committed(self.design.app_id), self.list_partitions(INPUT)
         for worker in self.simulation.workers:
             worker.start()
             worker.restart_s = None
 
         def list_unclaimed() -> list[Partition]:
-            committed = self.kafka.committed(APP_ID)
+            committed = self.kafka.committed(self.design.app_id)
             return [each for each in inputs if committed.get(each) == before.get(each)]
 
         self.wait_for(lambda: self.list_running() and list_unclaimed())
@@ -121,7 +124,7 @@ class Run:
             worker.shut_down()
             if is_killed:
                 worker.kill()
-        self.wait_for(lambda: self.list_running() or self.kafka.has_members(APP_ID))
+        self.wait_for(lambda: self.list_running() or self.kafka.has_members(self.design.app_id))
         self.kafka.network.stalled_partitions.clear()
         self.expected_errors = ()
 
@@ -130,9 +133,9 @@ class Run:
         self.simulation.sleep(duration_s)
         self.stop_workers()
 
-    def build_lag(self, step: Step) -> None:
+    def build_lag(self, features: tuple[str, ...]) -> None:
         self.simulation.sleep(self.rng.uniform(0.2, 1))
-        if "lagging partition" in step.features:
+        if "lagging partition" in features:
             internal = [each for each in self.kafka.topics() if each.endswith("-repartition")]
             topic = self.rng.choice([INPUT, *self.design.inputs, *internal])
             self.note("lag", partition := self.rng.choice(self.list_partitions(topic)))
@@ -194,14 +197,14 @@ class Run:
                 (self.run_workers if has_workers else simulation.sleep)(SETTLE_S)
             outcomes.append(outcome)
         simulation.report_problem("rescale never finished", str(outcomes))
-        raise _RunFailedError
+        raise RunFailedError
 
     def follow_advice(self, refusal: str, attempts: int) -> None:
         if "until the pending topic has no lag" in refusal:
             pending = [each for each in self.kafka.topics() if each.endswith(PENDING_SUFFIX)]
             self.start_workers()
             self.simulation.sleep(SETTLE_S * max(1, attempts))
-            self.wait_for(lambda: self.kafka.lag(APP_ID, pending), idle_s=60)
+            self.wait_for(lambda: self.kafka.lag(self.design.app_id, pending), idle_s=60)
             self.stop_workers()
         elif re.search(r"(?i)(start|let) the workers", refusal):
             self.run_workers(SETTLE_S * max(1, attempts))
@@ -209,7 +212,7 @@ class Run:
             self.simulation.sleep(SETTLE_S)
         else:
             self.simulation.report_problem("rescale refused", refusal)
-            raise _RunFailedError
+            raise RunFailedError
 
     def read_backlog(self, step: Step) -> None:
         attempts = self.service.attempts
@@ -218,33 +221,39 @@ class Run:
         inject_faults(self.simulation, step.faults)
         self.simulation.sleep(self.rng.uniform(0, 0.2))
 
+    def read_rows(self) -> list[dict]:
+        return self.database.rows
+
     def check_results(self) -> None:
-        oracle, rows, is_idle = self.oracle, self.database.rows, self.design.has("idle end")
+        oracle, read_rows, is_idle = self.oracle, self.read_rows, self.design.has("idle end")
         self.producers.is_running = False
         if not is_idle:
             self.producers.write_sentinels()
         expected, idle_s = {*oracle.expect()}, 2 * self.simulation.scheduler.now * is_idle
-        self.wait_for(lambda: oracle.list_missing(expected, rows), idle_s)
+        self.wait_for(lambda: oracle.list_missing(expected, read_rows()), idle_s)
         self.simulation.sleep(0.4)  # A duplicate would be in the next commit.
-        self.wait_for(lambda: oracle.list_missing(expected, rows))
-        oracle.check_rows(rows)
-        oracle.check_changelogs()
+        self.wait_for(lambda: oracle.list_missing(expected, read_rows()))
+        oracle.check_rows(read_rows())
+        oracle.check_changelogs(self.partitions)
         oracle.check_idempotency_keys(self.service.idempotency_keys)
 
-    def run(self) -> None:
-        *earlier, last = steps = self.design.steps
+    def begin(self) -> None:
         if self.design.has("prices"):
             self.producers.write_initial_load()
         self.start_workers()
         self.producers.start()
         self.producers.tick()
-        self.build_lag(steps[0])
+
+    def run(self) -> None:
+        *earlier, last = steps = self.design.steps
+        self.begin()
+        self.build_lag(steps[0].features)
         for step in earlier:
             self.rescale(step)
             if "backlog unread" not in step.features:
                 self.read_backlog(step)
                 if "backlog partly read" not in step.features:
-                    self.build_lag(last)
+                    self.build_lag(last.features)
         self.rescale(last)
         self.read_backlog(last)
         self.simulation.sleep(0.5)
@@ -256,8 +265,8 @@ def rescales(simulation: Simulation) -> None:
     simulation.scheduler.trace("design", str(design))
     capacities = [(f"operate.{each}.RESCALE_PIECE_RECORDS", 5) for each in _CHUNKING_MODULES]
     capacities += SMALL_COMMAND_CAPACITIES
-    with override_capacities(capacities * design.has("small limits")), suppress(_RunFailedError):
-        Run(simulation, design).run()
+    with override_capacities(capacities * design.has("small limits")), suppress(RunFailedError):
+        Run(simulation, design, design.steps[0].before).run()
     simulation.problems[:] = [
         each._replace(detail=f"{each.detail}; in {design}") for each in simulation.problems[:1]
     ]

@@ -19,6 +19,7 @@ from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
 from simulation.workers.directed_catalogue import SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
 from simulation.workers.rescales import rescales
+from simulation.workers.savepoints import savepoints
 from simulation.workers.scenario import run_plan
 
 
@@ -26,7 +27,7 @@ def run_request(request: dict) -> dict:
     """Run the plan of a seed; or a given plan or directed scenario, with the seed's timing."""
     seed = request["seed"]
     if name := request.get("scenario"):
-        scenario = rescales if name == "rescales" else SCENARIOS[name]
+        scenario = (SCENARIOS | {"rescales": rescales, "savepoints": savepoints})[name]
     else:
         plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
         scenario = partial(run_plan, plan)

@@ -50,7 +50,8 @@ class Broker:
     Methods raise ``BrokerError`` with Kafka's error codes.
     """
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, cluster_number: int = 1) -> None:
+        self.cluster_number = cluster_number
         self.network = network
         self.topics: dict[str, Topic] = {}
         self.groups: dict[str, ConsumerGroup[Any]] = {}
@@ -89,7 +90,8 @@ class Broker:
         """Create a topic."""
         if name in self.topics:
             raise BrokerError(KafkaError.TOPIC_ALREADY_EXISTS)
-        self.topics[name] = Topic(name, Uuid(1, next(self._topic_numbers)), config)
+        topic_id = Uuid(self.cluster_number, next(self._topic_numbers))
+        self.topics[name] = Topic(name, topic_id, config)
         self.add_partitions(name, partition_count)
 
     def add_partitions(self, name: str, partition_count: int) -> None:

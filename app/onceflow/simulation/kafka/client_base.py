@@ -222,7 +222,8 @@ def _build_cluster_metadata(broker: Broker, topic: str | None) -> ClusterMetadat
     node: Any = BrokerMetadata()
     node.id, node.host, node.port = BROKER_ID, HOST, PORT
     cluster: Any = ClusterMetadata()
-    cluster.cluster_id, cluster.controller_id = "simulated-cluster", BROKER_ID
+    suffix = f"-{broker.cluster_number}" if broker.cluster_number > 1 else ""
+    cluster.cluster_id, cluster.controller_id = f"simulated-cluster{suffix}", BROKER_ID
     cluster.brokers[BROKER_ID], cluster.orig_broker_id = node, BROKER_ID
     for name in broker.topics if topic is None else [topic]:
         described = cluster.topics[name] = TopicMetadata()

@@ -163,6 +163,12 @@ class Cluster:
         """Return the current epoch of a transactional id; it grows whenever the id is fenced."""
         return self._broker.transactions.producer_epoch(transactional_id)
 
+    def replace(self) -> None:
+        """Connect all new clients to an empty cluster with another id, as after a disaster."""
+        self._broker.transactions.on_commit = []
+        self._broker = Broker(self.network, self._broker.cluster_number + 1)
+        self._broker.transactions.on_commit = self.on_commit
+
     def delete_topic(self, name: str) -> None:
         """Delete a topic, as an operator would."""
         self._broker.delete_topic(name)

@@ -176,14 +176,18 @@ class _LongPollFetchRequest:
             offset = self._resolve_logical_offset(log, offset, end)
         if not log.start_offset <= offset <= log.high_watermark:
             raise BrokerError(KafkaError.OFFSET_OUT_OF_RANGE)
-        is_stalled = log.partition in self._client.broker.network.stalled_partitions
+        network = self._client.broker.network
+        is_stalled = (
+            log.partition in network.stalled_partitions
+            and self._client.process not in network.unstalled_processes
+        )
         if (offset >= end or is_stalled) and ends == known:
             return None
         size_bytes = int(self._client.settings.get("max.partition.fetch.bytes", 1_048_576))
-        if self._client.broker.network.random.random() < _SHORT_FETCH_PROBABILITY:
+        if network.random.random() < _SHORT_FETCH_PROBABILITY:
             size_bytes = _SHORT_FETCH_BYTES
         records, offset = log.read(offset, size_bytes, is_read_committed=self._is_read_committed)
-        limit = self._client.broker.network.fetch_records_max.get(log.partition.topic)
+        limit = network.fetch_records_max.get(log.partition.topic)
         limit = 0 if is_stalled else limit
         if limit is not None and len(records) > limit:
             records, offset = records[:limit], records[limit].offset

@@ -67,6 +67,7 @@ class Network:
         session_s_max: An upper limit on the session timeout of all consumer group members.
         fetch_records_max: For each throttled topic, how many records a fetch returns per partition.
         stalled_partitions: The partitions for which a fetch returns the lag, but no records.
+        unstalled_processes: The processes that get the records of stalled partitions too.
         on_request: Callbacks that run when a request is sent. They receive the sending process and
             the request's API name.
     """
@@ -82,6 +83,7 @@ class Network:
         self.session_s_max = float("inf")
         self.fetch_records_max: dict[str, int] = {}
         self.stalled_partitions: set[Partition] = set()
+        self.unstalled_processes: set[SimulatedProcess] = set()
         self.on_request: list[Callable[[SimulatedProcess, str], None]] = []
         self._isolated: list[SimulatedProcess] = []
         self._fates: dict[tuple[SimulatedProcess, str], list[Fate]] = {}
