@@ -8,7 +8,7 @@ from simulation.advice.run import SCENARIOS
 LONG = [
     name
     for name, (run, _) in SCENARIOS.items()
-    if run.__module__.endswith(("upgrades", "rescales"))
+    if run.__module__.endswith(("upgrades", "rescales")) or name.startswith("restore_")
 ]
 
 

@@ -19,6 +19,7 @@ from simulation.advice.shop import (
     interrupt,
     topic,
 )
+from simulation.advice.upgrades import CUTOVER
 
 
 def save(shop, name="monday"):
@@ -103,8 +104,10 @@ def interrupted_restore(shop):
         shop.before(owner, step, interrupt)
         shop.run(command, 3)
         shop.fail_to_start()
+    shop.kafka.expire_offsets("shop")
+    shop.fail_to_start()
     for other in (
-        "reset MODULE:APP --execute --keep-tables --to kept",
+        "reset MODULE:APP --execute --keep-tables --to latest",
         "rescale MODULE:APP payments=4 --execute",
         "state set MODULE:APP balance all 7 --partition 0 --execute",
         f"savepoint create MODULE:APP {shop.simulation.directory / 'half'}",
@@ -145,6 +148,7 @@ def restore_of_tables_that_do_not_fit(shop):
     shop.work()
     shop.deploy(lambda app: (balances(app, table="cents"), app.Table("balance", default=list)))
     assert "--drop balance" in refuse(shop, command)
+    shop.deploy(partial(balances, table="cents"))
     shop.run(f"{command} --drop balance --to latest")
     shop.expected = Counter()
     shop.work()
@@ -179,7 +183,7 @@ def restore_on_a_mirror(shop):
     shop.work()
     expired = shop.find_ends()
     shop.work()
-    older, lagging = save(shop), shop.kafka.records("payments")
+    older, lagging = save(shop), [*shop.kafka.records("payments")]
     shop.work()
     newer, records = save(shop, "tuesday"), shop.kafka.records("payments")
     shop.kafka.delete_topic("payments")
@@ -226,6 +230,7 @@ def restore_with_dead_letters_on_both_sides_of_the_cut(shop):
     shop.pay()
     shop.stop()
     shop.deploy(relay)
+    shop.run("reset MODULE:APP --execute")  # It makes all dead letters obsolete.
     for _ in range(2):  # The second restore undoes the replay.
         shop.run(command)
         expect_total(shop, missing=before.total())
@@ -303,3 +308,59 @@ def restore_after_a_rescale(shop):
         shop.worker = worker
         shop.run(newer)
         shop.work()
+
+
+@follows("keeps a copy of the tables", "is not the active version", "would start as a standby")
+def restore_across_an_upgrade(shop):
+    shop.work()
+    command, old = save(shop), shop.worker
+    shop.deploy(balances, 2, upgrade_from="shop")
+    shop.run(command, 4, on=(new := shop.add_machine(2)))
+    shop.start(old)
+    shop.start(new)
+    shop.run(CUTOVER)
+    shop.expect_exact()
+    for worker in (old, new):
+        shop.stop(worker)
+        shop.run(command, 4, on=worker)
+    shop.run("upgrade finish MODULE:APP --execute")
+    shop.run(command)
+    shop.work()
+
+
+@follows()
+def restore_of_a_deleted_changelog(shop):
+    shop.work()
+    command = save(shop)
+    shop.work()
+    shop.kafka.delete_topic(CHANGELOG)
+    shop.run(command)
+    shop.work()
+
+
+@follows("belongs to shop")
+def restore_of_global_tables_with_named_changelogs(shop):
+    def declare(app):
+        options = {"partitions": 2, "recovery_buffer_size": 1, "default": int}
+        own = app.GlobalTable("own", changelog_topic=app.topic("owned"), **options)
+        rates = app.GlobalTable("rates", changelog_topic=app.topic("rates"), **options)
+
+        @app.agent(topic(app, "payments"), name="payments")
+        async def book(stream):
+            async for key, value in stream.items():
+                own[key] += value * rates["eur"]
+
+    for version, name in enumerate(("owned", "rates"), 1):
+        shop.kafka.create_topic(name, 2, {"cleanup.policy": "compact"})
+        shop.deploy(declare, version)
+    shop.kafka.append("rates", b'"eur"', b"1")
+    shop.start()
+    shop.pay()
+    command = save(shop)
+    shop.kafka.append("rates", b'"eur"', b"2")
+    shop.pay()
+    shop.stop()
+    shop.run(command, 4, on=shop.add_machine(2))
+    shop.run(command)
+    assert {*dict(shop.read("owned")).values()} == {10}
+    assert shop.read("rates") == [('"eur"', 1), ('"eur"', 2)]

@@ -24,6 +24,7 @@ _READ_BY_RESTORE: Final = (
     kinds.TOPIC,
     kinds.FIRST_TOPIC_ID,
     kinds.MANIFEST,
+    kinds.OBSOLETE_DEAD_LETTERS,
     kinds.VERSION_INFO,
 )
 

@@ -422,7 +422,10 @@ class DeadLetterQueue:
             for run in runs:
                 for key, value in zip(run.keys, run.values, strict=True):
                     topic_id, number, offset = orjson.loads(key or b"[null,0,0]")
-                    if value is not None and is_same_topic(topic_id, self.topic_id or ""):
+                    is_own = is_same_topic(topic_id, self.topic_id or "")
+                    if is_own and value is None:  # A restore has undone the replay.
+                        receipts.pop(DeadLetterId(number, offset), None)
+                    elif is_own and value is not None:
                         fields = orjson.loads(value)
                         receipt = RedriveReceipt(
                             fields["unix_ms"], fields["by"], fields.get("offset")

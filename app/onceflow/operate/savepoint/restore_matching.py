@@ -199,8 +199,8 @@ def _check_definition(plan: RestorePlan, name: str, own: TableDefinition) -> Non
     comparable = structs.replace(saved, traits=traits, partitions=own.partitions)
     if difference := own.describe_difference(comparable):
         plan.refuse(
-            f"the table {plan.tables[name]} has {difference}: declare it as it was, or let it "
-            f"start empty with --drop {saved.owner or name}"
+            f"the table {plan.tables[name]} has {difference}: declare it as it was, or give it "
+            f"a new name and discard its entries with --drop {saved.owner or name}"
         )
 
 

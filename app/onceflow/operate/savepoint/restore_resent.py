@@ -10,13 +10,16 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.rescale_plan import RescaledTopic
 from onceflow.engine.clients.rescale_state_storage import decode_rescale_state
+from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.failures.dead_letters import is_for_other_app
 from onceflow.engine.intake.misrouted_records import compute_correct_partition
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import ReaderPool, read_to_end
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.operate.upgrade_version_history import AppVersionFamily
 
-_DLQ_SUFFIX = "-dead-letter"
+_DLQ_SUFFIX: Final = dead_letter_topic_name("")
 
 
 async def plan_resent_records(
@@ -60,6 +63,7 @@ async def plan_resent_records(
     plan.reset, replayed = await add_version_effects_to_reset_plan(
         runtime, plan.reset, plan.state, is_reprocessed
     )
+    plan.reset = replace(plan.reset, notes=[*_iter_revived_ranges(plan), *plan.reset.notes])
     if count := plan.reset.obsolete_letters:
         plan.warnings.append(
             f"{pluralize(count, 'dead-letter record')} can no longer be replayed after the "
@@ -71,6 +75,23 @@ async def plan_resent_records(
     if not plan.request.skips_replayed:
         plan.reset = block_reset_if_redrives_duplicate(plan.reset, replayed)
     await _withdraw_receipts(runtime, plan, family)
+
+
+def _iter_revived_ranges(plan: RestorePlan) -> Iterator[MetadataRecord]:
+    """Undo what later resets and restores have done to the dead letters from before the cut."""
+    manifest, kind = plan.savepoint.manifest, kinds.OBSOLETE_DEAD_LETTERS
+    if any(at.is_moved and at.offset < (at.saved.offset or 0) for at in plan.inputs.values()):
+        return  # Their input may be read again.
+    ends = {(each.topic, each.topic_id, each.number): each.end for each in manifest.outputs}
+    for each, flag in plan.state.metadata.scan(kind).items():
+        end = ends.get((each.version + _DLQ_SUFFIX, each.queue_id, each.number), 0)
+        if each.first < end:
+            yield kind.encode(each, None)
+        if each.first < end <= each.last:
+            yield kind.encode(each._replace(first=end), flag)
+    for each, flag in manifest.metadata.scan(kind).items():
+        if each.version == manifest.app_id:
+            yield kind.encode(each, flag)
 
 
 def _precedes_cut(manifest: Manifest, version: str, number: int, offset: int) -> bool:
@@ -113,7 +134,7 @@ async def _withdraw_receipts(
     if count := len(plan.withdrawn_receipts):
         plan.warnings.append(
             f"The restore undoes the replay of {pluralize(count, 'dead-letter record')} from "
-            "before the cut. Afterwards, run 'onceflow dlq replay' again."
+            "before the cut. Replay them again afterwards."
         )
 
 
