@@ -177,7 +177,7 @@ _ERROR_BY_STATE = {
     ),
     CommittedOffsetState.NOT_OURS: (
         "Workers of this version do not accept the committed offset of {}: it was committed by "
-        "another program, a newer onceflow release or an interrupted reset or rescale. The dry run "
+        "another program, a newer onceflow release or an interrupted command. The dry run "
         "'onceflow reset MODULE:APP' reports an interrupted command; in that case, run it again. "
         "See 'onceflow docs troubleshooting'."
     ),

@@ -7,8 +7,12 @@ import re
 from collections import Counter
 from functools import partial
 
+from msgspec import structs
+
+from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.reset import execute
 from onceflow.operate.savepoint import restore
+from onceflow.operate.savepoint.manifest import decode_manifest, encode_manifest
 from simulation.advice.shop import (
     CARDS,
     CHANGELOG,
@@ -104,7 +108,7 @@ def interrupted_restore(shop):
         shop.before(owner, step, interrupt)
         shop.run(command, 3)
         shop.fail_to_start()
-    shop.kafka.expire_offsets("shop")
+    shop.kafka._broker.offsets["shop"].delete_all_offsets()
     shop.fail_to_start()
     for other in (
         "reset MODULE:APP --execute --keep-tables --to latest",
@@ -308,6 +312,18 @@ def restore_after_a_rescale(shop):
         shop.worker = worker
         shop.run(newer)
         shop.work()
+    latest, key = (
+        save(shop, "wednesday"),
+        next(e for e in map(str.encode, CARDS) if partition_for(e, 3) == 2),
+    )
+    shop.kafka.append("payments", key, b"7", partition=partition_for(key, 2))
+    shop.expected[key.decode()] += 7
+    shop.work()
+    assert "would count twice" in refuse(shop, latest)
+    shop.deploy(balances, 3)
+    shop.worker = shop.add_machine(3)
+    shop.run(latest)
+    shop.work()
 
 
 @follows("keeps a copy of the tables", "is not the active version", "would start as a standby")
@@ -364,3 +380,32 @@ def restore_of_global_tables_with_named_changelogs(shop):
     shop.run(command)
     assert {*dict(shop.read("owned")).values()} == {10}
     assert shop.read("rates") == [('"eur"', 1), ('"eur"', 2)]
+
+
+@follows("resent would count twice")
+def restore_on_a_cluster_with_replayed_copies_but_no_receipts(shop):
+    shop.work()
+    command, path = save(shop), shop.simulation.directory / "monday" / "manifest.json"
+    path.write_bytes(
+        encode_manifest(structs.replace(decode_manifest(path.read_bytes()), cluster_id="lost"))
+    )
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.pay()
+    shop.stop(shop.start())
+    shop.run("dlq replay MODULE:APP --all --execute")
+    for name in [each for each in shop.kafka.topics() if each.startswith("shop-")]:
+        shop.kafka.delete_topic(name)
+    refuse(shop, command)
+    shop.deploy(partial(balances, accepts=lambda event: "onceflow-replay-of" not in event.headers))
+    shop.run(f"{command} --sent-back-skipped")
+    shop.work()
+
+
+@follows("is damaged")
+def restore_of_a_damaged_savepoint(shop):
+    shop.work()
+    command = save(shop)
+    path = shop.simulation.directory / "monday/tables/balance/1.parquet"
+    path.write_bytes(path.read_bytes()[:-1])
+    refuse(shop, command)
+    shop.work()

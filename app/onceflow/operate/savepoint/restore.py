@@ -238,9 +238,11 @@ async def execute_restore(app: Any, plan: RestorePlan, report: PrintLine) -> Non
         await runtime.clients.admin.add_partitions({backup.topic: RESCALE_PARTITION + 1})
     plan.topic_ids = await backup.fetch_topic_ids({*plan.counts})
     topic_ids = {**plan.reset.topic_ids, **plan.topic_ids} if backup.is_enabled else {}
-    plan.reset = await add_repairs_to_reset_plan(app, replace(plan.reset, topic_ids=topic_ids))
+    state = await _collect_state(runtime, plan, ())
+    reset = replace(plan.reset, topic_ids=topic_ids, batch_bytes=state.batch_bytes)
+    plan.reset = await add_repairs_to_reset_plan(app, reset)
     # Planning can take minutes, and the plan names the workers to fence.
-    if (await _collect_state(runtime, plan, ())).committed != plan.state.committed:
+    if state.committed != plan.state.committed:
         plan.refuse("a worker or another command has run meanwhile: stop it, and try again")
         check_restore_allowed(plan)
     await asyncio.to_thread(_write_state, runtime, plan, report)
