@@ -102,8 +102,8 @@ def interrupted_restore(shop):
     expect_total(shop)
     for owner, step in (
         (restore, "_write_tables"),
-        (restore, "build_rescale_state"),
         (execute, "remove_stores"),
+        (restore, "build_rescale_state"),
     ):
         shop.before(owner, step, interrupt)
         shop.run(command, 3)
