@@ -47,6 +47,7 @@ WITHOUT_EXIT_CODE_4 = (
     "operate.check",
     "operate.records",
     "operate.reset.lost_input.format_warning",
+    "operate.savepoint.storage",
     "operate.simulation",
     "operate.state_import.entries",
     "operate.state_import.file_rows",

@@ -53,6 +53,21 @@ def input_grown_to_a_multiple(shop):
     _rescale(shop, _grow_under_a_worker(shop, 4))
 
 
+@follows("Let the workers process them")
+def savepoint_during_a_rescale(shop):
+    create = f"savepoint create MODULE:APP {shop.simulation.directory}/savepoint"
+    rescale = f"rescale MODULE:APP payments=3 --execute {SAME}"
+    shop.work()
+    shop.pay()
+    settle_s = re.search(r"After (\d+) s", shop.run(rescale))[1]
+    assert "A rescale is in progress" in shop.run(create, code=4)
+    shop.sleep(int(settle_s))
+    shop.run(rescale)
+    shop.run(create, code=4)
+    shop.work()
+    shop.run(create)
+
+
 @follows("is being rescaled to")
 def input_grown_during_a_rescale(shop):
     shop.work()

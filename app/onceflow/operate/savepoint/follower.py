@@ -6,6 +6,7 @@ They are read before the cut, because afterwards compaction and the workers dele
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from itertools import repeat
 from typing import Any
 
@@ -26,6 +27,9 @@ from onceflow.limits import ADMIN_RETRY_S, LOG_IDLE_TIMEOUT_S
 from onceflow.operate.progress_reporting import ProgressCallback
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.scratch_store import ScratchStore
+
+_READER_OPTIONS = {"queued.max.messages.kbytes": "2048"}
+"""This also limits a fetch. By default, one from many partitions can unpack to gigabytes."""
 
 _RECORD_DECODER = msgpack.Decoder(tuple[int, Any, Any, int, list[tuple[str, Any]] | None])
 
@@ -48,6 +52,7 @@ class StateFollower:
         starts: Mapping[Partition, int],
         on_progress: ProgressCallback,
     ) -> None:
+        config = replace(config, options={**_READER_OPTIONS, **config.options})
         self.scratch, self._config, self._on_progress = scratch, config, on_progress
         self.tables = {each.topic: each for each in tables}
         self._backup = Partition(backup_topic, 0)

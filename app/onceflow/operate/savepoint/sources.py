@@ -154,10 +154,6 @@ def describe_inputs(
         topic, backup = partition.topic, metadata.get(kinds.POSITION, partition)
         offset, marker = (backup.offset, backup.metadata) if backup and at.offset is None else at
         parse_marker(marker)  # It raises an error for the guard of an unfinished command.
-        if problem := _find_problem(sources, partition, at, metadata):
-            if topic in sources.former_inputs:
-                continue
-            raise build_refusal(f"The input {topic}[{partition.number}] {problem}", _START_WORKER)
         saved = SavedInput(
             *partition, sources.inputs[topic], sources.topic_ids[topic], offset, marker
         )
@@ -170,6 +166,10 @@ def describe_inputs(
                 f"{topic}[{partition.number}] still has unread records that a rescale has moved",
                 "Let the workers process them, and run the command again",
             )
+        if problem := _find_problem(sources, partition, at, metadata):
+            if topic in sources.former_inputs:
+                continue
+            raise build_refusal(f"The input {topic}[{partition.number}] {problem}", _START_WORKER)
         inputs.append(saved)
     if all(each.offset is None for each in inputs):
         raise build_refusal("The application has no committed offsets", _START_WORKER)
