@@ -243,6 +243,8 @@ class UpgradeRoleWatcher:
     async def run(self, on_polled: Callable[[], None]) -> None:
         """Poll this version's blue/green upgrade role until the worker stops.
 
+        ``on_polled`` is called after each poll, when the metadata store is current.
+
         Raises:
             OnceflowError: a non-transient error occurred, and the worker cannot continue.
         """
