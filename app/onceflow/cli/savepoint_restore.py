@@ -54,7 +54,7 @@ class RestoreCliOptions:
             help="Leave out this table, join or topic of the savepoint. Repeatable.",
         ),
     ] = None
-    renamed: Annotated[
+    renames: Annotated[
         list[str] | None,
         typer.Option(
             "--renamed",
@@ -88,7 +88,7 @@ class RestoreCliOptions:
             help="Start offset of one input partition. Repeatable.",
         ),
     ] = None
-    at_end: Annotated[
+    skipped_topics: Annotated[
         list[str] | None,
         typer.Option(
             "--at-end",
@@ -118,12 +118,12 @@ class RestoreCliOptions:
         elif self.to is not None:
             start_at, time_ms = ResetStartPosition.TIME, parse_time_argument(self.to)
         what = "rename (NEW=OLD, for example balances=totals)"
-        pairs = [parse_argument_with_regex(e, r"([^=]+)=([^=]+)", what) for e in self.renamed or ()]
+        pairs = [parse_argument_with_regex(e, r"([^=]+)=([^=]+)", what) for e in self.renames or ()]
         return RestoreRequest(
             start_at,
             time_ms,
             dict(map(parse_partition_offset, self.offsets or ())),
-            frozenset(self.at_end or ()),
+            frozenset(self.skipped_topics or ()),
             frozenset(self.drop or ()),
             {each[0]: each[1] for each in pairs},
             self.sent_back_skipped,

@@ -9,6 +9,7 @@ from functools import partial
 
 from msgspec import structs
 
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.reset import execute
 from onceflow.operate.savepoint import restore
@@ -16,6 +17,7 @@ from onceflow.operate.savepoint.manifest import decode_manifest, encode_manifest
 from simulation.advice.shop import (
     CARDS,
     CHANGELOG,
+    CONFIG,
     PAYMENTS,
     balances,
     fail,
@@ -409,3 +411,27 @@ def restore_of_a_damaged_savepoint(shop):
     path.write_bytes(path.read_bytes()[:-1])
     refuse(shop, command)
     shop.work()
+
+
+@follows()
+def restore_of_a_mirrored_table_whose_load_ended_with_a_transaction_marker(shop):
+    def declare(app):
+        rates, totals = app.Table("rates").follow(topic(app, "deposits")), topic(app, "totals")
+
+        @app.agent(topic(app, "payments"))
+        async def convert(stream):
+            async for key, value in stream.items():
+                await totals.send(key=key, value=value * rates[key])
+
+    with CliTransactionWriter(CONFIG, "rates") as writer:
+        writer.take_over()
+        writer.write(OutgoingRecord("deposits", None, each.encode(), b"2") for each in CARDS)
+    shop.deploy(declare)
+    shop.stop(shop.start())
+    command = save(shop)
+    shop.kafka.append("deposits", b"card0", b"3")
+    mirror(shop, shop.kafka.records("deposits"), "deposits")
+    shop.run(command)
+    shop.pay()
+    shop.start()
+    assert dict(shop.read("totals")) == dict.fromkeys(CARDS, 20) | {"card0": 30}

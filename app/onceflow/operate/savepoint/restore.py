@@ -95,7 +95,7 @@ async def plan_restore(
         starts = await StartOffsetChooser(runtime, plan, pool, report).choose()
         plan.reset = plan_reset(plan.app_id, starts, plan.state, RESTORE_GUARD)
         await plan_resent_records(runtime, plan, family, pool, report)
-    check_initial_loads(plan)
+        await asyncio.to_thread(check_initial_loads, plan, pool)
     plan.refusals[:0] = plan.reset.refusals
     await _find_repeated_output(runtime, plan)
     plan.warnings += [*_iter_state_warnings(runtime, plan), *_iter_effect_warnings(runtime, plan)]

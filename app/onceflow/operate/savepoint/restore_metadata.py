@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from dataclasses import replace
+from itertools import islice
 from typing import TypeVar
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
@@ -18,7 +20,9 @@ from onceflow.engine.metadata.first_topic_ids import UNKNOWN_FIRST_IDS, iter_fir
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.ids import Partition
+from onceflow.kafka.changelog_reader import ReaderPool
 from onceflow.operate.reset.planning import PreservedOffsetMetadata, release_marker
+from onceflow.operate.savepoint.anchors import iter_hashed_records
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
 from onceflow.operate.savepoint.restore_records import RecordAdapter
 
@@ -40,19 +44,28 @@ def _list_unfinished_loads(plan: RestorePlan) -> dict[Partition, RestoredInput]:
     return {partition: at for partition, at in plan.inputs.items() if at.saved.partition in found}
 
 
-def check_initial_loads(plan: RestorePlan) -> None:
-    """Refuse an initial load that ends at an offset of a topic that is now a mirror."""
-    metadata = plan.savepoint.manifest.metadata
+def check_initial_loads(plan: RestorePlan, pool: ReaderPool) -> None:
+    """Refuse an initial load that ends at an offset of what is now a mirror. This call blocks."""
+    manifest = plan.savepoint.manifest
     mirrored = {
-        get_source_id(at.saved.partition): at.saved.offset or 0
-        for at in plan.inputs.values()
-        if at.source is OffsetSource.ANCHOR
+        get_source_id(at.saved.partition): (partition, at)
+        for partition, at in plan.inputs.items()
+        if at.source is OffsetSource.ANCHOR and at.offset < plan.state.bounds[partition].high
     }
+
+    def is_unread(source: int, end: int) -> bool:
+        partition, at = mirrored[source]
+        if end <= (at.saved.offset or 0):
+            return False
+        # Perhaps only transaction markers were left of the load.
+        with closing(iter_hashed_records(pool, partition, at.offset)) as records:
+            return any(each.timestamp_ms <= manifest.created_ms for each in islice(records, 1))
+
     for partition, at in _list_unfinished_loads(plan).items():
-        sources = metadata.get(kinds.LOAD_SOURCES, at.saved.partition) or ()
-        if at.source is OffsetSource.ANCHOR or any(
-            end > mirrored.get(e, end) for e, end in sources
-        ):
+        saved = at.saved.partition
+        ends = dict(manifest.metadata.get(kinds.LOAD_SOURCES, saved) or ())
+        ends[get_source_id(saved)] = manifest.metadata.get(kinds.INITIAL_LOAD, saved) or 0
+        if any(is_unread(source, end) for source, end in ends.items() if source in mirrored):
             plan.refuse(
                 f"the initial load of {partition.topic} was not finished at the cut, and its end "
                 "cannot be found in a mirror: use a later savepoint"
