@@ -9,7 +9,7 @@ import json
 import os
 import socket
 import uuid
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
@@ -155,10 +155,10 @@ class Lake:
         return json.loads(answer)
 
 
-def serve_lake():
-    """The body of a fixture that starts a lake, and removes it afterwards."""
+@contextmanager
+def run_object_store():
+    """Start only the S3 server, with the bucket ``lake``, and direct the environment to it."""
     weed = require_program("weed-4.18")
-    built = build_java_program("lake", Path(__file__).parent / "java")
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
         lake = Lake()
         stack.callback(lake.s3.remove)
@@ -167,6 +167,12 @@ def serve_lake():
             patch.setenv(name, value)
         patch.setenv("AWS_ENDPOINT_URL", lake.properties["s3.endpoint"])
         patch.setenv("no_proxy", "127.0.0.1", prepend=",")
-        lake.start_java(built)
         lake.start_s3(weed)
+        yield lake
+
+
+def serve_lake():
+    """The body of a fixture that starts a lake, and removes it afterwards."""
+    with run_object_store() as lake:
+        lake.start_java(build_java_program("lake", Path(__file__).parent / "java"))
         yield lake
