@@ -9,6 +9,7 @@ from functools import partial
 
 from msgspec import structs
 
+from onceflow.decisions.order.sort_state import SORT_HEADER
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.reset import execute
@@ -281,7 +282,7 @@ def restore_of_sorted_records_whose_source_has_lower_offsets(shop):
             shop.kafka.append("payments", b"card0", b"%d" % cents, timestamp_ms=at_ms)
         shop.sleep(3)
 
-    shop.deploy(relay)
+    shop.deploy(partial(relay, order="time"))
     shop.start()
     shop.run("agent pause MODULE:APP book")
     shop.sleep(15)
@@ -293,6 +294,9 @@ def restore_of_sorted_records_whose_source_has_lower_offsets(shop):
     pay(range(10, 20))
     shop.run(command)
     shop.stop(shop.start())
+    [between] = [each for each in shop.kafka.topics() if each.endswith("-repartition")]
+    keys = [dict(each.headers)[SORT_HEADER] for each in shop.kafka.records(between)[-20:]]
+    assert keys == sorted(keys)
     shop.run("agent resume MODULE:APP book")
     shop.start()
     assert shop.read("totals") == [("all", sum(range(n + 1))) for n in range(20)], shop.read(
