@@ -40,7 +40,7 @@ _CHOICES = (
 """The probabilities of the features. Those of one group exclude each other."""
 _ROUND_CHOICES = (
     {"workers stopped": 0.15, "workers killed": 0.05, "hold ignored": 0.25, "busy": 0.12},
-    {"lagging partition": 0.4},
+    {"lagging partition": 0.4, "lag partly read": 0.25},
     {"slow network": 0.15},
     {"create killed": 0.15},
     {"bad deployment": 0.2},

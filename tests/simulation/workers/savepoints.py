@@ -31,7 +31,7 @@ from simulation.savepoint_command import (
 )
 from simulation.workers import rescales
 from simulation.workers.capacities import SMALL_COMMAND_CAPACITIES, override_capacities
-from simulation.workers.rescale_design import FIRST, Design
+from simulation.workers.rescale_design import FIRST, INPUT, Design
 from simulation.workers.rescales import RunFailedError
 from simulation.workers.savepoint_design import KEYS, Round, draw_design, draw_rounds
 from simulation.workers.savepoint_oracle import Oracle
@@ -129,6 +129,21 @@ class Run(rescales.Run):
             self.note(f"{name} killed")
             self.simulation.sleep(0.05)
             return None, "killed"
+
+    def read_part_of_lag(self) -> None:
+        """Let old records follow newer ones into a sorted topic, in which the newer ones wait."""
+        network, producers, sleep = self.kafka.network, self.producers, self.simulation.sleep
+        usual = network.latency_s, producers.intervals_s
+        network.stalled_partitions.add(partition := self.rng.choice(self.list_partitions(INPUT)))
+        producers.intervals_s = (0.06,)
+        sleep(1.2)
+        network.latency_s, network.fetch_records_max[INPUT] = (0.03,), 1
+        network.stalled_partitions.clear()
+        sleep(0.25)
+        network.stalled_partitions.add(partition)
+        network.fetch_records_max.clear()
+        network.latency_s, producers.intervals_s = usual
+        sleep(1)
 
     def create(self, round_: Round) -> int:
         """Take a savepoint, and return the number of commits before its cut."""
@@ -300,7 +315,10 @@ class Run(rescales.Run):
             self.rescale(step)
             self.read_backlog(step)
         for round_ in rounds:
-            self.build_lag(round_.features)
+            if round_.has("lag partly read") and self.design.agents[1:]:
+                self.read_part_of_lag()
+            else:
+                self.build_lag(round_.features)
             # A window that closes after the cut is open again after the restore.
             self.oracle.closed = []
             cut = self.create(round_)
