@@ -212,8 +212,8 @@ def _iter_effect_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator
     if sinks and not plan.is_same_cluster:
         yield (
             f"Workers of the old cluster may have left prepared transactions in "
-            f"{', '.join(sinks)}, which lock their rows. See 'onceflow docs "
-            "disaster-recovery#a-lost-kafka-cluster'."
+            f"{', '.join(sinks)}, which lock their rows. See "
+            "'onceflow docs disaster-recovery#a-lost-kafka-cluster'."
         )
 
 
