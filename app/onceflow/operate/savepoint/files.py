@@ -102,8 +102,15 @@ class SavepointWriter:
                 f"{storage.label} already has a savepoint. Nothing was changed. Choose another "
                 "location, or delete that savepoint."
             )
+        found = [*self._iter_leftovers("")]
+        leftovers = [each for each in found if not each.startswith(_CLAIM_NAME)]
+        if leftovers and _CLAIM_NAME not in found:
+            raise ConfigError(
+                f"{storage.label} contains {leftovers[0]}, which no interrupted command has left. "
+                "Nothing was changed. Give each savepoint a directory of its own."
+            )
         # A query with a wildcard would include the files of an earlier attempt.
-        for path in [*self._iter_leftovers("")]:
+        for path in leftovers:
             storage.delete(path)
         storage.write(_CLAIM_NAME, self._claim)
 

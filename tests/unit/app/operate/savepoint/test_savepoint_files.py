@@ -130,3 +130,11 @@ def test_complete_savepoints_and_other_files_are_never_overwritten(tmp_path):
 
 def test_a_location_is_shown_without_credentials():
     assert format_location("s3://id:se/cr@t@backups/monday?region=x") == "s3://backups/monday"
+
+
+def test_a_users_own_parquet_files_are_never_deleted(tmp_path):
+    (own := tmp_path / "tables/orders/0.parquet").parent.mkdir(parents=True)
+    own.write_bytes(b"orders")
+    with pytest.raises(ConfigError, match="a directory of its own"):
+        SavepointWriter(str(tmp_path))
+    assert own.read_bytes() == b"orders"
