@@ -49,6 +49,7 @@ WITHOUT_EXIT_CODE_4 = (
     "operate.reset.lost_input.format_warning",
     "operate.savepoint.storage",
     "operate.simulation",
+    "operate.state.scratch_store",
     "operate.state_import.entries",
     "operate.state_import.file_rows",
     "operate.state_import.placement",
