@@ -117,7 +117,10 @@ def _run_command(step, job, *words):
         if process.exit_code() != 0:
             raise RunFailed(f"{step} has failed or timed out:\n{process.log_tail()}")
     seconds = round(time.monotonic() - started_s, 2)
-    return {f"{step}_s": seconds, f"{step}_cpu_s": cpu_s, f"{step}_rss_mb": rss_mb}
+    figures = {"s": seconds, "cpu_s": cpu_s, "rss_mb": rss_mb}
+    if holds := process.log().count("pausing the workers"):
+        figures["holds"] = holds
+    return {f"{step}_{name}": value for name, value in figures.items()}
 
 
 def _read_unread_events(job):
