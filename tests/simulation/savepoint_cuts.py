@@ -152,6 +152,28 @@ def an_outdated_coordinator_yields_no_savepoint(shop):
 
 
 @scenario
+def a_quiet_application_needs_proof_of_its_coordinator(shop):
+    shop.start()
+    shop.pay()
+    read, first = CommittedOffsetReader.read_blocking, {}
+
+    def record(*arguments):
+        first.update(found := read(*arguments))
+        return found
+
+    def read_outdated(*arguments):
+        return {each: first.get(each, at) for each, at in read(*arguments).items()}
+
+    shop.patch.setattr(CommittedOffsetReader, "read_blocking", record)
+    shop.create()
+    shop.expect_exact_savepoint()
+    shop.pay()
+    shop.location += "2"
+    shop.patch.setattr(CommittedOffsetReader, "read_blocking", read_outdated)
+    assert "No cut" in shop.create("--max-pause 0.6", code=1)
+
+
+@scenario
 def other_producers_may_write_to_a_loop(shop):
     def declare(app):
         balances(app, inputs=["deposits"])

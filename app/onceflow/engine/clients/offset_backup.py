@@ -266,6 +266,10 @@ class OffsetBackup:
             self._idle_checked_s = env.monotonic()
         return is_due
 
+    def request_offset_recommit(self) -> None:
+        """Make the next epoch commit its offsets, even if they are unchanged."""
+        self._renewed_s = float("-inf")
+
     def is_offset_recommit_due(self) -> bool:
         """Return whether to commit unchanged offsets again, so that Kafka does not expire them."""
         return env.monotonic() - self._renewed_s > OFFSETS_RENEWED_S

@@ -60,6 +60,7 @@ class SavepointHold:
         self._known, in_ms = hold, hold.start_ms - wall_ms()
         # A killed command leaves its hold. One that appears later is new, whatever the clocks say.
         if not is_first or in_ms + hold.length_ms > 0:
+            self._backup.request_offset_recommit()  # It proves that the coordinator is current.
             self._inbox.spawn(self._obey(hold, min(max(0, in_ms / 1000), HOLD_NOTICE_S)))
 
     async def _obey(self, hold: Hold, after_s: float) -> None:

@@ -1,6 +1,6 @@
 """Implements ``onceflow savepoint create``: finds a cut, and writes the state at it to files.
 
-The command changes nothing in Kafka but the hold, which expires. So it can be killed at any time.
+The command writes only a probe and the hold, which expires. So it can be killed at any time.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from onceflow.engine.commit.savepoint_hold import HOLD_NOTICE_S
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import Hold
 from onceflow.environment import env
-from onceflow.errors import OnceflowError, Unreachable
+from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
@@ -101,7 +101,7 @@ class CutFinder:
         self.pauses_ms: list[int] = []
 
     async def find_cut(self, max_pause_s: float) -> Cut:
-        """Return a cut. The workers are held only if they keep committing."""
+        """Return a cut. Workers that have been idle for a while are not held."""
         self._runtime.clients.offsets.connect(self._group)
         lengths_s = [*iter_hold_lengths_s(max_pause_s)]
         for attempt, length_s in enumerate(lengths_s, 1):
@@ -213,15 +213,34 @@ class CutFinder:
             self._obstacle = f"transactions keep committing on {_format_topics(changed)}"
         elif self._is_outdated(committed):
             self._obstacle = "the group coordinator reports outdated offsets"
+        elif not await self._is_confirmed(committed):
+            self._obstacle = "the offsets are unconfirmed, and need a commit by a running worker"
         else:
             return Cut(committed, ends, unsettled, at_ms)
         return None
 
-    def _is_outdated(self, committed: GroupOffsets) -> bool:
-        """Return whether the topics show commits that the offsets lack.
+    async def _is_confirmed(self, committed: GroupOffsets) -> bool:
+        """Return whether a new commit, final offset backups or a probe vouch for the offsets.
 
-        A replaced coordinator may keep responding, and only members of the group can probe it.
+        A replaced coordinator may keep responding, but accepts no commit. Kafka takes a command's
+        probe only while the group is empty, so a hold makes each worker commit.
         """
+        backups = self._follower.metadata.scan(kinds.POSITION)
+        if committed != self._earlier[0] or all(
+            backups[each].is_last and at.offset in (backups[each].offset, None)
+            for each, at in committed.items()
+            if each in backups
+        ):
+            return True
+        if not (await describe_group(self._admin, self._group)).members:
+            with suppress(Unreachable, OffsetsPending, ConfigError):  # It needs a further ACL.
+                return committed == await self._runtime.clients.offsets.fetch_committed(
+                    self._group, self._inputs, OffsetReadConsistency.PROVEN
+                )
+        return False
+
+    def _is_outdated(self, committed: GroupOffsets) -> bool:
+        """Return whether the topics show commits that the offsets lack."""
         earlier, changes = self._earlier
         if committed == earlier and self._follower.changes > changes:
             return True
