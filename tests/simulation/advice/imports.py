@@ -261,3 +261,24 @@ def imported_entries_expire(shop):
     shop.sleep(45)
     shop.pay()
     assert sorted(expired) == sorted(OPENING.items()), expired
+
+
+@follows()
+def second_import_keeps_the_offsets_of_the_first(shop):
+    def declare(app):
+        balances(app, concurrency=5, in_order="key")
+        counts = app.Table("counts", default=int)
+
+        @app.agent(topic(app, "payments"))
+        async def count(stream):
+            async for event in stream.events():
+                counts[event.key] += 1
+
+    shop.deploy(declare)
+    shop.pay()
+    exported_ms = read_clock(shop)
+    shop.run(f"{export(shop, shop.expected)} --to {exported_ms}")
+    shop.run(f"{export(shop, OPENING, 'counts')} --to earliest", 4)
+    shop.run(f"{export(shop, OPENING, 'counts')} --to {exported_ms}")
+    shop.work()
+    assert "sent again to totals" in shop.run("reset MODULE:APP --to earliest") + shop.output

@@ -22,6 +22,7 @@ from onceflow.engine.clients.topic_creation import (
     DEAD_LETTER_PLAN,
     OUTBOX_CONFIG,
     PAIRS_SUFFIX,
+    PENDING_AGENT_SUFFIX,
     REPARTITION_CONFIG,
     REPARTITION_SUFFIX,
     ROWS_SUFFIX,
@@ -469,6 +470,9 @@ class _TopologyBuilder:
             self._sinks[sink.name] = SinkNode(sink.name, kind, delivery, label, system)
             self._edges.add(TopologyEdge(node, f"sink:{sink.name}", EdgeKind.YIELDS))
         self._add_repartition_topics(node, agent)
+        if agent.key_order is not None:
+            forwarder, pending = node + PENDING_AGENT_SUFFIX, f"topic:{agent.key_order.topic}"
+            self._edges.add(TopologyEdge(forwarder, pending, EdgeKind.REPARTITIONS))
         return AgentNode(
             str(agent.name),
             int(agent.concurrency or 1),

@@ -179,8 +179,11 @@ class StartPlanner:
     ) -> Iterator[str]:
         state = self._state
         reached = find_reachable_nodes([f"topic:{each.topic}" for each in moved], self._edges)
+        # A table whose input is unknown may depend on any offset.
+        inputs = [f"topic:{e.topic}" for e in state.bounds if not self._is_internal(e.topic)]
+        unaffected = find_reachable_nodes(inputs, self._edges) - reached
         has_state = keeps_entries or any(
-            each.offsets and each.table != self._table and f"table:{each.table}" in reached
+            each.offsets and each.table != self._table and f"table:{each.table}" not in unaffected
             for each in state.changelogs
         )
         last = [at for p in moved for at in (state.committed[p], state.kept.get(p)) if at]
