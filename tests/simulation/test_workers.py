@@ -124,7 +124,8 @@ def test_a_rescale_to_any_count_changes_no_result(seeds: int):
     "seeds", [5, pytest.param(400, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
 )
 def test_a_restored_savepoint_continues_exactly_at_its_cut(seeds: int):
-    outcomes = run_requests({"seed": seed, "scenario": "savepoints"} for seed in range(seeds))
+    named = [1082]  # A worker starts behind the open transaction of a killed restore.
+    outcomes = run_requests({"seed": e, "scenario": "savepoints"} for e in (*range(seeds), *named))
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 

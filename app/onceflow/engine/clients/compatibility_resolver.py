@@ -254,8 +254,9 @@ class CompatibilityResolver:
         if self._backup.is_enabled:
             await self.predict(inputs, changelogs)
             # The offsets may come from a worker that has just stored the release with them.
-            is_unrecorded = self._history is _UNRECORDED
-            metadata = await self._read_to_end() if is_unrecorded else self._backup.store.snapshot
+            if self._history is _UNRECORDED:
+                await self._read_to_end(inputs)
+            metadata = self._backup.store.snapshot
             self._adopt(find_release_history(metadata) or self._history)
             self._metadata_at_start = metadata
             self._checked_workers = set(list_worker_releases(metadata)[:-1])
@@ -269,12 +270,15 @@ class CompatibilityResolver:
         elif kept:
             log.info(LogEvent.COMPATIBILITY_KEPT, release=self.release, kept=kept)
 
-    async def _read_to_end(self) -> MetadataRecords:
+    async def _read_to_end(self, inputs: Collection[str]) -> MetadataRecords:
         while True:
             try:
                 return await self._backup.read_metadata()
             except OffsetsPending as error:
                 self._context.transient_errors.record(error)
+            # The open transaction may be a killed command's. Its guard makes this read raise.
+            partitions = await self._list_partitions(inputs)
+            await self._clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
 
     def compare_with_stored(self, metadata: MetadataRecords) -> None:
         """Prepare the records for the worker's next claim, and warn about workers that differ."""
