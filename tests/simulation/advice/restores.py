@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections import Counter
@@ -439,3 +440,27 @@ def restore_of_a_mirrored_table_whose_load_ended_with_a_transaction_marker(shop)
     shop.pay()
     shop.start()
     assert dict(shop.read("totals")) == dict.fromkeys(CARDS, 20) | {"card0": 30}
+
+
+@follows()
+def restore_of_a_renamed_agent_in_key_order(shop):
+    def declare(app, name, call_s):
+        balance, totals = app.Table("balance", default=int), topic(app, "totals")
+
+        @app.agent(topic(app, "payments"), name=name, concurrency=20, in_order="key")
+        async def book(stream):
+            async for card, cents in stream.items():
+                await asyncio.sleep(call_s)
+                balance[card] += cents
+                await totals.send(key=card, value=balance[card])
+
+    shop.deploy(partial(declare, name="bank.book", call_s=3600))
+    shop.start()
+    shop.pay()
+    command = save(shop)
+    shop.stop()
+    shop.deploy(partial(declare, name="bank.post", call_s=0))
+    refuse(shop, command)
+    assert "bank.post" in shop.run(f"{command} --renamed post=book", 2)
+    shop.run(f"{command} --renamed bank.post=bank.book")
+    shop.work()

@@ -51,14 +51,18 @@ _UNSUPPORTED_METHODS: Final = frozenset(
 )
 
 
+def shorten_agent_name(name: str) -> str:
+    """Return an agent's name without its module, which workers may import under several names."""
+    return re.sub(r"[^\w-]", "_", name.rpartition(".")[2], flags=re.ASCII)
+
+
 class KeyOrder:
     """The pending topic of an agent, and the table that marks its finished records."""
 
     def __init__(self, agent: Any) -> None:
         app, self._agent, self.source = agent.app, agent, agent.channel
         self.is_sequential = False
-        # Workers may import the agent's module under different names.
-        name = re.sub(r"[^\w-]", "_", agent.name.rpartition(".")[2], flags=re.ASCII)
+        name = shorten_agent_name(agent.name)
         if f"{name}-finished" in app.tables:
             raise ConfigError(
                 f"Agent {agent.name} needs the table {name}-finished, which already exists. No "

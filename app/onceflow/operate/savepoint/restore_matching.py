@@ -15,6 +15,7 @@ from msgspec import structs
 
 from onceflow.decisions.dataflow import Access
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
+from onceflow.engine.adapter.key_order import shorten_agent_name
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.topology_description import describe_topology
@@ -74,7 +75,8 @@ def _check_options(
     if unknown := sorted(named - saved):
         raise ConfigError(
             f"The savepoint has no table, join or topic called {', '.join(unknown)}. Nothing was "
-            f"changed. Its tables are: {', '.join(sorted(manifest.tables)) or 'none'}."
+            f"changed. Its tables are: {', '.join(sorted(manifest.tables)) or 'none'}. An agent "
+            f"needs its full name, as in {min(runtime.app.agents, default='module.function')}."
         )
     known = {*own, *runtime.app.agents, *describe_topology(runtime).read_topics}
     known |= {each.owner for each in own.values()}
@@ -98,7 +100,13 @@ def _translate_name(plan: RestorePlan, name: str) -> str:
     app_id = plan.savepoint.manifest.app_id
     rest = name.removeprefix(f"{app_id}-")
     prefix = "" if rest == name else f"{plan.app_id}-"
-    return prefix + _replace_parts(rest, {app_id: app_id, **plan.topics, **plan.new_names})
+    pending = {
+        shorten_agent_name(old) + PENDING_SUFFIX: shorten_agent_name(new) + PENDING_SUFFIX
+        for old, new in plan.new_names.items()
+        if "." in old + new
+    }
+    parts = {app_id: app_id, **plan.topics, **plan.new_names}
+    return prefix + (pending.get(rest) or _replace_parts(rest, parts))
 
 
 def _find_generated_name(plan: RestorePlan, name: str, candidates: Collection[str]) -> str | None:

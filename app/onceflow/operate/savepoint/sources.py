@@ -69,7 +69,8 @@ def build_refusal(reason: str, advice: str) -> DataAtRisk:
 def build_other_code_error(difference: str) -> ConfigError:
     return ConfigError(
         f"The application's workers last ran other code: {difference}. No savepoint was created. "
-        "Run the command with the code and the settings of the workers, or deploy this code."
+        "Run the command with the code and the settings of the workers, or start a worker with "
+        "this code first."
     )
 
 
@@ -94,6 +95,8 @@ async def find_sources(runtime: EngineRuntime, metadata: MetadataRecords) -> Sav
     topology, partitions = describe_topology(runtime), await admin.list_partitions()
     existing = {each.topic for each in partitions}
     committed = await fetch_latest_offsets(runtime, partitions)
+    for at in committed.values():
+        parse_marker(at.metadata)  # An unfinished command explains any other difference.
     read = {p.topic for p, at in committed.items() if at.offset is not None}
     read |= {p.topic for p in metadata.scan(kinds.POSITION)}
     internal = {
