@@ -95,6 +95,8 @@ def draw_design(rng: Random) -> Design:
         if rng.random() < 0.15:
             agents[-1] = draw_agent(rng, GROUPED, "key order", ())
             features = tuple(each for each in features if each != "sorted")
+    if "unique in key" in features:  # It needs a key in every record.
+        features = tuple(each for each in features if each != "null keys")
     steps = ()
     if rng.random() < 0.05 and not any(e.endswith((" join", "global", "relay")) for e in features):
         steps = (draw_step(rng, 2, 3)._replace(kills=(), faults=()),)
