@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 app = typer.Typer(
     help="Back up, inspect and restore an application's state. See 'onceflow docs savepoints'.",
     no_args_is_help=True,
+    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka, a sink or the "
+    "object store is unavailable, 4 the savepoint is damaged or the command is refused.",
 )
 
 Location = Annotated[
