@@ -238,6 +238,7 @@ class Run(rescales.Run):
         """Run the command until it succeeds, or until workers accept what a killed one has left."""
         self.kills, outcomes, begin = [*round_.kills], [], len(self.commits)
         while len(outcomes) <= len(round_.kills) + _REFUSALS_MAX:
+            was_open = self.kafka.has_open_transactions()
             code, message = self.run_command("restore", "--execute", *self.options)
             topics = {e.topic for each in self.commits[begin:] for e in each.records}
             if foreign := [e for e in topics if not e.startswith((self.design.app_id, "relayed"))]:
@@ -253,7 +254,7 @@ class Run(rescales.Run):
                     return
                 self.database.restores -= 1
             elif code is not None:
-                self.follow_refusal(message)
+                self.follow_refusal(message, was_open=was_open)
                 begin = len(self.commits)
             outcomes.append(message)
         self.fail("restore never finished", outcomes)
@@ -268,14 +269,14 @@ class Run(rescales.Run):
             self.stop_workers()
         return is_running
 
-    def follow_refusal(self, message: str) -> None:
+    def follow_refusal(self, message: str, *, was_open: bool) -> None:
         self.note("refusal", message)
         if "--at-end relayed" in message and not self.options:
             self.options = ["--at-end", "relayed"]
         elif self.database.list_in_doubt() and "in doubt" in message.replace("-", " "):
             self.start_workers()
             self.stop_workers()
-        elif self.kafka.has_open_transactions() and "transaction" in message:
+        elif was_open and "transaction" in message:
             self.wait_for(self.kafka.has_open_transactions)
         else:
             self.fail("restore refused", message)
