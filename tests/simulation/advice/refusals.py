@@ -69,10 +69,10 @@ def overtaken_reset(shop):
         shop.run(RESET, 3)
 
     shop.work()
-    shop.before(execute, "_empty_changelogs", partial(shop.run, RESET))
+    shop.before(execute, "take_over_reset_transactional_id", partial(shop.run, RESET))
     shop.follow(shop.run(RESET, 4), "lag")
     shop.work()
-    shop.before(execute, "_empty_changelogs", begin_another)
+    shop.before(execute, "take_over_reset_transactional_id", begin_another)
     shop.follow(shop.run(RESET, 4), "lag", code=4)
     shop.run(RESET)
     shop.work()
