@@ -58,6 +58,7 @@ from onceflow.operate.state_import.staging import (
     sample_rows,
 )
 from onceflow.operate.state_import.start_offsets import ExportEnd, StartPlanner
+from onceflow.public_names import repr_error
 from onceflow.state.window_key_codec import to_record_key
 
 _EXAMPLES_MAX: Final = 3
@@ -199,7 +200,7 @@ class TableImport:
                 key, entry = self._build_entry(builder, line, row)
             except Exception as error:  # The user's classes and functions may raise anything.
                 is_clear = isinstance(error, ValueError | ConfigError)
-                raise file.build_error(line, error if is_clear else repr(error)) from error
+                raise file.build_error(line, error if is_clear else repr_error(error)) from error
             self.staged.add(key, entry)
             shown[_EXAMPLES_MAX:] = [entry]
             if not count % _PROGRESS_ROWS:
