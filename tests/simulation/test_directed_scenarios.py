@@ -16,6 +16,7 @@ LONG = [pytest.param(range(n, n + 4), marks=pytest.mark.long) for n in range(2, 
 
 
 @pytest.mark.parametrize("seeds", [range(2), *LONG])
+@pytest.mark.timeout(1800)
 def test_every_scenario_gives_exact_results(seeds: range):
     requests = [{"seed": seed, "scenario": name} for name in SCENARIOS for seed in seeds]
     if not seeds.start:  # These take longer, so the regular run alternates their two seeds.
