@@ -16,35 +16,38 @@ import json
 import os
 import sys
 from collections import Counter
-from functools import cache
+from collections.abc import Awaitable, Callable
+from functools import cache, partial
 from itertools import repeat
 from pathlib import Path
 from typing import Any
 
+from bench.counts.cases import BACKLOG_EPOCH_ORDERS, WORKLOADS, Case
 from bench.counts.meters import InstructionMeter, Meter, OperationMeter
-from bench.orders.workload import OrderGenerator, Portion, ResultLedger, Shape
+from bench.orders.workload import WINDOW_MS, OrderGenerator, Portion, ResultLedger, Shape
 from onceflow.environment import env
 from onceflow.limits import YOUNG_OBJECTS_MAX
 from onceflow.testing import TopologyDriver, memory_clients
 from onceflow.testing.memory_clients import PendingRecord
 
-SHAPE = Shape(customers=2_000, products=100)
-ORDER_INTERVAL_MS = 10
-EPOCH_ORDERS = 2_000
-MEASURED_EPOCHS = 3
-"""They span one window."""
+WARM_UP_MS = {"sales": 200_000, "paid": 160_000}
+"""The event time until a stage's state begins to expire, if that is more than one window."""
 
-WARM_UP_EPOCHS = {"sales": 10, "paid": 8}
-"""The epochs until a stage's state begins to expire, if they are more than `MEASURED_EPOCHS`."""
+SMALL_WARM_UP_EPOCHS = 3
+"""The small epochs in which the last effects of the large ones pass the repartition topic."""
 
 TIMEOUT_S = 600.0
 
 
 class SparseOrderGenerator(OrderGenerator):
-    """Draws one order per `ORDER_INTERVAL_MS`, instead of one per millisecond."""
+    """Draws one order per `Case.order_interval_ms`, instead of one per millisecond."""
+
+    def __init__(self, case: Case) -> None:
+        super().__init__(Shape(customers=2_000, products=100, partitions=case.partitions))
+        self._interval_ms = case.order_interval_ms
 
     def _add_order(self, portion: Portion) -> None:
-        if not self._now_ms % ORDER_INTERVAL_MS:
+        if not self._now_ms % self._interval_ms:
             super()._add_order(portion)
 
 
@@ -73,7 +76,8 @@ class CountingDriver(TopologyDriver):
     async def run_epoch(self, meter: Meter | None = None) -> None:
         """Process and commit the released input, and what the previous epoch repartitioned."""
         log, loop = self._log, asyncio.get_running_loop()
-        add, on_change = log.add, log.on_change
+        add, on_change, watermarks = log.add, log.on_change, self._runtime.tasks.watermarks
+        poll_upstream = watermarks.poll_upstream
 
         async def add_unmetered(records: list[PendingRecord], offsets: Any) -> Any:
             if meter is None:
@@ -93,17 +97,24 @@ class CountingDriver(TopologyDriver):
             add_unmetered(*args), loop
         ).result()
         log.on_change = lambda: None
+        ends = [
+            (cursor, each, log.end(each))
+            for each in self._get_owned_partitions()
+            for cursor in self._runtime.intake.get_cursors(each)
+        ]
         loop.time = repeat(0.0).__next__  # No timer of a background task fires.
+        if meter:  # A worker polls by the clock, and not for each commit.
+            watermarks.poll_upstream = partial(_run_unmetered, meter, poll_upstream)
         gc.freeze()
         if meter:
             meter.start()
-        while self._compute_lag(self._get_processed_offsets()):
+        while any(cursor.done.get(each, 0) < end for cursor, each, end in ends):
             self._raise_if_failed()
             await asyncio.sleep(0)
         await self._commit_current_epoch()
         if meter:
             meter.stop()
-        log.add, log.on_change = add, on_change
+        log.add, log.on_change, watermarks.poll_upstream = add, on_change, poll_upstream
         del loop.time
 
     async def verify(self, closing_portion: Portion) -> None:
@@ -116,7 +127,13 @@ class CountingDriver(TopologyDriver):
                 sys.exit(f"{ledger.wrong} results of {stage} are wrong")
 
 
-async def count_work(stages: str, directory: Path, meter: Meter) -> dict[str, float]:
+async def _run_unmetered(meter: Meter, step: Callable[[], Awaitable[None]]) -> None:
+    meter.stop()
+    await step()
+    meter.start()
+
+
+async def count_work(case: Case, directory: Path, meter: Meter) -> dict[str, float]:
     """Return the counts per order. Exit if a result is wrong."""
     os.environ.update(
         BENCH_IN="in",
@@ -124,33 +141,38 @@ async def count_work(stages: str, directory: Path, meter: Meter) -> dict[str, fl
         BENCH_GROUP="counts",
         BENCH_BROKER="onceflow://127.0.0.1:1",
         BENCH_DATA=str(directory),
-        BENCH_STAGES=stages,
-        BENCH_PARTITIONS=str(SHAPE.partitions),
+        BENCH_STAGES=",".join(case.stages),
+        BENCH_PARTITIONS=str(case.partitions),
     )
-    app, generator = importlib.import_module("bench.apps.orders").app, SparseOrderGenerator(SHAPE)
-    async with CountingDriver(app, directory / "state", stages.split(",")) as driver:
+    app, generator = importlib.import_module("bench.apps.orders").app, SparseOrderGenerator(case)
+    async with CountingDriver(app, directory / "state", [*case.stages]) as driver:
         env.monotonic = repeat(env.monotonic()).__next__
-        warm_up = max(WARM_UP_EPOCHS.get(stage, MEASURED_EPOCHS) for stage in driver.ledgers)
-        for epoch in range(warm_up + MEASURED_EPOCHS):
-            driver.release(generator.draw_portion(EPOCH_ORDERS * ORDER_INTERVAL_MS))
-            await driver.run_epoch(meter if epoch >= warm_up else None)
+        warm_up_ms = max(WARM_UP_MS.get(stage, WINDOW_MS) for stage in case.stages)
+        large = BACKLOG_EPOCH_ORDERS
+        warm_up = [large] * (warm_up_ms // (large * case.order_interval_ms))
+        if case.epoch_orders < large:
+            warm_up += [case.epoch_orders] * SMALL_WARM_UP_EPOCHS
+        for epoch, orders in enumerate(warm_up + [case.epoch_orders] * case.measured_epochs):
+            driver.release(generator.draw_portion(orders * case.order_interval_ms))
+            await driver.run_epoch(meter if epoch >= len(warm_up) else None)
         if isinstance(meter, OperationMeter):  # Every report includes such a run.
             await driver.verify(generator.draw_closing_portion())
-    return _per_order({**meter.counts, **driver.counts})
+    return _per_order(case, {**meter.counts, **driver.counts})
 
 
-def _per_order(counts: dict[str, int]) -> dict[str, float]:
-    orders = EPOCH_ORDERS * MEASURED_EPOCHS
+def _per_order(case: Case, counts: dict[str, int]) -> dict[str, float]:
+    orders = case.epoch_orders * case.measured_epochs
     return {name: round(count / orders, 3) for name, count in counts.items()}
 
 
-def main(stages: str, directory: str, kind: str) -> None:
+def main(workload: str, directory: str, kind: str) -> None:
+    case = WORKLOADS[workload]
     gc.set_threshold(YOUNG_OBJECTS_MAX)
     memory_clients.partition_for = cache(memory_clients.partition_for)  # shortens the run
     meter = InstructionMeter(Path(directory)) if kind == "instructions" else OperationMeter()
-    counts: dict[str, Any] = asyncio.run(count_work(stages, Path(directory), meter))
+    counts: dict[str, Any] = asyncio.run(count_work(case, Path(directory), meter))
     if isinstance(meter, OperationMeter):
-        counts["functions"] = _per_order(dict(meter.count_calls_by_function().most_common()))
+        counts["functions"] = _per_order(case, dict(meter.count_calls_by_function().most_common()))
     print(json.dumps(counts), file=sys.__stdout__)
 
 

@@ -13,12 +13,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from bench.counts.cases import WORKLOADS
 from bench.counts.meters import InstructionMeter
-from bench.orders.workload import STAGES
 from bench.places import TESTS, RunFailed
 
-WORKLOADS = {stage: stage for stage in (*STAGES, "decimals", "pydantic")}
-WORKLOADS["whole"] = ",".join(STAGES)
 OPERATIONS = ("python_calls", "kafka_records", "kafka_bytes", "store_reads", "store_writes")
 RECORDED = Path(__file__).with_name("recorded.json")
 GROWTH_MAX = 0.05
@@ -32,7 +30,7 @@ def count(workload: str, kind: str = "operations", checkout: Path = TESTS.parent
     with tempfile.TemporaryDirectory() as directory:
         command = InstructionMeter.build_command(Path(directory)) if kind == "instructions" else []
         command += [sys.executable, "-m", "bench.counts.fixed_run"]
-        command += [WORKLOADS[workload], directory, kind]
+        command += [workload, directory, kind]
         done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
     if done.returncode:
         raise RunFailed(f"{workload} could not be counted: {done.stderr[-4_000:]}")
