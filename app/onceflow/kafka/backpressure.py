@@ -51,6 +51,18 @@ default) must expire first, so a worker replaces this value with twice that time
 LOST_S_MAX = 1.0
 """Timeout for handling lost partitions. It is short because nothing can be committed anymore."""
 
+_POLL_SHARE = 1 / 8
+"""The part of the in-flight bytes that one poll may take. A poll briefly holds two copies."""
+
+_PAUSED_POLL_SHARE = 0.6
+"""The part of a partition's equal share that one poll may take while others are paused.
+
+That is just enough to make the partition congested, so that it is paused too.
+"""
+
+_RECORD_BYTES_MIN = 256
+"""The memory that even a tiny record takes, as Python objects."""
+
 
 class BackpressureState(Enum):
     """Whether the thread that polls Kafka is slowing down to let processing catch up.
@@ -72,6 +84,26 @@ class BackpressureState(Enum):
     OPEN = "open"
     HELD = "held"
     PAUSED = "paused"
+
+
+class RecordSizeEstimate:
+    """Converts bytes to records, because a poll can be limited only by its number of records.
+
+    The estimate follows larger records at once, and smaller ones gradually. If it is too low, one
+    poll takes at most what the client has prefetched.
+    """
+
+    def __init__(self) -> None:
+        self._size_bytes = _RECORD_BYTES_MIN
+
+    def observe(self, records: int, size_bytes: int) -> None:
+        """Take account of polled records with this decompressed size."""
+        mean_bytes = size_bytes // (records or 1)
+        self._size_bytes = max(mean_bytes, self._size_bytes * 3 // 4, _RECORD_BYTES_MIN)
+
+    def count_records_in(self, size_bytes: float) -> int:
+        """Return the number of records that fill ``size_bytes``, which is at least 1."""
+        return int(size_bytes // self._size_bytes) + 1
 
 
 class _RecordCounter:
@@ -101,6 +133,7 @@ class InFlightRecordTracker:
         self._records_max = records_max
         self._bytes_max = bytes_max
         self._posted, self._finished = _RecordCounter(), _RecordCounter()
+        self.record_size = RecordSizeEstimate()
 
     def count_posted_records(self, partition: Partition, records: int, size_bytes: int) -> None:
         """Add records to the in-flight count when they are handed to the event loop.
@@ -108,6 +141,7 @@ class InFlightRecordTracker:
         Only the consumer's poll thread may call this method.
         """
         self._posted.add(partition, records, size_bytes)
+        self.record_size.observe(records, size_bytes)
 
     def count_finished_records(self, partition: Partition, records: int, size_bytes: int) -> None:
         """Subtract processed or dropped records from the in-flight count.
@@ -123,6 +157,29 @@ class InFlightRecordTracker:
     @property
     def size_bytes(self) -> int:
         return self._posted.size_bytes - self._finished.size_bytes
+
+    @property
+    def posted(self) -> tuple[int, int]:
+        """The count and total bytes of all records that were handed to the event loop."""
+        return self._posted.records, self._posted.size_bytes
+
+    def measure_volume_since(self, posted: tuple[int, int]) -> float:
+        """Return the growth of `posted` since an earlier value, as a multiple of the limit."""
+        return max(
+            (self._posted.records - posted[0]) / self._records_max,
+            (self._posted.size_bytes - posted[1]) / self._bytes_max,
+        )
+
+    def limit_poll(self, records_max: int, flow: BackpressureState, partitions: int) -> int:
+        """Return how many records the next poll may take, when ``partitions`` are being read.
+
+        In the state PAUSED, each partition can add a poll, so they share the room for it.
+        """
+        share = _POLL_SHARE
+        if flow is BackpressureState.PAUSED:
+            room = 1 - self.size_bytes / self._bytes_max
+            share = min(share, max(room / 2, _PAUSED_POLL_SHARE / (partitions or 1)))
+        return min(records_max, self.record_size.count_records_in(share * self._bytes_max))
 
     def get_in_flight(self, partition: Partition) -> tuple[int, int]:
         """Return the count and total bytes of a partition's fetched but unprocessed records."""

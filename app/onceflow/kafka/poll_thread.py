@@ -108,6 +108,7 @@ from onceflow.kafka.errors import (
     translate_kafka_errors,
     unwrap_kafka_error_from_system_error,
 )
+from onceflow.kafka.fetch_rotation import FetchRotation
 from onceflow.kafka.group_membership import (
     JOIN_AGAIN_S,
     EmptyAssignmentDetector,
@@ -240,6 +241,7 @@ class PollThread:
         self.flow = BackpressureState.OPEN
         self.held_back: frozenset[Partition] = frozenset()
         self._held_since = 0.0
+        self._rotation = FetchRotation(self.flight)
         self._owned: frozenset[Partition] = frozenset()
         # Started partitions: next offset to deliver, and the generation it is delivered under.
         self._position: dict[Partition, tuple[int, int]] = {}
@@ -626,7 +628,9 @@ class PollThread:
 
     def _consume_messages(self, consumer: Consumer) -> list[Message]:
         """Return the available messages; if there are none, wait briefly for some."""
-        size = self._limits.poll_records_max
+        if due := self._rotation.rotate(consumer, self._position, self.held_back):
+            self._fetch_from_positions(consumer, due)
+        size = self.flight.limit_poll(self._limits.poll_records_max, self.flow, len(self._position))
         has_backlog = self.backlog is not None and self._deliver_backlog(consumer, self.backlog)
         messages = consumer.consume(size, 0.0)
         if not (messages or has_backlog):
@@ -635,7 +639,7 @@ class PollThread:
             if self._last_iteration_s - self._last_probe_s < READ_PROOF_EXPECTED_S:
                 idle_s = min(idle_s, READ_PROOF_IDLE_POLL_S)
             messages = consumer.consume(1, idle_s)
-            if messages:
+            if messages and size > 1:
                 messages += consumer.consume(size - 1, self._limits.poll_linger_s)
         return messages
 
@@ -645,8 +649,9 @@ class PollThread:
         wanted = {p: at for p, (at, _) in started.items() if at < 0 and p not in self.held_back}
         if not wanted:
             return False
+        size = self.flight.limit_poll(bounds.run_records_max, self.flow, len(started))
         try:
-            runs, after = backlog.poll(wanted, bounds.run_records_max, bounds.poll_idle_s / 5)
+            runs, after = backlog.poll(wanted, size, bounds.poll_idle_s / 5)
         except OnceflowError as error:
             self._post_to_loop(self._on_failure, error)
             return False

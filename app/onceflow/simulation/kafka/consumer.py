@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from confluent_kafka import OFFSET_INVALID, KafkaError, Message, TopicPartition
 
@@ -69,6 +69,15 @@ class AssignableConsumer:
             else TopicPartition(*each)
             for each in map(_to_partition, partitions)
         ]
+
+    def get_watermark_offsets(
+        self, partition: TopicPartition, *, cached: Literal[True]
+    ) -> tuple[int, int]:
+        """Return an unknown start offset, and the high watermark of the last fetch."""
+        del cached
+        self._require_open()
+        cursor = self._fetcher.cursors.get(_to_partition(partition))
+        return OFFSET_INVALID, OFFSET_INVALID if cursor is None else cursor.ends.high_watermark
 
     def pause(self, partitions: Iterable[TopicPartition]) -> None:
         """Pause fetching from these partitions."""
