@@ -36,6 +36,7 @@ from bench.contestants import (  # noqa: E402
     UNMEASURED,
 )
 from bench.nexmark import PREFIX  # noqa: E402
+from bench.orders import live  # noqa: E402
 from bench.orders import turns as orders  # noqa: E402
 from bench.orders.side_by_side import group_by_workload  # noqa: E402
 from bench.places import CACHE, NotRun  # noqa: E402
@@ -57,6 +58,7 @@ QUICK = Size(
     snapshots=500,
     bound_s=120.0,
     orders_plan=orders.Plan(portion_orders=10_000, warm_up_limit_s=0),
+    live_plan=live.LivePlan(warm_up_s=9, round_s=4, rest_s=4, idle_round_s=2),
 )
 ROUNDS, SIDE_BY_SIDE_ROUNDS = 5, 3
 
@@ -85,7 +87,9 @@ def parse(arguments):
         help=f"for a level rate of Kafka Streams in orders; {FULL.orders_plan.warm_up_limit_s:g}",
     )
     other = parser.add_mutually_exclusive_group()
-    other.add_argument("--against", metavar="COMMIT", help="which also runs orders and latency")
+    other.add_argument(
+        "--against", metavar="COMMIT", help="which also runs orders, live and latency"
+    )
     other.add_argument(
         "--baseline", type=Path, metavar="PYTHON", help="of another checkout, which does the same"
     )
@@ -182,6 +186,10 @@ def run_rounds(bench, turns, options):
     for group in group_by_workload(names) if options.side_by_side else ():
         say(f"side by side: {', '.join(group)}")
         yield from bench.run_side_by_side(group, rounds)
+        turns = [turn for turn in turns if turn[0] not in group]
+    for group in group_by_workload(names, live.PREFIX):
+        say(f"side by side: {', '.join(group)}")
+        yield from bench.run_live(group, options.rounds or min(rounds, SIDE_BY_SIDE_ROUNDS))
         turns = [turn for turn in turns if turn[0] not in group]
     for number in range(1, rounds + 1):
         for name, _, measure in turns:

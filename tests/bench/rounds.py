@@ -39,8 +39,9 @@ from bench.failover import Deployment, OnceflowWorker, StreamsWorker
 from bench.latency import Latency, phases_of
 from bench.load import fill_events
 from bench.nexmark import Nexmark, programs
-from bench.orders import measurement, side_by_side
+from bench.orders import live, measurement, side_by_side
 from bench.orders import turns as orders
+from bench.orders.driver import create_topics
 from bench.pipeline import Pipeline
 from bench.places import NotRun, RunFailed
 from bench.process import ContestantProcess
@@ -61,7 +62,7 @@ class Size:
     Nexmark and of the whole application, rows of a large table and of larger ones, their bytes
     and how many change; the round-trip time to a distant Kafka; the portions of the orders
     application, and another version of onceflow that runs it as well; the entries of the table
-    that fails over or is saved; the snapshots of an Iceberg table."""
+    that fails over or is saved; the snapshots of an Iceberg table; the phases of live traffic."""
 
     events: int
     restored: int
@@ -78,6 +79,7 @@ class Size:
     baseline: Baseline | None = None
     entries: int = 10_000_000
     snapshots: int = 5_000
+    live_plan: live.LivePlan = field(default_factory=live.LivePlan)
 
 
 class Bench:
@@ -98,6 +100,7 @@ class Bench:
         self._states = {}
         plan = size.orders_plan
         self._entrants = orders.comparison(plan, size.baseline) + orders.growth(plan)
+        self._live_entrants = live.list_entrants(size.baseline)
         self._nexmark = Nexmark(bootstrap, root, size, say)
         self._pipeline = Pipeline(bootstrap, root, size)
 
@@ -105,6 +108,7 @@ class Bench:
         """Every name with its title and the function that takes its turn."""
         contestants = (*CONTESTANTS, *ON_REQUEST)
         found = [(each.name, each.title, self._orders, (each,)) for each in self._entrants]
+        found += [(e.name, e.title, self._live_alone, (e.name,)) for e in self._live_entrants]
         found += [(each.name, each.title, self._throughput, (each,)) for each in contestants]
         for kind, (commit_ms, rate, environ) in LATENCY_WITH.items():
             for name, each in _latency_contestants(self._size.baseline).items():
@@ -164,6 +168,32 @@ class Bench:
                     lines.append({"name": entrant.name} | _describe_failure(error))
             lines += side_by_side.SideBySide(running).measure(rounds)
         return [line | load for line in lines]
+
+    def run_live(self, names, rounds):
+        """Run engines on the same live input at the same time, and return their lines."""
+        load, lines, started = {"load1": round(os.getloadavg()[0], 1)}, [], []
+        entrants = [each for each in self._live_entrants if each.name in names]
+        with ExitStack() as stack:
+            source, shape = stack.enter_context(self._job("live", None, 0)), entrants[0].shape
+            create_topics(source, (), shape.partitions)
+            run = live.LiveRun(stack, source, shape, self._size.live_plan)
+            for entrant in entrants:
+                try:
+                    prepared = self._prepare(entrant)
+                    job = stack.enter_context(self._job(entrant.name, source.source, COMMIT_MS))
+                    process = stack.enter_context(entrant.start(prepared, job))
+                    run.add_engine(entrant.name, job, process)
+                    started.append(entrant.name)
+                except (NotRun, RunFailed, TimeoutError) as error:
+                    lines.append({"name": entrant.name} | _describe_failure(error))
+            try:
+                lines += run.measure(rounds) if started else []
+            except RunFailed as error:
+                lines += [{"name": name} | _describe_failure(error) for name in started]
+        return [line | load for line in lines]
+
+    def _live_alone(self, name):
+        return self.run_live([name], 1)[0]
 
     def _orders(self, entrant):
         prepared = self._prepare(entrant)

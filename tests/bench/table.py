@@ -14,6 +14,8 @@ SCENARIOS = ("steady", "add", "remove", "replace", "lose")
 SAVEPOINT_STEPS = ("create", "rollback", "clone")
 
 EXTRA_TABLES = (
+    {"cores": "share of a core"},
+    {"idle_cores": "share of a core without input"},
     {
         "plain_per_cpu_s": "plain loop, events/s CPU",
         "plain_peak_rss_mb": "its peak MB",
@@ -29,7 +31,7 @@ EXTRA_TABLES = (
         "files_mb": "files, MB",
     },
 )
-"""The measures of the Iceberg and savepoint benchmarks, with their headings."""
+"""The measures of the live, Iceberg and savepoint benchmarks, with their headings."""
 
 MEASURES = (
     "per_wall_s",
@@ -76,6 +78,9 @@ GOALS = (
     Goal("orders-whole-onceflow", "per_cpu_s", 2, "orders-whole-streams"),
     Goal("orders-whole-onceflow", "per_cpu_s", 0.5, "orders-whole-handwritten"),
     Goal("orders-whole-batch", "per_cpu_s", 4, "orders-whole-streams"),
+    Goal("live-busy-onceflow", "cores", 1, "live-busy-streams", at_most=True),
+    Goal("live-wide-onceflow", "cores", 1, "live-wide-streams", at_most=True),
+    Goal("live-wide-onceflow", "idle_cores", 1, "live-wide-streams", at_most=True),
     Goal("batch-1k", "per_cpu_s", 400_000),
     Goal("batch-1k", "per_wall_s", 350_000),
     Goal("batch-100k", "per_cpu_s", 90_000),
@@ -308,6 +313,8 @@ def _number(value):
 
 
 def _goal_number(value):
+    if 0 < value < 0.1:
+        return f"{value:.3f}"
     return f"{value:.2f}" if value < 10 else _number(value)
 
 

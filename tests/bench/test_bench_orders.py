@@ -23,10 +23,10 @@ FIRST, SECOND = (b"c1", b'{"orders":1,"cents":5}'), (b"c1", b'{"orders":2,"cents
 @pytest.fixture
 def portions(monkeypatch):
     """Four portions and the closing portion, with all periods shortened to a hundredth."""
-    periods = ("WINDOW", "WINDOW_GRACE", "GAP", "SESSION_GRACE", "MAX_PAYMENT_DELAY")
-    for name in (f"{each}_MS" for each in (*periods, "WATERMARK_LAG")):
+    for name in ("WINDOW_MS", "WINDOW_GRACE_MS", "GAP_MS", "SESSION_GRACE_MS"):
         monkeypatch.setattr(workload, name, getattr(workload, name) // 100)
-    generator = OrderGenerator(Shape(customers=200, products=5))
+    shape = Shape(customers=200, products=5, max_payment_delay_ms=40, watermark_lag_ms=20)
+    generator = OrderGenerator(shape)
     return [*(generator.draw_portion(500) for _ in range(4)), generator.draw_closing_portion()]
 
 

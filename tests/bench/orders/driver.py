@@ -33,8 +33,8 @@ TRAILING_MARKERS = 4
 
 
 def create_topics(job: Job, stages: Sequence[str], partitions: int) -> None:
-    """Create the input topics, and the output topic of each stage."""
-    inputs = [f"{job.source}-orders", f"{job.source}-payments"]
+    """Create the output topic of each stage, and the input topics unless they are another job's."""
+    inputs = [f"{job.source}-orders", f"{job.source}-payments"] if job.group in job.source else []
     make_topics(job.bootstrap, inputs + [f"{job.output}-{stage}" for stage in stages], partitions)
 
 

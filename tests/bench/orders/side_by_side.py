@@ -18,11 +18,11 @@ SETTINGS = {"ONCEFLOW_IDLE_AFTER_MS": "3600000"}
 T = TypeVar("T")
 
 
-def group_by_workload(names: Iterable[str]) -> list[list[str]]:
-    """Return the contestants of the orders benchmarks, in the groups that run together."""
+def group_by_workload(names: Iterable[str], prefix: str = "orders-") -> list[list[str]]:
+    """Return the contestants whose names have a prefix, in the groups that run together."""
     groups = defaultdict(list)
     for name in names:
-        if name.startswith("orders-"):
+        if name.startswith(prefix):
             groups[name.rpartition("-")[0]].append(name)
     return [*groups.values()]
 

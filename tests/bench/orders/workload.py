@@ -1,7 +1,7 @@
 """The input of the orders application, and the results that it must produce.
 
-There is one order per millisecond of event time. Half of the orders are paid within four seconds.
-Orders and payments are keyed by customer.
+By default, there is one order per millisecond of event time, and half of the orders are paid within
+four seconds. Orders and payments are keyed by customer.
 """
 
 from __future__ import annotations
@@ -21,11 +21,7 @@ MODEL_STAGES = ("decimals", "pydantic")
 
 WINDOW_MS, WINDOW_GRACE_MS = 60_000, 120_000
 GAP_MS, SESSION_GRACE_MS = 30_000, 5_000
-MAX_PAYMENT_DELAY_MS = 4_000
 PAID_SHARE = 0.5
-
-WATERMARK_LAG_MS = 2_000
-"""How far the last order of a partition may be behind the last order of all partitions."""
 
 MAX_PORTION_ORDERS = 100_000
 """A portion spans less event time than the grace period of the window and of the join. No record
@@ -47,11 +43,15 @@ Result = tuple[bytes, bytes]
 
 @dataclass(frozen=True)
 class Shape:
-    """The number of keys and partitions of an input."""
+    """The number of keys and partitions of an input, and its timing."""
 
     customers: int = 20_000
     products: int = 1_000
     partitions: int = PARTITIONS
+    order_interval_ms: int = 1
+    max_payment_delay_ms: int = 4_000
+    watermark_lag_ms: int = 2_000
+    """How far the last order of a partition may be behind the last order of all partitions."""
 
 
 @dataclass
@@ -68,10 +68,10 @@ class Portion:
 class OrderGenerator:
     """Draws a seeded input in portions, and computes its results without any engine."""
 
-    def __init__(self, shape: Shape) -> None:
+    def __init__(self, shape: Shape, start_ms: int = START_MS) -> None:
         self._shape = shape
         self._random = random.Random(SEED).random
-        self._now_ms = START_MS
+        self._start_ms = self._now_ms = start_ms
         self._totals: dict[bytes, tuple[int, int]] = {}
         self._sales: defaultdict[int, Counter[bytes]] = defaultdict(Counter)
         # The first timestamp, last timestamp and count by customer, least recently extended first.
@@ -79,14 +79,20 @@ class OrderGenerator:
         self._ended_sessions: list[tuple[int, Result]] = []
         self._payments: defaultdict[int, list[tuple[bytes, bytes, int]]] = defaultdict(list)
 
-    def draw_portion(self, orders: int) -> Portion:
-        """Return the next orders, with the payments of the same period."""
+    @property
+    def now_ms(self) -> int:
+        """The event time at which the next portion begins."""
+        return self._now_ms
+
+    def draw_portion(self, length_ms: int) -> Portion:
+        """Return the orders and payments of the next period of event time."""
         portion = Portion()
-        for _ in range(orders):
-            self._add_order(portion)
+        for _ in range(length_ms):
+            if not self._now_ms % self._shape.order_interval_ms:
+                self._add_order(portion)
             self._add_payments(portion)
             self._now_ms += 1
-        self._close_windows(portion, self._now_ms - WATERMARK_LAG_MS)
+        self._close_windows(portion, self._now_ms - self._shape.watermark_lag_ms)
         return portion
 
     def draw_closing_portion(self) -> Portion:
@@ -105,13 +111,13 @@ class OrderGenerator:
 
     def _add_order(self, portion: Portion) -> None:
         draw, at_ms = self._random, self._now_ms
-        order = b"o%d" % (at_ms - START_MS)
+        order = b"o%d" % (at_ms - self._start_ms)
         customer = b"c%d" % (draw() * self._shape.customers)
         product = b"p%d" % (draw() * self._shape.products)
         cents = 100 + int(draw() * 8_900)
         portion.orders.append((customer, ORDER % (order, customer, product, cents), at_ms))
         if draw() < PAID_SHARE:
-            paid_at_ms = at_ms + 1 + int(draw() * MAX_PAYMENT_DELAY_MS)
+            paid_at_ms = at_ms + 1 + int(draw() * self._shape.max_payment_delay_ms)
             self._payments[paid_at_ms].append((customer, order, cents))
 
         count, total_cents = self._totals.get(customer, (0, 0))
