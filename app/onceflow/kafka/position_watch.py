@@ -19,19 +19,26 @@ class PositionWatch:
     def __init__(self, topics: frozenset[str], report: Callable[[Partition, int], None]) -> None:
         self.topics, self.report = topics, report
         self._last: Positions = {}
+        self._delivered: Positions = {}
+        self._watched: list[Partition] = []
+        self._request: list[TopicPartition] = []
+        self._found: list[int] = []
 
     def find_changes(self, consumer: Consumer, delivered: Positions) -> Positions:
         """Return the new positions. ``delivered`` has those after the last delivered records."""
-        watched = [
-            each for each, (at, _) in delivered.items() if each.topic in self.topics and at >= 0
-        ]
-        found = consumer.position([TopicPartition(*each) for each in watched]) if watched else []
+        is_same = delivered == self._delivered
+        if not is_same:
+            self._delivered = {**delivered}
+            watched = [p for p, (at, _) in delivered.items() if p.topic in self.topics and at >= 0]
+            if watched != self._watched:
+                self._watched, self._request = watched, [TopicPartition(*each) for each in watched]
+        found = [each.offset for each in consumer.position(self._request)] if self._request else []
+        if is_same and found == self._found:
+            return {}
+        before, self._found = self._last, found
         # librdkafka's position is negative from a seek until it passes a record or a marker.
-        before, self._last = (
-            self._last,
-            {
-                each: (max(delivered[each][0], at.offset), delivered[each][1])
-                for each, at in zip(watched, found, strict=True)
-            },
-        )
-        return {each: at for each, at in self._last.items() if at != before.get(each)}
+        self._last = {
+            each: at if (at := delivered[each])[0] >= offset else (offset, at[1])
+            for each, offset in zip(self._watched, found, strict=True)
+        }
+        return {each: new for each, new in self._last.items() if new != before.get(each)}

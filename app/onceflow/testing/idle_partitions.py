@@ -11,6 +11,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import InputWatermark
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
@@ -51,7 +53,7 @@ def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -
 def _backdate_idle_start(watermark: InputWatermark, now_ms: int, latest_ms: int) -> InputWatermark:
     if watermark.idle_since_ms is None or watermark.base_ms is None or watermark.follows_upstream:
         return watermark
-    return replace(
+    return structs.replace(
         watermark,
         idle_since_ms=min(watermark.idle_since_ms, now_ms - (latest_ms - watermark.base_ms)),
     )

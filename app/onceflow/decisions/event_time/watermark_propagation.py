@@ -303,9 +303,12 @@ class PendingWatermarks:
         The result also says since when the upstream partitions have been idle. That time is set
         only if all of them are idle, and ``position`` is past every record that they sent here.
         """
-        idle = self._idle
+        idle, reached_ms = self._idle, None
+        for end, at_ms in self._pending:
+            if end <= position:
+                reached_ms = at_ms
         return UpstreamWatermarkProgress(
-            max((at_ms for end, at_ms in self._pending if end <= position), default=None),
+            reached_ms,
             idle[1] if idle is not None and position >= idle[0] else None,
         )
 

@@ -43,8 +43,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from statistics import median_high, median_low
 from typing import Final, NamedTuple, TypeAlias
+
+from msgspec import Struct, structs
 
 from onceflow.errors import invariant
 from onceflow.ids import Partition
@@ -219,8 +220,7 @@ class UpstreamWatermarkProgress(NamedTuple):
     idle_since_ms: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class InputWatermark:
+class InputWatermark(Struct, frozen=True):
     """The watermark and idle state of one input partition.
 
     While a partition is idle, its watermark may advance with the wall clock. The usual lag of
@@ -294,8 +294,10 @@ class InputWatermark:
         This is the median of ``ages_ms``, or ``estimated_delay_ms`` if there are no samples yet.
         Of two samples the lower one counts, so that one late record does not set the delay.
         """
-        median = median_high if self.is_per_partition else median_low
-        return median(self.ages_ms) if self.ages_ms else self.estimated_delay_ms
+        if not self.ages_ms:
+            return self.estimated_delay_ms
+        count = len(self.ages_ms)
+        return sorted(self.ages_ms)[(count if self.is_per_partition else count - 1) // 2]
 
     @property
     def peer_delay_ms(self) -> int:
@@ -352,6 +354,8 @@ class InputWatermark:
             return True
         if self.is_left_out:
             return False
+        if now_ms - self.idle_since_ms < idle_timeout.idle_after_ms and not self.follows_upstream:
+            return True  # No timeout is shorter.
         idle_ms = self._idle_duration_ms(now_ms, idle_timeout)
         if self.follows_upstream and self.watermark_ms is not None:
             return idle_ms < HOLD_MS_MAX
@@ -391,8 +395,8 @@ class InputWatermark:
         if progress.latest_ms is None and progress.is_caught_up and self.idle_since_ms is not None:
             own_ms = self._idle_watermark_ms(now_ms - progress.unconfirmed_ms, idle_timeout)
             topic_ms = progress.topic_watermark_ms
-            reached_ms = max_ignoring_none(own_ms, topic_ms)
-            return replace(
+            reached_ms = own_ms if topic_ms is None else max_ignoring_none(own_ms, topic_ms)
+            return structs.replace(
                 self,
                 watermark_ms=self._cap_watermark_at_limit(reached_ms, progress),
                 topic_lag_ms=None if topic_ms is None else progress.prior_age_ms,
@@ -420,7 +424,7 @@ class InputWatermark:
         if self.idle_since_ms is not None:
             ended_ms = self.idle_since_ms, now_ms
         is_quiet = progress.latest_ms is None and self.quiet_since_ms is not None
-        return replace(
+        return structs.replace(
             after,
             watermark_ms=self._cap_watermark_at_limit(base_ms, progress),
             base_ms=base_ms,
@@ -441,8 +445,11 @@ class InputWatermark:
         return max_ignoring_none(self.watermark_ms, reached_ms)
 
     def _idle_watermark_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int | None:
-        idle_ms, delay_ms = self._idle_duration_ms(now_ms, idle_timeout), self.delay_ms
-        if self.base_ms is None or idle_ms < idle_timeout.idle_ms_before_advancing(delay_ms):
+        idle_ms = self._idle_duration_ms(now_ms, idle_timeout)
+        if self.base_ms is None or idle_ms < idle_timeout.idle_after_ms:
+            return self.base_ms
+        delay_ms = self.delay_ms
+        if idle_ms < idle_timeout.idle_ms_before_advancing(delay_ms):
             return self.base_ms
         return self.base_ms + idle_ms - (0 if idle_timeout.is_exact else 2 * delay_ms)
 
@@ -458,19 +465,21 @@ class InputWatermark:
         if idle_since_ms is None or (is_forwarded_late and not idle_timeout.is_per_partition):
             # These records belong to a backlog. Estimate the delay from the last record, because
             # the end of a backlog is often detected only afterwards.
-            return replace(self, estimated_delay_ms=progress.latest_age_ms or 0, prior_idle_ms=0)
+            return structs.replace(
+                self, estimated_delay_ms=progress.latest_age_ms or 0, prior_idle_ms=0
+            )
         is_due = (
             not self.ages_ms
             or now_ms - self._age_sampled_ms >= _AGE_SAMPLE_INTERVAL_MS
             or now_ms - idle_since_ms >= idle_timeout.idle_after_ms
         )
         if age_ms is None or not is_due:
-            return replace(self, prior_idle_ms=0)
+            return structs.replace(self, prior_idle_ms=0)
         ages_ms = (*self.ages_ms, age_ms)[-_AGES_MAX:]
         is_out_of_order = (progress.latest_ms or 0) < (self.base_ms or 0)
         if is_out_of_order and not (self.ages_ms or idle_timeout.is_per_partition):
             ages_ms = self.estimated_delay_ms, age_ms  # A late record is never the only sample.
-        return replace(self, ages_ms=ages_ms, prior_idle_ms=0, _age_sampled_ms=now_ms)
+        return structs.replace(self, ages_ms=ages_ms, prior_idle_ms=0, _age_sampled_ms=now_ms)
 
 
 class WatermarkBlockingPartition(NamedTuple):
@@ -555,10 +564,18 @@ class WatermarkState:
     ) -> int | None:
         known_ms = self.table_watermark_ms(feeds)
         own = _select_table_input_watermarks(inputs, feeds)
+        if len(own) == 1:
+            [only] = own.values()
+            if only.watermark_ms == known_ms:
+                return known_ms
+            if only.sender_ms is None and only.has_advanced_while_idle:
+                return max_ignoring_none(known_ms, only.watermark_ms)  # It decides in any case.
         deciding = _select_deciding_inputs(own, now_ms, idle_timeout).values()
-        reached_ms = min_watermark(each.watermark_ms for each in deciding)
-        limits_ms = [each.sender_ms or None for each in own.values() if each.sender_ms is not None]
-        return max_ignoring_none(known_ms, min_watermark([reached_ms, *limits_ms]))
+        reached_ms = min_watermark([each.watermark_ms for each in deciding])
+        for each in own.values():
+            if each.sender_ms is not None:
+                reached_ms = min_watermark([reached_ms, each.sender_ms or None])
+        return max_ignoring_none(known_ms, reached_ms)
 
     def find_deciding_partition(
         self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
@@ -638,6 +655,8 @@ class WatermarkState:
         """Check that no partition's watermark is lower than in ``before``."""
         for partition, watermark in self.inputs.items():
             known_ms = before.inputs[partition].watermark_ms
+            if watermark.watermark_ms == known_ms:
+                continue
             invariant(
                 known_ms is None
                 or (watermark.watermark_ms is not None and watermark.watermark_ms >= known_ms),
@@ -681,8 +700,9 @@ def _select_inputs_blocking_watermark(
     idle_timeout: Callable[[str], PartitionIdleTimeout],
 ) -> dict[Partition, InputWatermark]:
     """Return the input partitions that keep a table's watermark from advancing."""
-    delays_ms = [at.peer_delay_ms for at in inputs.values() if at.watermark_ms is not None]
-    peer_delay_ms = max(delays_ms, default=0)
+    peers, peer_delay_ms = [at for at in inputs.values() if at.watermark_ms is not None], 0
+    if len(peers) < len(inputs):
+        peer_delay_ms = max([at.peer_delay_ms for at in peers], default=0)
     return {
         partition: watermark
         for partition, watermark in inputs.items()
@@ -705,13 +725,17 @@ def _select_deciding_inputs(
     return {
         each: at
         for each, at in advancing.items()
-        if IDLE_LAG_FACTOR * at.delay_ms <= CURRENT_AGE_MS_MAX
-        or not at.has_reached_hold_limit(now_ms, idle_timeout(each.topic))
+        if not at.has_reached_hold_limit(now_ms, idle_timeout(each.topic))
+        or IDLE_LAG_FACTOR * at.delay_ms <= CURRENT_AGE_MS_MAX
     } or advancing
 
 
 def max_ignoring_none(*times_ms: int | None) -> int | None:
-    return max((each for each in times_ms if each is not None), default=None)
+    largest_ms: int | None = None
+    for each in times_ms:
+        if each is not None and (largest_ms is None or each > largest_ms):
+            largest_ms = each
+    return largest_ms
 
 
 def min_watermark(watermarks_ms: Iterable[int | None]) -> int | None:
@@ -720,7 +744,8 @@ def min_watermark(watermarks_ms: Iterable[int | None]) -> int | None:
     for each in watermarks_ms:
         if each is None:
             return None
-        smallest_ms = each if smallest_ms is None else min(smallest_ms, each)
+        if smallest_ms is None or each < smallest_ms:
+            smallest_ms = each
     return smallest_ms
 
 

@@ -48,7 +48,7 @@ from onceflow.errors import (
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.committed_offsets import OffsetsPending
-from onceflow.kafka.configuration import BATCH_READING
+from onceflow.kafka.configuration import BACKGROUND_READING, BATCH_READING
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     ADMIN_S_MAX,
@@ -498,7 +498,10 @@ class OutboxSinkWriter(OutboxState):
             self.read_to[number] = self._adopt_progress(number, at)
         positions = {each: self.read_to[each.number] for each in self.partitions}
         reader = await self.run_on_thread(
-            partial(self.clients.open_reader, options=BATCH_READING if self.policy else None),
+            partial(
+                self.clients.open_reader,
+                options=BATCH_READING if self.policy else BACKGROUND_READING,
+            ),
             positions,
             timeout_s=ADMIN_S_MAX * STUCK_FACTOR,
         )

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, cast
+
+from msgspec import structs
 
 from onceflow.decisions.commit.offset_metadata_codec import MarkerWatermark, OffsetBackupRecord
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -434,7 +436,7 @@ class TaskWatermarks(EpochListener):
                 if task.is_running and not any(partition.topic in each for each in awaited):
                     self._context.topology.joined_topics.add(partition.topic)
                 quiet_ms = self.upstream.quiet.get_quiet_ms(partition, start.offset)
-                restored = replace(
+                restored = structs.replace(
                     InputWatermark.from_takeover(at_ms, age_ms, delay_ms),
                     base_ms=base_ms,
                     quiet_since_ms=self.process_ms() - quiet_ms,
@@ -831,20 +833,22 @@ class TaskWatermarks(EpochListener):
         """Let idle partitions follow their topics, if they are behind and anything waits."""
         now_ms, tasks = self.process_ms(), self.tasks_with_watermarks()
         sources = self._find_source_topics()
-        awaited = sources.union(
-            *(
-                self.feeding_topics(e, task)
+
+        @cache
+        def is_awaited(topic: str) -> bool:
+            return topic in sources or any(
+                topic in self.feeding_topics(table, task)
                 for task in tasks
-                for e, _ in self.event_time_tables(task)
+                for table, _ in self.event_time_tables(task)
             )
-        )
 
         def should_follow(topic: str, at: InputWatermark) -> bool:
             timeout = self._get_idle_timeout(topic)
-            may_follow = topic in awaited
+            if not at.is_left_behind(now_ms, timeout, self.age_ms):
+                return False
             if timeout.is_per_partition:
-                may_follow = topic in sources and at.has_reached_hold_limit(now_ms, timeout)
-            return may_follow and at.is_left_behind(now_ms, timeout, self.age_ms)
+                return topic in sources and at.has_reached_hold_limit(now_ms, timeout)
+            return is_awaited(topic)
 
         inputs = {p: at for task in tasks for p, at in task.watermarks.inputs.items()}
         self.upstream.quiet.watch(inputs, self._graph.find_internal_topic_sources(), should_follow)

@@ -164,8 +164,10 @@ class UpstreamWatermarks:
         self._find_backlogs(markers, ends)
         for topic, partitions in sources.items():
             if partitions:
+                is_result = topic in self._graph.result_topics
                 snapshots = {
-                    p: self._build_source_snapshot(p, markers[p], ends, topic) for p in partitions
+                    p: self._build_source_snapshot(p, markers[p], ends[p], is_result=is_result)
+                    for p in partitions
                 }
                 known = self._sources.get(topic) or SourceWatermarks.initial()
                 polled = known.with_poll_result(snapshots, now_ms, age_ms, idle_timeout)
@@ -215,9 +217,9 @@ class UpstreamWatermarks:
         return [Partition(name, number) for name in names for number in range(counts[name])]
 
     def _build_source_snapshot(
-        self, partition: Partition, at: CommittedOffset, ends: Mapping[Partition, int], target: str
+        self, partition: Partition, at: CommittedOffset, end: int, *, is_result: bool
     ) -> SourcePartitionSnapshot:
-        """Return the offset and watermark of one partition that feeds the topic ``target``."""
+        """Return the offset and watermark of a source; ``is_result`` for a topic of results."""
         watermark_ms, topic = _marker_watermark_ms(at), partition.topic
         may_be_idle = topic not in self._graph.origins or (
             watermark_ms is None and self._never_had_source_records(topic)
@@ -225,11 +227,11 @@ class UpstreamWatermarks:
         is_read = (
             may_be_idle
             and at.offset is not None
-            and self.poller.skip_markers(partition, at.offset) >= ends[partition]
+            and self.poller.skip_markers(partition, at.offset) >= end
         )
-        has_due_left = target in self._graph.result_topics and _marker_has_unsent_results(at)
+        has_due_left = is_result and _marker_has_unsent_results(at)
         is_exempt = (
-            target in self._graph.result_topics
+            is_result
             or topic in self._graph.origins
             or topic in self._senders
             or topic in self._context.topology.idle_timeouts
@@ -262,7 +264,9 @@ class UpstreamWatermarks:
         if pending is None:
             return Progress()
         sort = self.sorted.get_state(partition, position)
-        if sort is None or not self._graph.order.has_event_time_keys(partition.topic):
+        if sort is None:
+            found = pending.progress_at(self.sorted.skip_markers(partition, position))
+        elif not self._graph.order.has_event_time_keys(partition.topic):
             found = self._get_progress_at(pending, partition, position)
         else:  # The watermark stays before the first record that waits to be processed.
             upstream_ms = pending.progress_at(sort.end).watermark_ms or 0

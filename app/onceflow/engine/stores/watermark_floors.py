@@ -7,8 +7,9 @@ watermark has passed them all.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec import structs
 
 from onceflow.decisions.event_time.watermarks import WatermarkState, max_ignoring_none
 from onceflow.engine.clients.old_partition_lookup import find_old_partition
@@ -76,7 +77,7 @@ class WatermarkFloors:
         number = find_old_partition(self._rescale, old.count, partition, key)
         if (old.count, number) not in self._floors_ms:
             inputs = {
-                each: replace(at, watermark_ms=old.inputs[each.topic][number].watermark_ms)
+                each: structs.replace(at, watermark_ms=old.inputs[each.topic][number].watermark_ms)
                 for each, at in self._current.inputs.items()
                 if each.topic in old.inputs
             }
