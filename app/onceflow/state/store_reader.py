@@ -75,6 +75,11 @@ class StoreReader:
     def is_open(self) -> bool:
         return self._database.is_open
 
+    @property
+    def version(self) -> int:
+        """A number that changes with every write, so that a reader can reuse earlier results."""
+        return self._database.writes_begun
+
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the committed value of ``key``, or None."""
         try:

@@ -13,7 +13,9 @@ from typing import Any, Protocol
 from onceflow.state.store_reader import StoreReader
 from onceflow.state.task_store import TaskStore
 
-_STAND_INS = ("/onceflow/testing/", "/bench/counts/")
+_STAND_INS = ("/onceflow/testing/", "/bench/counts/", "/kafka/backpressure.py")
+"""The consumer in memory checks for backpressure far more often than a worker does."""
+
 _WAITING = ("/asyncio/", "/selectors.py")
 """The calls of the event loop depend on how long other threads take, so they are not counted."""
 

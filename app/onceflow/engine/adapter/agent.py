@@ -103,6 +103,8 @@ _current_actor: ContextVar[ActorRef] = ContextVar("current_actor")
 class EmptyStateStoreStub:
     """A state store without entries, which backs in-memory tables in unit tests."""
 
+    version = 0
+
     def get(self, table: str, key: bytes) -> None:
         """Return None, because the store is empty."""
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
@@ -282,7 +282,7 @@ class TopicCreator:
         The count applies only to a topic that declares no count of its own.
         """
 
-    @property
+    @cached_property
     def plans(self) -> dict[str, TopicCreationPlan]:
         """Maps each topic that the app declares to the settings with which it is created."""
         return get_topic_plans(self._app)

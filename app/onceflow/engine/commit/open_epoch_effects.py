@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.worker_context import WorkerContext
@@ -125,11 +126,9 @@ class OpenEpoch:
         The estimate covers input records, sends, table writes, sink rows, and results of async I/O
         calls.
         """
-        changed_bytes = sum(
-            part.changed_bytes
-            for table in self.state_registry.list_tables()
-            for part in table.parts.values()
-        )
+        changed_bytes = 0
+        for table in self.state_registry.list_tables():  # This runs after every run of records.
+            changed_bytes += sum(map(attrgetter("changed_bytes"), table.parts.values()))
         rows_bytes = self.participants.rows.size_bytes
         given_bytes = self.intake.calls.delivered_bytes
         read_bytes = self.intake.size_bytes
@@ -219,7 +218,7 @@ class OpenEpoch:
         parts = [
             part for table in self.state_registry.list_tables() for part in table.parts.values()
         ]
-        rows = sum(len(part.dirty) for part in parts)
+        rows = sum([len(part.dirty) for part in parts])
         for source in (
             *self._get_writable_tables_and_aggregates(),
             *self.state_registry.table_joins,

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
-from weakref import WeakSet
 
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.observe.log_events import LogEvent
@@ -34,15 +33,11 @@ class ShortenedGraceWarner:
 
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
-        self._checked: WeakSet[Task] = WeakSet()
 
-    def check_once(
+    def check(
         self, task: Task, tables: Sequence[tuple[StateSource, ExpiringPartition]], flow: Dataflow
     ) -> None:
         """Report the task's tables whose stored entries may fire too late for other tables."""
-        if task in self._checked or not task.is_running:
-            return
-        self._checked.add(task)
         watermark_ms = max(each.watermark_ms or 0 for each in task.watermarks.inputs.values())
         for table, part in tables:
             owner = table.unmatched_join if isinstance(table, StoredTable) else None

@@ -7,11 +7,14 @@ only if the application uses event time, for example for windows with ``grace`` 
 The watermarks of the previous transaction decide which records are late. The new watermarks decide
 which windows close. Each table uses the watermark of the topics that feed it, according to
 `topology.dataflow_graph`.
+
+Tasks with the same input topics have the same tables, fed by the same topics. Each pass over the
+tasks looks that up once, and keeps nothing, so a change of the topology cannot be missed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from operator import attrgetter
@@ -62,6 +65,11 @@ if TYPE_CHECKING:
 
 _TableWatermarks = Mapping[FeedingTopics, int]
 
+TableAtWatermark = tuple[StateSource, "ExpiringPartition", int | None]
+"""An event-time table, its partition in a task, and the table's watermark there."""
+
+_get_topic = attrgetter("topic")
+
 _IDLE_COMMIT_INTERVAL_MS = 60_000
 """How often the watermarks of idle partitions are committed while windows are open.
 
@@ -90,6 +98,14 @@ class WatermarkStatus(NamedTuple):
     partition: Partition
     watermark_s: float | None
     waits_for: str
+
+
+class _FedTable(NamedTuple):
+    """An event-time table and its feeding topics. ``is_capped`` if more limits its watermark."""
+
+    table: StateSource
+    feeds: FeedingTopics
+    is_capped: bool
 
 
 @dataclass(slots=True)
@@ -186,15 +202,49 @@ class TaskWatermarks(EpochListener):
 
         The tables are in the order in which their callbacks run. Windowed aggregates come last.
         """
+        number, tables = task.id.number, self._list_tables(task.id.partition_count)
+        return [(table, table.parts[number]) for table in tables if number in table.parts]
+
+    def _list_tables(self, partition_count: int) -> list[StateSource]:
         tables = sorted(self._state.list_tables(), key=attrgetter("firing_rank"))
         sources: list[StateSource] = [*tables, *self._state.aggregates]
-        return [
-            (table, table.parts[task.id.number])
-            for table in sources
-            if table.follows_clock
-            and table.partition_count == task.id.partition_count
-            and task.id.number in table.parts
-        ]
+        return [e for e in sources if e.follows_clock and e.partition_count == partition_count]
+
+    def _map_fed_tables(self, tasks: Iterable[Task]) -> dict[Task, list[_FedTable]]:
+        """Return each task's `event_time_tables`, including any that are not yet open there."""
+        shared: dict[tuple[int, frozenset[str]], list[_FedTable]] = {}
+        found: dict[Task, list[_FedTable]] = {}
+        for task in tasks:
+            key = task.id.partition_count, frozenset(map(_get_topic, task.watermarks.inputs))
+            if key not in shared:
+                read = self._graph.flow.history_readers
+                is_shadow = self._context.upgrade.policy.is_shadow
+                shared[key] = [
+                    _FedTable(each, self.feeding_topics(each, task), is_shadow or each.name in read)
+                    for each in self._list_tables(task.id.partition_count)
+                ]
+            found[task] = shared[key]
+        return found
+
+    def iter_table_watermarks(
+        self, tasks: Iterable[Task]
+    ) -> Iterator[tuple[Task, list[TableAtWatermark]]]:
+        """Yield each task with its `event_time_tables` and their `compute_table_watermark_ms`.
+
+        The watermarks are the pending ones, if there are any. Do not await while iterating.
+        """
+        for task, tables in self._map_fed_tables(tasks).items():
+            watermarks = task.pending or task.watermarks
+            found: list[TableAtWatermark] = []
+            for table, feeds, is_capped in tables:
+                if (part := table.parts.get(task.id.number)) is None:
+                    continue
+                if is_capped:
+                    at_ms = self.compute_table_watermark_ms(table, task, watermarks)
+                elif (at_ms := watermarks.table_watermarks.get(feeds)) is None:
+                    at_ms = watermarks.table_watermark_ms(feeds)
+                found.append((table, part, at_ms))
+            yield task, found
 
     def feeding_topics(self, table: StateSource, task: Task) -> FeedingTopics:
         """Return the topics that update ``table``, among the input topics of ``task``.
@@ -202,7 +252,7 @@ class TaskWatermarks(EpochListener):
         If no such topic is known, return all input topics of the task. If a repartition topic has
         yet to join the task, return none, so that the table has no watermark until then.
         """
-        topics = frozenset([partition.topic for partition in task.watermarks.inputs])
+        topics = frozenset(map(_get_topic, task.watermarks.inputs))
         if self._graph.awaits_repartition(table, topics):
             return frozenset()
         return self._graph.get_topics_that_update_table(table) & topics or topics
@@ -476,18 +526,21 @@ class TaskWatermarks(EpochListener):
             [task.watermarks for task in timed], self._graph.get_topics_that_update_table
         )
         self._is_pending = True
-        for task in timed:
+        get_timeout, merges = cache(self._get_idle_timeout), self._graph.order.merges
+        for task, tables in self._map_fed_tables(timed).items():
             task.has_due_left, watermarks = False, task.watermarks
             if watermarks.inputs.keys() <= offsets.keys():
                 progress = {
-                    p: self._compute_partition_progress(p, at, offsets[p], limit_ms)
+                    p: self._compute_partition_progress(p, at, offsets[p], limit_ms, get_timeout)
                     for p, at in watermarks.inputs.items()
                 }
                 task.sender_limits_ms = {p: at.limit_ms for p, at in progress.items()}
-                self._hold_idle_inputs_for_merges(watermarks, progress)
-                tables = self.event_time_tables(task)
-                self._grace_warner.check_once(task, tables, self._graph.flow)
-                feeds = {self.feeding_topics(table, task) for table, _ in tables}
+                if merges:
+                    self._hold_idle_inputs_for_merges(watermarks, progress)
+                if task.is_running and not task.is_grace_checked:
+                    task.is_grace_checked = True
+                    self._grace_warner.check(task, self.event_time_tables(task), self._graph.flow)
+                feeds = {each.feeds for each in tables if task.id.number in each.table.parts}
                 after = watermarks
                 if self.recorded is not None:
                     after = replace(watermarks, table_watermarks=self.recorded(task.id, feeds))
@@ -497,18 +550,10 @@ class TaskWatermarks(EpochListener):
                         if at.latest_ms is not None
                     }
                 elif not self._context.is_event_time_frozen:
-                    after = watermarks.after_epoch(progress, now_ms, self._get_idle_timeout, feeds)
-                task.read = after = after.with_tables_advanced(task.punctuated)
-                dues = None if self.closing is None else self.due_time_range(task)
-                if self.closing is not None and dues is not None:
-                    # No further than to the last stored row: later runs continue from there.
-                    after = after.with_final_watermarks(
-                        {
-                            each: min(self.closing.get_watermark_limit_ms(each), dues.last_ms)
-                            for each in feeds
-                        }
-                    )
-                task.pending = after
+                    after = watermarks.after_epoch(progress, now_ms, get_timeout, feeds)
+                task.pending = task.read = after.with_tables_advanced(task.punctuated)
+                if self.closing is not None:
+                    self._advance_to_final_watermarks(task, feeds, self.closing)
         self._track_source_watermark_advance()
         self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
         self._held = self._find_tasks_held_for_active_version()
@@ -520,6 +565,15 @@ class TaskWatermarks(EpochListener):
             self._has_due_entries() or is_marked or self._is_idle_commit_due(now_ms, limit_ms)
         )
 
+    def _advance_to_final_watermarks(
+        self, task: Task, feeds: Iterable[FeedingTopics], closing: WindowClosingTargetWatermark
+    ) -> None:
+        # No further than to the last stored row: later runs continue from there.
+        if (dues := self.due_time_range(task)) is not None:
+            task.pending = task.read.with_final_watermarks(
+                {each: min(closing.get_watermark_limit_ms(each), dues.last_ms) for each in feeds}
+            )
+
     def _hold_idle_inputs_for_merges(
         self, watermarks: WatermarkState, progress: dict[Partition, Progress]
     ) -> None:
@@ -528,7 +582,7 @@ class TaskWatermarks(EpochListener):
         The other input may read what a callback writes, without feeding the callback's table.
         """
         merges, inputs = self._graph.order.merges, watermarks.inputs
-        for partition, own in [*progress.items()] if merges else ():
+        for partition, own in [*progress.items()]:
             peers = {Partition(e.topic, partition.number) for e in merges.get(partition.topic, ())}
             behind_ms = [
                 inputs[each].watermark_ms or 0
@@ -641,7 +695,12 @@ class TaskWatermarks(EpochListener):
         return DueTimeRange(min(each.first_ms for each in dues), max(each.last_ms for each in dues))
 
     def _compute_partition_progress(
-        self, partition: Partition, watermark: InputWatermark, position: int, limit_ms: int
+        self,
+        partition: Partition,
+        watermark: InputWatermark,
+        position: int,
+        limit_ms: int,
+        get_timeout: Callable[[str], PartitionIdleTimeout],
     ) -> Progress:
         at = self.progress.inputs[partition]
         latest_ms, future_count, first_ms = at.event_times.pop_event_time_summary(
@@ -669,7 +728,7 @@ class TaskWatermarks(EpochListener):
             None if first_ms is None else self.age_ms(first_ms),
             None if latest_ms is None else self.age_ms(latest_ms),
             self.upstream.watermark_limit_ms(
-                partition, position, self._get_idle_timeout(partition.topic), watermark.delay_ms
+                partition, position, get_timeout(partition.topic), watermark.delay_ms
             ),
             unconfirmed_ms=unconfirmed_ms,
             has_sender_backlog=partition.topic in self.upstream.backlogged_topics,
@@ -685,9 +744,8 @@ class TaskWatermarks(EpochListener):
         If so, a commit is needed. The check uses the watermarks that this commit would save. It
         ignores uncommitted writes, because they cause a commit anyway.
         """
-        for task in self.tasks_with_pending_watermarks():
-            for table, part in self.event_time_tables(task):
-                watermark_ms = self.pending_watermark_ms(table, task.id.number)
+        for _, tables in self.iter_table_watermarks(self.tasks_with_pending_watermarks()):
+            for _, part, watermark_ms in tables:
                 if part.has_due_rows(watermark_ms):
                     return True
                 self._searched.append((part, watermark_ms))
@@ -776,9 +834,8 @@ class TaskWatermarks(EpochListener):
             return
         self._adopt_pending_watermarks()
         rescale = self._context.rescale
-        for task in self.tasks_with_watermarks():
-            for table, part in self.event_time_tables(task):
-                at_ms = self.compute_table_watermark_ms(table, task, task.watermarks)
+        for task, tables in self.iter_table_watermarks(self.tasks_with_watermarks()):
+            for table, part, at_ms in tables:
                 part.set_watermark(at_ms)
                 if rescale is not None and rescale.old_times:
                     compute = partial(self.compute_table_watermark_ms, table, task)

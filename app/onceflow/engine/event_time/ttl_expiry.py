@@ -53,6 +53,9 @@ def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes
 
 def purge_expired_entries(part: TtlPartition, watermark_ms: int) -> int:
     """Delete the stored entries that have expired at a watermark, and return their number."""
+    if not (part.is_dirty or part.has_due_rows(watermark_ms)):
+        part.skip_search(watermark_ms)
+        return 0
     stored_keys, index_keys = _scan_due_entries(part, watermark_ms)
     horizon = part.horizon_key(watermark_ms)
     part.postponed += filter(horizon.__le__, index_keys)  # the rest of a partly due block

@@ -21,6 +21,9 @@ undoes both. A transaction closes a limited number of entries, and runs callback
 limited time. The remaining entries stay in the store, and come first in the next
 transactions.
 
+A task is searched only if one of its tables has uncommitted changes or a stored entry that
+is due. Otherwise none of its callbacks runs, and those of other tasks cannot write to it.
+
 Each task normally uses its own watermark. The exception is the end of a bounded run
 (``--until-end``), when all input has been read. Event time then advances in all tasks
 together. It advances in steps, so that a downstream window receives the results of
@@ -30,6 +33,7 @@ upstream windows before it closes. See
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from heapq import heapify, heappop, heapreplace
@@ -49,6 +53,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
     WindowOrTimerCallbackArgs,
 )
 from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.observe import metric_definitions
@@ -100,24 +105,47 @@ def _purge_ttl_tables(
     due: list[tuple[StoredTable, object, int | None]] = [
         (table, part, wall_ms) for table in wall_clock_tables for part in table.parts.values()
     ]
-    due += [
-        (table, part, watermarks.pending_watermark_ms(table, task.id.number))
-        for task in watermarks.tasks_with_pending_watermarks()
-        if not task.has_due_left
-        for table, part in watermarks.event_time_tables(task)
-        if isinstance(table, StoredTable) and table.kind.ttl_ms is not None
-    ]
+    if any(table.kind.ttl_ms is not None for table in callbacks.state.list_tables()):
+        tasks = [e for e in watermarks.tasks_with_pending_watermarks() if not e.has_due_left]
+        due += [
+            (table, part, watermark_ms)
+            for _, tables in watermarks.iter_table_watermarks(tasks)
+            for table, part, watermark_ms in tables
+            if isinstance(table, StoredTable)
+        ]
+    purged = Counter[str]()
     for table, part, watermark_ms in due:
         if isinstance(part, TtlPartition) and table.kind.due is None and watermark_ms is not None:
-            purged = purge_expired_entries(part, watermark_ms)
-            context.metrics.update(metric_definitions.WINDOWS_CLOSED, purged, table.name)
+            purged[table.name] += purge_expired_entries(part, watermark_ms)
+    for name, count in purged.items():
+        context.metrics.update(metric_definitions.WINDOWS_CLOSED, count, name)
+
+
+def _select_tasks_to_search(state: EventTimeStateView, watermarks: TaskWatermarks) -> list[Task]:
+    """Return the tasks in which an entry may be due, and skip the search in all others."""
+    closing = {table.name: table for table in state.list_tables() if table.kind.due is not None}
+    selected, tasks = list["Task"](), watermarks.tasks_with_pending_watermarks()
+    for task, tables in watermarks.iter_table_watermarks(tasks):
+        skipped: list[tuple[TablePartition, int]] = []
+        for table, _, watermark_ms in tables:
+            if watermark_ms is None or table.name not in closing:
+                continue
+            part = closing[table.name].parts[task.id.number]
+            if part.is_dirty or part.has_due_rows(watermark_ms):
+                selected.append(task)
+                break
+            skipped.append((part, watermark_ms))
+        else:
+            for part, watermark_ms in skipped:
+                part.skip_search(watermark_ms)
+    return selected
 
 
 async def _close_due_entries_of_all_tasks(
     callbacks: WindowAndTimerCallbackRunner, watermarks: TaskWatermarks
 ) -> None:
     called_before = callbacks.call_count
-    for task in watermarks.tasks_with_pending_watermarks():
+    for task in _select_tasks_to_search(callbacks.state, watermarks):
         if callbacks.call_count > called_before and callbacks.is_out_of_time:
             # Searching this task would take longer than closing its windows.
             task.has_due_left = True
@@ -200,13 +228,16 @@ async def _close_expired_windows(
 
 def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueEntryCollector]:
     """Return a collector of due windows and timers for each table of a stream task."""
+    if task.pending is None or watermarks.tasks.get(task.id) is not task:
+        return []  # The epoch or the task has ended while a callback ran.
+    [(_, tables)] = watermarks.iter_table_watermarks([task])
     # Windowed aggregates are left out, because they close their windows themselves.
     return [
         table.kind.due(table, part, watermark_ms)
-        for table, part in watermarks.event_time_tables(task)
+        for table, part, watermark_ms in tables
         if isinstance(table, StoredTable)
         and table.kind.due is not None
-        and (watermark_ms := watermarks.pending_watermark_ms(table, task.id.number)) is not None
+        and watermark_ms is not None
     ]
 
 

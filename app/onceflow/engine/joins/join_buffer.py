@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from itertools import repeat
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -438,7 +439,7 @@ class JoinBufferPartition(GraceWindowPartition):
     def changed_rows(self) -> PartitionRowChanges:
         """Return the join buffer's rows to which the current transaction has added records."""
         rows = PartitionRowChanges()
-        for segment in self.segments.values():
+        for segment in filter(attrgetter("changed"), self.segments.values()):
             # Each tail acts as the separator between the prefix and the bracket.
             rows.store_keys += map(bytes.join, segment.changed, repeat((segment.prefix, b"]")))
             rows.values += [pack_buffered_records(segment.rows[tail]) for tail in segment.changed]
@@ -460,7 +461,7 @@ class JoinBufferPartition(GraceWindowPartition):
     def on_commit(self) -> None:
         self._cached_bytes += self.changed_bytes
         super().on_commit()
-        for segment in self.segments.values():
+        for segment in filter(attrgetter("changed"), self.segments.values()):
             segment.changed.clear()
         if self._cached_bytes > _CACHE_BYTES_MAX:
             self.evict_cache()
@@ -497,7 +498,7 @@ class JoinBufferPartition(GraceWindowPartition):
         """
         name, horizon = self.codec.name, self.horizon_key(watermark_ms)
         found = {begin[:BOUNDS_BYTES] for begin in self.segments if begin < horizon}
-        first: bytes | None = self.expiry.floor
+        first = None if self.expiry.is_known_empty(horizon) else self.expiry.floor
         while first is not None and first < horizon:
             first = next(self.store.scan_keys(name, first or None, horizon), None)
             if first is not None:

@@ -25,6 +25,7 @@ class Task:
         store: the task's state store; None if no table has this partition count.
         is_running: whether the task processes records. False until its state is restored
             and its previous owner is fenced.
+        is_grace_checked: whether `ShortenedGraceWarner` has checked the task.
         applied_s: when changes were last written to the store, on the monotonic clock.
         watermarks: the watermarks after the last completed transaction.
         pending: the watermarks that will apply once the commit in progress succeeds; None
@@ -51,6 +52,7 @@ class Task:
     partitions: frozenset[Partition]
     store: TaskStore | None = None
     is_running: bool = False
+    is_grace_checked: bool = False
     applied_s: float = 0.0
     watermarks: WatermarkState = field(default_factory=WatermarkState)
     pending: WatermarkState | None = None

@@ -7,6 +7,10 @@ Each transaction deletes a limited number of the oldest entries, and later trans
 rest. This relies only on the key order, so it also works after a restart or on another worker. The
 changelog gets one tombstone per entry. The store gets one range delete, so that the next scan need
 not step over deleted entries.
+
+A commit does not read a store in which nothing has changed or become due. `ExpiryScanner` remembers
+the key range that it last found empty, together with the store's version. Every write changes that
+version, so no writer has to report a new entry.
 """
 
 from __future__ import annotations
@@ -42,6 +46,12 @@ class ExpiryTimeSource(Enum):
 
 TIME_SOURCES_BY_CLOCK = {"event": ExpiryTimeSource.TASK, "wall": ExpiryTimeSource.WALL}
 """Maps each value of the ``clock=`` and ``ttl_clock=`` options to its time source."""
+
+_LOOKAHEAD_MS = 10_000
+"""How far beyond the watermark an unchanged store is searched for its next due entry.
+
+A search without a bound would step over all cancelled timers.
+"""
 
 
 class ExpiringPartition:
@@ -100,14 +110,27 @@ class ExpiringPartition:
 
     def has_due_rows(self, watermark_ms: int | None) -> bool:
         """Return whether any stored entry is ready to expire or fire at a watermark."""
-        return self.expiry.has_rows_before(self.horizon_key(watermark_ms))
+        expiry, horizon = self.expiry, self._get_horizon(watermark_ms)
+        if watermark_ms is None or expiry.is_known_empty(horizon):
+            return False
+        return expiry.has_rows_before(horizon, self.horizon_key(watermark_ms + _LOOKAHEAD_MS))
+
+    def _get_horizon(self, watermark_ms: int | None) -> bytes:
+        known = self.expiry.last_horizon
+        if known is None or known[0] != watermark_ms:
+            known = self.expiry.last_horizon = watermark_ms, self.horizon_key(watermark_ms)
+        return known[1]
+
+    def skip_search(self, watermark_ms: int) -> None:
+        """Stand in for a transaction's search for due entries, if `has_due_rows` is false."""
+        self.expiry.advance_scan_start_on_commit(self._get_horizon(watermark_ms))
 
     def mark_nothing_due(self, watermark_ms: int | None) -> None:
         """Record that no entry expires or fires up to a watermark.
 
         Later expiry scans then skip that range of keys.
         """
-        self.expiry.skip_scans_to(self.horizon_key(watermark_ms))
+        self.expiry.skip_scans_to(self._get_horizon(watermark_ms))
 
 
 _RANGE_ROWS_MIN = 16
@@ -161,16 +184,20 @@ class ExpiryScanner:
             advances it.
         backlog: whether the last scan stopped at its limit, so that the next transaction must
             continue it.
+        last_horizon: the watermark that the partition last converted to a store key, and that key.
     """
 
-    __slots__ = ("_found_up_to", "backlog", "floor", "store", "table")
+    __slots__ = ("_empty", "_found_up_to", "backlog", "floor", "last_horizon", "store", "table")
 
     def __init__(self, store: TaskStore, table: str) -> None:
         self.store = store
         self.table = table
         self.floor = b""
         self.backlog = False
+        self.last_horizon: tuple[int | None, bytes] | None = None
         self._found_up_to = b""
+        self._empty = -1, b"", b""
+        """A version of the store, and a key range ``[start, stop)`` in which it has no entry."""
 
     def scan_expired(self, horizon: bytes) -> list[tuple[bytes, bytes]]:
         """Return the oldest expired entries as (store key, value) pairs, for the caller to delete.
@@ -185,7 +212,9 @@ class ExpiryScanner:
             self.backlog = False
             return []
         rows_max = EXPIRED_ROWS_PER_EPOCH
-        rows = list(islice(self.store.scan(self.table, self.floor or None, horizon), rows_max))
+        rows: list[tuple[bytes, bytes]] = []
+        if not self.is_known_empty(horizon):
+            rows += islice(self.store.scan(self.table, self.floor or None, horizon), rows_max)
         self.backlog = len(rows) == rows_max
         self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
         return rows
@@ -215,11 +244,26 @@ class ExpiryScanner:
             self._found_up_to = stored[-1] + b"\x00" if self.backlog else horizon
         return stored, keys
 
-    def has_rows_before(self, horizon: bytes) -> bool:
-        """Return whether the store has an entry whose key sorts before ``horizon``."""
-        if horizon <= self.floor:
+    def is_known_empty(self, horizon: bytes) -> bool:
+        """Return whether earlier reads show that a scan up to ``horizon`` would find nothing."""
+        version, start, stop = self._empty
+        return horizon <= self.floor or (
+            start <= self.floor and horizon <= stop and version == self.store.version
+        )
+
+    def has_rows_before(self, horizon: bytes, lookahead: bytes = b"") -> bool:
+        """Return whether the store has an entry whose key sorts before ``horizon``.
+
+        If the store is unchanged since the last call, the search extends to ``lookahead``, which
+        answers the next calls too.
+        """
+        if self.is_known_empty(horizon):
             return False
-        return next(self.store.scan(self.table, self.floor or None, horizon), None) is not None
+        version = self.store.version
+        stop = max(horizon, lookahead) if version == self._empty[0] else horizon
+        first = next(self.store.scan_keys(self.table, self.floor or None, stop), stop)
+        self._empty = version, self.floor, first
+        return first < horizon
 
     def skip_scans_to(self, horizon: bytes) -> None:
         """Make future scans skip the store keys below ``horizon``.

@@ -227,9 +227,9 @@ class DataflowGraph:
         ``feeds`` replaces the topics that update the table.
         """
         feeds = feeds or self.get_topics_that_update_table(table)
-        counts, count = self._topology.partition_counts, table.partition_count
-        if any(counts.get(each, count) == count for each in (feeds - topics) & self.origins.keys()):
-            return True
+        for each in (feeds - topics) & self.origins.keys():
+            if self._topology.partition_counts.get(each) in (None, table.partition_count):
+                return True
         return any(
             (name in self._topology.awaited_agents or self._find_names(name) & _REPARTITION_CALLS)
             and self.flow.get_inputs(AGENT + name) & self.flow.find_upstream_topics(feeds)

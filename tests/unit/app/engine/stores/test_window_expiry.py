@@ -9,6 +9,7 @@ def test_expiry_does_not_skip_rows_that_were_not_read_yet(monkeypatch):
 
     class Store:
         rows = (b"a", b"b", b"c")
+        version = 0
 
         def scan(self, _, start, stop):
             return ((key, b"") for key in self.rows if (start or b"") <= key < stop)
