@@ -213,6 +213,12 @@ class Settings(BaseModel):
     To disable early commits, set commit_early_ms equal to commit_interval_ms.
     """
 
+    gather_ms: Annotated[int, Field(ge=0, le=1_000)] = 100
+    """The longest time, in milliseconds, for which records wait to be processed together shortly
+    before a commit. This saves CPU time under a steady load. Use 0 if agents have urgent effects
+    outside of Kafka, such as messages to a WebSocket.
+    """
+
     commit_records: Annotated[int, Field(ge=1)] = 100_000
     """Number of input records after which an epoch commits before the commit interval has
     passed."""

@@ -12,7 +12,8 @@ from reference.markdown import page, paragraphs, table, with_code
 from reference.source import attribute_docs
 
 GROUPS = {
-    "Commits": "commit_interval_ms commit_interval_max_ms commit_early_ms commit_records "
+    "Commits": "commit_interval_ms commit_interval_max_ms commit_early_ms gather_ms "
+    "commit_records "
     "commit_bytes",
     "Error handling and timeouts": "on_error on_retries_exhausted retries_max retry_backoff_ms "
     "record_bound_s",

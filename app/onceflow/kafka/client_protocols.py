@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from onceflow.errors import OnceflowError
     from onceflow.ids import Partition
     from onceflow.kafka.backpressure import BackpressureState, InFlightRecordTracker
+    from onceflow.kafka.poll_timing import Gathering
     from onceflow.kafka.producer import TxnEndResult
     from onceflow.kafka.records import Headers, RecordRun
 
@@ -99,6 +100,8 @@ class PollThreadProtocol(Protocol):
     def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None: ...
 
     def request_room(self) -> None: ...
+
+    def gather(self, gathering: Gathering) -> None: ...
 
     def watch_positions(
         self, topics: frozenset[str], report: Callable[[Partition, int], None]

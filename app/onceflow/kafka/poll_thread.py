@@ -118,6 +118,7 @@ from onceflow.kafka.group_membership import (
     from_topic_partitions,
 )
 from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
+from onceflow.kafka.poll_timing import Gathering, PollTiming
 from onceflow.kafka.position_watch import Positions, PositionWatch
 from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partition
 from onceflow.observe.logs import with_current_log_keys
@@ -129,21 +130,6 @@ Rebalance callbacks run only during a poll, so the wait delays them by at most t
 interval. Each poll adds one record to the backlog. A full wait of ``HOLD_S`` therefore
 adds fifty records.
 """
-
-READ_PROOF_EXPECTED_S = 1.0
-"""How long the consumer keeps its poll timeout short after a strongly consistent query.
-
-For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
-poll would delay that commit, and more queries are likely to follow.
-"""
-
-READ_PROOF_IDLE_POLL_S = 0.002
-"""The consumer's short poll timeout while strongly consistent queries are expected.
-
-For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
-poll would delay that commit.
-"""
-
 
 _JOIN_S_MAX = 3.0
 """How long a stopping consumer waits for its group join to finish before it unsubscribes.
@@ -227,7 +213,7 @@ class PollThread:
         self._settings = {**config, "error_cb": self.connection}
         self._client_log = DisconnectTrackingLogger(self._settings)
         self._commands = PollCommandQueue()
-        self._last_probe_s = float("-inf")
+        self._timing = PollTiming(bounds, lambda: self._stopping or self._commands.has_pending)
         self._thread: Thread | None = None
         self._stopping = False
         self._last_iteration_s = env.monotonic()
@@ -236,7 +222,6 @@ class PollThread:
         self._generation: dict[Partition, int] = {}
         self._generations = count(1)
         self._watch: PositionWatch | None = None
-        self._room_requested_s = float("-inf")
         # From here on only the thread uses these.
         self.flow = BackpressureState.OPEN
         self.held_back: frozenset[Partition] = frozenset()
@@ -358,9 +343,13 @@ class PollThread:
 
     def request_room(self) -> None:
         """Say that the records in flight wait for unfetched ones, so polling must go on."""
-        self._room_requested_s = env.monotonic()
-        if self.flow is BackpressureState.HELD:
-            self._commands.wake.set()
+        self._timing.room_requested_s = env.monotonic()
+        self._commands.wake.set()
+
+    def gather(self, gathering: Gathering) -> None:
+        """Postpone the next poll. This replaces an earlier request."""
+        self._timing.gathering = gathering
+        self._commands.wake.set()
 
     def watch_positions(
         self, topics: frozenset[str], report: Callable[[Partition, int], None]
@@ -389,7 +378,7 @@ class PollThread:
         """
         # The poll thread now uses short timeouts for a while, to send further test offsets
         # promptly.
-        self._last_probe_s = env.monotonic()
+        self._timing.last_probe_s = env.monotonic()
 
         def commit_on_poll_thread(consumer: Consumer) -> None:
             # Kafka would attribute a commit with an instance id but no member id to another
@@ -451,7 +440,6 @@ class PollThread:
                 while not self._stopping:
                     with self._rejoin_on_error("consume"):
                         self._run_iteration(consumer)
-                        self._post_positions(consumer)
                     if self._needs_new_client or self._has_lost_all_brokers(consumer):
                         consumer = self._rejoin_with_new_client(consumer)
         except KafkaException as error:
@@ -565,12 +553,13 @@ class PollThread:
             case BackpressureState.OPEN if self.flight.is_full():
                 self.flow, self._held_since = BackpressureState.HELD, self._last_iteration_s
             case BackpressureState.OPEN:
-                self._deliver_messages(consumer, self._consume_messages(consumer))
+                self._poll(consumer)
             case BackpressureState.HELD:
                 self._wait_under_backpressure(consumer)
+                self._post_positions(consumer)
             case BackpressureState.PAUSED:
                 # Polling continues: other partitions are read, and rebalances are served.
-                self._deliver_messages(consumer, self._consume_messages(consumer))
+                self._poll(consumer)
                 if self.flight.is_below_resume_threshold():
                     self.flow = BackpressureState.OPEN
                     self._resume_congested_partitions(consumer, self.held_back)
@@ -604,7 +593,7 @@ class PollThread:
         if held_s > self._limits.hold_s:
             return True
         is_for_others = (
-            held_s > self._limits.hold_others_s or self._room_requested_s > self._held_since
+            held_s > self._limits.hold_others_s or self._timing.room_requested_s > self._held_since
         )
         return is_for_others and len(self._find_congested_partitions(self._position)) < len(
             self._position
@@ -626,22 +615,27 @@ class PollThread:
             consumer.pause(to_topic_partitions(crowding))
             self.held_back |= crowding
 
-    def _consume_messages(self, consumer: Consumer) -> list[Message]:
-        """Return the available messages; if there are none, wait briefly for some."""
+    def _poll(self, consumer: Consumer) -> None:
+        """Deliver the available messages; if there are none, wait briefly for some."""
+        gathering = self._timing.gathering
+        if (wait_s := self._timing.get_wait_s(gathering, env.monotonic())) > 0:
+            self._commands.wake.wait(wait_s)
+            self._commands.wake.clear()
+            return
         if due := self._rotation.rotate(consumer, self._position, self.held_back):
             self._fetch_from_positions(consumer, due)
         size = self.flight.limit_poll(self._limits.poll_records_max, self.flow, len(self._position))
         has_backlog = self.backlog is not None and self._deliver_backlog(consumer, self.backlog)
-        messages = consumer.consume(size, 0.0)
-        if not (messages or has_backlog):
-            # A command waits for this to end, and while nothing is started no record can come.
-            idle_s = self._limits.poll_idle_s if self._position else self._limits.poll_idle_s / 5
-            if self._last_iteration_s - self._last_probe_s < READ_PROOF_EXPECTED_S:
-                idle_s = min(idle_s, READ_PROOF_IDLE_POLL_S)
-            messages = consumer.consume(1, idle_s)
-            if messages and size > 1:
-                messages += consumer.consume(size - 1, self._limits.poll_linger_s)
-        return messages
+        timing, messages = self._timing, consumer.consume(size, 0.0)
+        is_ended = timing.try_end(gathering)
+        if not (messages or has_backlog or is_ended):
+            messages = timing.await_messages(consumer, size, is_started=bool(self._position))
+        if was_gathered := is_ended and 0 < len(messages) < size:
+            timing.pause_after(gathering)
+        self._deliver_messages(consumer, messages)
+        self._post_positions(consumer)
+        if is_ended and gathering.on_ended is not None:
+            self._post_to_loop(gathering.on_ended, was_gathered)
 
     def _deliver_backlog(self, consumer: Consumer, backlog: BacklogReader) -> bool:
         """Deliver records at negative offsets, and return whether any partition waits for them."""
@@ -666,6 +660,7 @@ class PollThread:
     def _deliver_messages(self, consumer: Consumer, messages: list[Message]) -> None:
         if not messages:
             return
+        self._timing.last_message_s = self._last_iteration_s
         batch = split_by_partition(messages)
         for message in batch.errors:
             self._handle_error_message(consumer, message)

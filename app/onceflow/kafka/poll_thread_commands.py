@@ -40,6 +40,10 @@ class PollCommandQueue:
         self._waiting: deque[PollCommand] = deque()
         self._has_ended = False
 
+    @property
+    def has_pending(self) -> bool:
+        return bool(self._waiting)
+
     def submit(self, act: Callable[[Consumer], None], operation: str) -> PollCommand:
         """Queue the call ``act(consumer)`` for the poll thread, and return a command to wait on.
 

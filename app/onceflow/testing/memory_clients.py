@@ -43,6 +43,7 @@ from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport
 from onceflow.kafka.idempotent_producer import DeliveryReport
 from onceflow.kafka.partitioner import partition_for
+from onceflow.kafka.poll_timing import Gathering
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.kafka.records import Headers, RecordRun
 
@@ -734,6 +735,11 @@ class MemoryConsumer:
 
     def request_room(self) -> None:
         """Do nothing: a partition without records in flight is always read."""
+
+    def gather(self, gathering: Gathering) -> None:
+        """End the gathering at once: a test has no live traffic."""
+        if gathering.on_ended is not None:
+            gathering.on_ended(False)
 
     def watch_positions(self, topics: object, report: object) -> None:
         """Do nothing: the log has no transaction markers, so its records show every position."""

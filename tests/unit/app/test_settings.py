@@ -53,6 +53,7 @@ def test_defaults_are_those_of_the_design():
         "commit_interval_ms": 100,
         "commit_interval_max_ms": 2_000,
         "commit_early_ms": 20,
+        "gather_ms": 100,
         "commit_records": 100_000,
         "commit_bytes": 64 * 1024 * 1024,
         "on_error": OnError.RETRY,

@@ -212,6 +212,7 @@ class App(faust.App):
         commit_interval_ms: int = 100,
         commit_interval_max_ms: int = 2_000,
         commit_early_ms: int = 20,
+        gather_ms: int = 100,
         commit_records: int = 100_000,
         commit_bytes: int | str = "64MiB",
         on_error: ErrorPolicy = "retry",

@@ -24,6 +24,7 @@ from onceflow.decisions.commit.offset_tracking import TransactionPurpose
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.commit.group_membership import enforce_revocation_timeouts
+from onceflow.engine.commit.record_gathering import RecordGatherer
 from onceflow.engine.event_time.window_closing import get_wall_clock_timers
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.execution.record_delivery_pausing import set_attempt_id
@@ -135,6 +136,7 @@ class EpochDriver:
         longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
         early_s = settings.commit_early_ms / 1000
         self.pacer = CommitPacer(settings.commit_interval_ms / 1000, longest_s, early_s)
+        self._gatherer = RecordGatherer(self.intake, self.sender, self._wait_for_reader_progress)
         self._loop_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -373,10 +375,19 @@ class EpochDriver:
                 continue
             self.context.health.record_heartbeat(HeartbeatSource.LOOP)
             if inbox.is_open:
+                is_gathering = self._gatherer.try_begin()
                 inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
                 await inbox.settled.wait()
+                if is_gathering:
+                    await self._gatherer.finish(now_s, self._get_earliest_commit_time())
             else:
                 await self._wait_for_reader_progress(interval_s)
+
+    def _get_earliest_commit_time(self) -> float:
+        if self._has_only_windows_or_timers_due():
+            return self.opened_s
+        due_s = self.pacer.next_commit_time(self.closed_s, self.opened_s, is_behind=False)
+        return min(due_s, self.pacer.earliest_idle_commit_time_s)
 
     def _is_ready_for_early_commit(self) -> bool:
         """Return whether the transaction has work to commit, and no records are waiting."""

@@ -18,13 +18,14 @@ class UnacknowledgedSends:
 
     def __init__(self) -> None:
         self._topics: dict[asyncio.Future[Any], str] = {}
+        self.was_used = False
 
     def __bool__(self) -> bool:
         return bool(self._topics)
 
     def add(self, topic: str, sent: asyncio.Future[Any]) -> None:
         """Track a send until the broker acknowledges it, or the program learns that it failed."""
-        self._topics[sent] = topic
+        self._topics[sent], self.was_used = topic, True
         sent.add_done_callback(self._forget_unless_lost)
 
     def _forget_unless_lost(self, sent: asyncio.Future[Any]) -> None:
