@@ -13,9 +13,10 @@ The worker may respond if the marker names this worker, the partition is not mar
 released, and the state store already contains the marker's transaction. This check is
 enough, for three reasons:
 
-- Each commit replaces the marker within its transaction. So the fetch sees every commit
-  that completed before the query. If Kafka is still completing a commit, the fetch waits
-  for it. An unstable read could miss that commit.
+- Each full commit, such as another worker's claim, replaces the marker. So the fetch sees
+  every such commit that completed before the query. If Kafka is still completing one, the
+  fetch waits for it. A partial commit (`decisions.commit.offset_selection`) may change the
+  task's state but not this marker, so the worker also waits for its own that is in progress.
 - The store contains not only the marker's transaction, but also all earlier commits. When
   the worker took over, it fenced the previous owners and then restored their changelog
   records.
@@ -125,7 +126,10 @@ class PartitionOwnershipStatus(Enum):
 
 
 def evaluate_partition_ownership(
-    marker: CommitMarker | None, own: Incarnation, current_epoch: CommitEpoch
+    marker: CommitMarker | None,
+    own: Incarnation,
+    current_epoch: CommitEpoch,
+    partial_epoch: CommitEpoch | None = None,
 ) -> PartitionOwnershipStatus:
     """Determine whether this worker still owns a partition, in order to answer a query.
 
@@ -136,6 +140,7 @@ def evaluate_partition_ownership(
         current_epoch: The number of the worker's latest transaction. This transaction may be
             committed in Kafka but not yet applied to the state store. All earlier commits have
             been applied.
+        partial_epoch: The worker's last partial commit that had begun when the marker was read.
     """
     if marker is None or marker.released is not PartitionReleaseState.HELD:
         return PartitionOwnershipStatus.UNOWNED
@@ -143,7 +148,7 @@ def evaluate_partition_ownership(
         return PartitionOwnershipStatus.OTHER_OWNER
     return (
         PartitionOwnershipStatus.UNAPPLIED
-        if marker.is_written_by(own, current_epoch)
+        if partial_epoch == current_epoch or marker.is_written_by(own, current_epoch)
         else PartitionOwnershipStatus.OURS
     )
 

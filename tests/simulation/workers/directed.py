@@ -52,7 +52,9 @@ _RECOVERY_POINTS = (CrashPoint.AFTER_FENCE, CrashPoint.AFTER_RAISE, CrashPoint.B
 class Script:
     """A program that copies numbers to a table, a topic and a sink, and steps to disturb it."""
 
-    def __init__(self, simulation: Simulation, partitions: int = 1) -> None:
+    def __init__(
+        self, simulation: Simulation, partitions: int = 1, *, has_sink: bool = True
+    ) -> None:
         self.simulation = simulation
         self.network: Network = simulation.kafka.network
         self.database = SimulatedDatabase(simulation.scheduler)
@@ -62,7 +64,7 @@ class Script:
         self._sinks: list[SimulatedTwoPhaseSink] = []
         for topic in ("a", "out"):
             simulation.kafka.create_topic(topic, partitions)
-        ProtocolChecker(simulation, self.database).start()
+        ProtocolChecker(simulation, self.database if has_sink else None).start()
 
     def _make_app(self) -> Any:
         app = onceflow.App(

@@ -4,6 +4,7 @@ from simulation.workers import directed
 from simulation.workers.directed_batches import BATCH_SCENARIOS
 from simulation.workers.directed_growth import GROWTH_SCENARIOS
 from simulation.workers.directed_key_order import KEY_ORDER_SCENARIOS
+from simulation.workers.directed_partial_commits import PARTIAL_COMMIT_SCENARIOS
 from simulation.workers.directed_progress import PROGRESS_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_slow_readers import SLOW_READER_SCENARIOS
@@ -20,6 +21,7 @@ SCENARIOS = {
     **SUBSCRIPTION_SCENARIOS,
     **SLOW_READER_SCENARIOS,
     **WAIT_SCENARIOS,
+    **PARTIAL_COMMIT_SCENARIOS,
     **PROGRESS_SCENARIOS,
     **KEY_ORDER_SCENARIOS,
 }

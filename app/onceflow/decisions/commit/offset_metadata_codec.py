@@ -1,9 +1,9 @@
 """Defines commit markers and the offset backup. Both are written when offsets are committed.
 
 **A commit marker** is the metadata of a committed Kafka offset. It identifies the worker instance
-and the transaction (epoch) that committed the offset. Every transaction writes a marker for each
-partition that the worker owns. Kafka stores all these markers, so the format is compact and limited
-in size.
+and the transaction (epoch) that committed the offset. `offset_selection` decides for which
+partitions a transaction writes one. Kafka stores all these markers, so the format is compact and
+limited in size.
 
 The format is versioned, and parsing is strict. Unknown metadata comes from another program or a
 newer onceflow, so resuming from its offset would be unsafe.
@@ -124,7 +124,7 @@ class CommitMarker:
     commit_epoch: CommitEpoch
     """The number of the epoch (transaction) that committed the offset.
 
-    A worker writes the same number for all of its partitions.
+    The worker may have committed later epochs that did not change this partition.
     """
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
     """The number of the worker's last committed transaction that wrote to two-phase sinks.
@@ -156,7 +156,7 @@ class CommitMarker:
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
         """Return whether the given worker instance and transaction committed this metadata.
 
-        ``commit_epoch`` must be the number of the current or the last committed transaction.
+        ``commit_epoch`` must be the number of a recent transaction.
         Metadata that includes a watermark stores this number only modulo 500,000, so an older
         number could match by accident.
         """

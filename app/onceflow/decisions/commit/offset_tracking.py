@@ -1,8 +1,8 @@
 """Computes the offsets and offset metadata (commit markers) that a transaction commits.
 
 The module checks that offsets never decrease (INV-EPOCH-2). It also checks that each transaction
-has an offset for every partition of the worker (INV-EPOCH-5). If a commit's outcome is unknown, the
-module determines the outcome from the commit markers.
+has a position for every partition of the worker (INV-EPOCH-5); `offset_selection` decides which of
+them are written. If a commit's outcome is unknown, the module determines it from the markers.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, is_explici
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import (
+        EpochOutputsProduced,
         PartitionStartPosition,
         RecordsDrained,
     )
@@ -85,7 +86,7 @@ class PendingTransaction:
     kind: TransactionPurpose
     commit_epoch: CommitEpoch
     positions: Mapping[Partition, OwnedPartitionPosition]
-    """The offset and metadata to commit for each partition of this worker. Never empty."""
+    """The offset and metadata of each partition of this worker after the commit. Never empty."""
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
     """The number of the latest transaction that wrote to two-phase sinks.
 
@@ -102,23 +103,32 @@ class PendingTransaction:
     The value is UNFINISHED if the two-phase sinks still have to commit, and RELEASED otherwise. It
     is not used for partitions that the worker keeps.
     """
+    new_sort_states: frozenset[Partition] = frozenset()
+    """The partitions whose sort state has changed. The engine adds it to their markers."""
+    omitted: frozenset[Partition] = frozenset()
+    """The unchanged partitions whose offsets the transaction does not write."""
+
+    @property
+    def written(self) -> Mapping[Partition, OwnedPartitionPosition]:
+        """The positions that the transaction writes to Kafka."""
+        return {p: at for p, at in self.positions.items() if p not in self.omitted}
 
     def check_includes_partitions(self, claimed: AbstractSet[Partition]) -> None:
-        """Check that the transaction commits an offset for every partition of this worker."""
+        """Check that the transaction has a position for every partition of this worker."""
         invariant(
             self.positions.keys() >= claimed,
-            "INV-EPOCH-5: every transaction must include every claimed partition",
+            "INV-EPOCH-5: every transaction must account for every claimed partition",
             claimed=claimed,
             positions=self.positions,
         )
 
-    def with_watermarks(
-        self, watermarks: Mapping[Partition, MarkerWatermark]
-    ) -> PendingTransaction:
-        """Return a copy of this transaction that also commits the given partition watermarks."""
+    def with_progress(self, sealed: EpochOutputsProduced) -> PendingTransaction:
+        """Return a copy of this transaction with the epoch's watermarks and new sort states."""
         positions = dict(self.positions)
-        for partition, watermark in watermarks.items():
+        for partition, watermark in sealed.watermarks.items():
             last = positions[partition].watermark
+            if watermark == last:
+                continue
             invariant(
                 last is None or watermark.clock_ms >= last.clock_ms,
                 "INV-CLOCK-3: a committed watermark must never decrease",
@@ -127,7 +137,7 @@ class PendingTransaction:
                 sealed=watermark,
             )
             positions[partition] = replace(positions[partition], watermark=watermark)
-        return replace(self, positions=positions)
+        return replace(self, positions=positions, new_sort_states=sealed.new_sort_states)
 
 
 def build_first_commit_positions(
@@ -168,16 +178,15 @@ def advance_positions(
     invariant(
         committed.keys() == drained.offsets.keys(),
         "INV-EPOCH-5: an epoch must have offsets for exactly the claimed partitions",
-        claimed=set(committed),
-        drained=set(drained.offsets),
+        claimed=committed.keys(),
+        drained=drained.offsets.keys(),
     )
-    positions: dict[Partition, OwnedPartitionPosition] = {}
+    positions = dict(committed)
     for partition, last in committed.items():
         offset = drained.offsets[partition]
         has_survived = was_aborted and last.is_attempt_recorded
         is_same = offset == last.offset and partition not in isolating and not has_survived
         if is_same and not drained.is_backup_due:
-            positions[partition] = last
             continue
         invariant(
             offset >= last.offset,
@@ -235,12 +244,20 @@ def reset_attempt_counts(
     }
 
 
+def has_new_final_backup(
+    positions: Mapping[Partition, OwnedPartitionPosition],
+    committed: Mapping[Partition, OwnedPartitionPosition],
+) -> bool:
+    """Return whether committing ``positions`` writes a final record to the offset backup."""
+    return any(at != committed.get(p) for p, at in positions.items() if at.backup.is_last)
+
+
 def build_commit_offsets(
     pending: PendingTransaction,
     own: Incarnation,
     committed: Mapping[Partition, OwnedPartitionPosition],
 ) -> dict[Partition, PositionToCommit]:
-    """Return the offset and encoded metadata to commit for each partition of ``pending``.
+    """Return the offset and encoded metadata of each partition that ``pending`` writes.
 
     ``own`` is this worker's instance id. ``committed`` holds the offsets and metadata of the
     previous commit.
@@ -248,21 +265,20 @@ def build_commit_offsets(
     Offsets are also copied to the offset backup topic, but not at every commit. If a
     partition's copy is due, its entry in the result includes the backup to write.
     """
+    written = pending.written
     invariant(
-        pending.positions
-        and all(is_explicit_offset(at.offset) for at in pending.positions.values()),
+        written and all(is_explicit_offset(at.offset) for at in written.values()),
         "INV-EPOCH-5: every transaction must have at least one explicit offset, and none may be "
         "a placeholder",
         positions=pending.positions,
     )
-    final = {p: at for p, at in pending.positions.items() if at.backup.is_last}
     invariant(
-        all(at.backup.offset == at.offset for at in final.values()),
+        all(at.backup.offset == at.offset for at in written.values() if at.backup.is_last),
         "INV-KEPT-1: a final offset in the offset backup must equal the committed offset",
         positions=pending.positions,
     )
     # If one backup becomes final, write all: a final backup needs the latest marker.
-    becomes_final = any(at != committed.get(partition) for partition, at in final.items())
+    becomes_final = has_new_final_backup(written, committed)
     return {
         partition: PositionToCommit(
             at.offset,
@@ -277,7 +293,7 @@ def build_commit_offsets(
             ).encode(),
             at.backup if becomes_final or at.backup is not committed[partition].backup else None,
         )
-        for partition, at in pending.positions.items()
+        for partition, at in written.items()
     }
 
 
@@ -289,6 +305,8 @@ class TransactionVerdict(StrEnum):
 
     COMMITTED = "committed"
     NOT_COMMITTED = "not_committed"
+    UNKNOWN = "unknown"
+    """The worker has lost all partitions whose offsets the transaction wrote."""
     FENCED = "fenced"
     """Another worker instance has committed an offset for one of this worker's partitions."""
     FOREIGN_CHANGE = "foreign_change"
@@ -342,7 +360,7 @@ def determine_commit_outcome(
     markers: Mapping[Partition, CommittedOffset],
     pending: PendingTransaction | None,
     committed: Mapping[Partition, OwnedPartitionPosition],
-    identity: tuple[Incarnation, CommitEpoch],
+    identity: tuple[Incarnation, Mapping[Partition, CommitEpoch]],
 ) -> TransactionOutcomeEvidence:
     """Determine whether a Kafka transaction committed, after its outcome was lost.
 
@@ -357,19 +375,23 @@ def determine_commit_outcome(
         markers: the committed offsets and their metadata, as Kafka has them now.
         pending: the transaction whose outcome is unknown, if there is one.
         committed: the offsets of this worker's last known commit.
-        identity: this worker's instance id, and the transaction number of that last commit.
+        identity: this worker's instance id, and the last known commit that wrote each partition.
     """
-    own, last_epoch = identity
+    own, last_epochs = identity
+    verdict, unchanged = TransactionVerdict.NOT_COMMITTED, frozenset(committed)
     if pending is not None:
         names = {
             partition: _matches_own_commit(
                 found, own, pending.commit_epoch, pending.positions[partition]
             )
             for partition, found in markers.items()
+            if partition not in pending.omitted
         }
-        if names and all(names.values()):
-            return TransactionOutcomeEvidence(TransactionVerdict.COMMITTED)
-        if any(names.values()):
+        if not names:
+            verdict = TransactionVerdict.UNKNOWN
+        elif all(names.values()):
+            verdict, unchanged = TransactionVerdict.COMMITTED, pending.omitted
+        elif any(names.values()):
             # A transaction commits all its offsets or none: the others are from later writers.
             return _classify_changed_offsets(
                 {p: markers[p] for p, named in names.items() if not named}, own
@@ -377,13 +399,11 @@ def determine_commit_outcome(
     changed = {
         partition: found
         for partition, found in markers.items()
-        if partition in committed
-        and not _matches_own_commit(found, own, last_epoch, committed[partition])
+        if partition in unchanged
+        and not _matches_own_commit(found, own, last_epochs[partition], committed[partition])
     }
     return (
-        _classify_changed_offsets(changed, own)
-        if changed
-        else TransactionOutcomeEvidence(TransactionVerdict.NOT_COMMITTED)
+        _classify_changed_offsets(changed, own) if changed else TransactionOutcomeEvidence(verdict)
     )
 
 

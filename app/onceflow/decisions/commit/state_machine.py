@@ -61,6 +61,7 @@ from onceflow.decisions.commit.epoch_states import (
     EpochState,
     is_stale_event,
 )
+from onceflow.decisions.commit.offset_selection import OffsetSelector
 from onceflow.decisions.commit.offset_tracking import (
     OwnedPartitionPosition,
     PendingTransaction,
@@ -125,8 +126,9 @@ class CommitStateMachine:
 
         Invariant (INV-EPOCH-2): offsets only grow.
         """
-        self._committed_epoch = CommitEpoch(0)
-        """The number of the last committed epoch. It is updated together with ``_claimed``."""
+        self.committed_offsets: Mapping[Partition, Offset] = {}
+        """The offsets of ``_claimed``. A change replaces the mapping, so callers may keep it."""
+        self._selector: Final = OffsetSelector(has_two_phase_sinks=bool(participants))
         self._membership = 0
         """Identifies the consumer group metadata that the worker sends with its offset commits.
 
@@ -180,11 +182,6 @@ class CommitStateMachine:
 
         Invariant: its phase is PREPARE_SENT only during a Kafka transaction.
         """
-
-    @property
-    def committed_offsets(self) -> dict[Partition, Offset]:
-        """The committed offset of every partition that this worker owns."""
-        return {partition: at.offset for partition, at in self._claimed.items()}
 
     @property
     def deferred(self) -> frozenset[Partition]:
@@ -461,6 +458,7 @@ class CommitStateMachine:
             return []
         for partition in gone:
             self.branch.on_partition_handed_over(self._claimed.pop(partition).released)
+        self.committed_offsets = {p: at.offset for p, at in self._claimed.items()}
         self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
         return [fx.DropLostPartitions(gone, self.attempt_id)]
 
@@ -468,6 +466,7 @@ class CommitStateMachine:
         after_s = self._backoff.take_delay()
         if self._requests.membership is not None:
             self._membership, self._requests.membership = self._requests.membership, None
+            self._selector.request_full_commit()
             self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
         effects: list[EpochEffect] = []
         if self.is_rewind_due and self._claimed:
@@ -540,6 +539,8 @@ class CommitStateMachine:
         return [fx.PauseAndDrainRecords()]
 
     def _on_records_drained(self, event: ev.RecordsDrained) -> list[EpochEffect]:
+        if event.is_backup_due or event.needs_all_offsets:
+            self._selector.request_full_commit()
         positions = advance_positions(
             self._claimed, event, self._isolating, was_aborted=self._was_aborted
         )
@@ -552,7 +553,7 @@ class CommitStateMachine:
         return [fx.ProduceEpochOutputs(self.commit_epoch)]
 
     def _on_epoch_outputs_produced(self, event: ev.EpochOutputsProduced) -> list[EpochEffect]:
-        self._pending = self._pending and self._pending.with_watermarks(event.watermarks)
+        self._pending = self._pending and self._pending.with_progress(event)
         if event.rows is ev.SinkRowPresence.NONE:
             return self._commit_records()
         if self.branch.is_pending:
@@ -586,8 +587,10 @@ class CommitStateMachine:
             lost=self._requests.lost,
         )
         k = self.branch.commit_marker_fields
-        self._pending = PendingTransaction(kind, self.commit_epoch, positions, *k)
-        self._pending.check_includes_partitions(self._claimed.keys())
+        sorts = self._pending.new_sort_states if self._pending else frozenset[Partition]()
+        pending = PendingTransaction(kind, self.commit_epoch, positions, *k, sorts)
+        pending.check_includes_partitions(self._claimed.keys())
+        self._pending = self._selector.omit_unchanged(pending, self._claimed)
         self.state = (
             EpochState.CLAIMING if kind is TransactionPurpose.CLAIM else EpochState.DECIDING
         )
@@ -614,7 +617,8 @@ class CommitStateMachine:
             return []
         joined = pending.positions.keys() - self._claimed.keys()
         self._claimed = dict(pending.positions)
-        self._committed_epoch = pending.commit_epoch
+        self.committed_offsets = {p: at.offset for p, at in self._claimed.items()}
+        self._selector.on_committed(pending)
         self._is_txn_open = False
         self._backoff.on_commit()
         if pending.kind is TransactionPurpose.RECORDS:
@@ -747,6 +751,7 @@ class CommitStateMachine:
         kind = TransactionPurpose.RECORDS if self._pending is None else self._pending.kind
         self._pending = None
         self.branch.drop()
+        self._selector.request_full_commit()
         self._was_aborted = True
         self._isolating.clear()
         self._backoff.count_abort()
@@ -770,6 +775,7 @@ class CommitStateMachine:
 
     def _replace_producer(self) -> list[EpochEffect]:
         self._is_txn_open = False
+        self._selector.request_full_commit()
         self.state = EpochState.RESOLVING
         return [fx.ReplaceProducer()]
 
@@ -811,7 +817,7 @@ class CommitStateMachine:
         if not ours:
             return self._skip_commit_outcome_check()
         proof = determine_commit_outcome(
-            ours, self._pending, self._claimed, (self._own, self._committed_epoch)
+            ours, self._pending, self._claimed, (self._own, self._selector.marker_epochs)
         )
         match proof.verdict:
             case TransactionVerdict.COMMITTED:
@@ -824,6 +830,9 @@ class CommitStateMachine:
                     else []
                 )
                 return [*effects, *self._apply_pending_requests()]
+            case TransactionVerdict.UNKNOWN:
+                self._requests.schedule_repeated_takeover(self._claimed.keys())
+                return self._skip_commit_outcome_check()
             case TransactionVerdict.FENCED:
                 self._on_fenced()
                 return [fx.LogWorkerFenced(proof.explain()), *self._skip_commit_outcome_check()]

@@ -145,7 +145,7 @@ class PositionToCommit(Struct, frozen=True):
 class CommitTransaction(EpochScopedEffect, frozen=True):
     """Asks the engine to commit the Kafka transaction, together with the given offsets.
 
-    The engine sends the offsets and metadata of *all* partitions that the worker owns. It then
+    The engine sends the offsets and metadata that `offset_selection` has selected. It then
     flushes the producer, and commits. If a step fails, the remaining steps are skipped. The offsets
     go first, so that their requests overlap with the sending of the records. Neither offsets nor
     records are visible before the commit.
@@ -192,7 +192,7 @@ class AbortedSendAction(StrEnum):
     UNKNOWN = "unknown"
     """Fail the futures of the sends, because it is unknown whether they were committed.
 
-    The worker cannot find out, because it has lost all its partitions.
+    The worker cannot find out, because it has lost all partitions that the commit wrote.
     """
 
 

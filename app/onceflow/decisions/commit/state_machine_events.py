@@ -253,11 +253,13 @@ class RecordsDrained(EpochScopedEvent, frozen=True):
             can be true even if no offset advanced.
         is_backup_due: whether it is time to copy the offsets to the offset backup topic (see
             ``offset_metadata_codec``).
+        needs_all_offsets: whether the next commit must also write the unchanged offsets.
     """
 
     offsets: Mapping[Partition, Offset]
     has_effects: bool
     is_backup_due: bool = False
+    needs_all_offsets: bool = False
 
 
 class DrainTimedOut(EpochScopedEvent, frozen=True):
@@ -294,13 +296,15 @@ class EpochOutputsProduced(EpochScopedEvent, frozen=True):
 
     Most output is produced while records are processed. This event covers the output that
     waits until the commit: changelog records, and results that are emitted once per commit.
-    ``watermarks`` holds the current watermark of each partition that has one.
+    ``watermarks`` holds the current watermark of each partition that has one; the others keep
+    theirs. ``new_sort_states`` holds the partitions whose sort state has changed.
     """
 
     rows: SinkRowPresence = SinkRowPresence.NONE
     watermarks: Mapping[Partition, MarkerWatermark] = field(
         default_factory=dict["Partition", "MarkerWatermark"]
     )
+    new_sort_states: frozenset[Partition] = frozenset()
 
 
 class SinkTxnPrepared(EpochScopedEvent, frozen=True):

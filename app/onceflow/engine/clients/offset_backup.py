@@ -69,7 +69,7 @@ two intervals without input, all of the worker's offsets have a final backup.
 """
 
 OFFSETS_RENEWED_S = 3_600.0
-"""A worker commits all its offsets again if it has not committed for this many seconds.
+"""A worker commits all its offsets again if it has not done so for this many seconds.
 
 This keeps the offsets from expiring. Under Kafka's ``consumer`` group protocol, an
 offset's age counts from its last commit. Without renewal, the offsets of a long-idle
@@ -267,8 +267,12 @@ class OffsetBackup:
         return is_due
 
     def request_offset_recommit(self) -> None:
-        """Make the next epoch commit its offsets, even if they are unchanged."""
+        """Make the next epoch commit all its offsets, even if they are unchanged."""
         self._renewed_s = float("-inf")
+
+    def mark_offsets_renewed(self) -> None:
+        """Note that a transaction is committing the offsets of all owned partitions."""
+        self._renewed_s = env.monotonic()
 
     def is_offset_recommit_due(self) -> bool:
         """Return whether to commit unchanged offsets again, so that Kafka does not expire them."""
@@ -293,7 +297,6 @@ class OffsetBackup:
             held_of: A function that returns the event time that a watermark has yet to reach.
             since_of: A function that returns since when a partition has been at an offset.
         """
-        self._renewed_s = env.monotonic()
         if not self.is_enabled:
             return
         yield from self.build_checkpoint_records(

@@ -113,6 +113,8 @@ class KafkaTransactionRunner:
     def __post_init__(self) -> None:
         self.phases: dict[str, float] = {}
         self.begun = CommitEpoch(0)
+        self.last_partial: CommitEpoch | None = None
+        """The last transaction that began to commit without the offsets of some partitions."""
         self._is_reported = False
         self._sink_records: list[tuple[bytes, bytes | None]] = []
 
@@ -169,7 +171,9 @@ class KafkaTransactionRunner:
 
         The outcome is posted as an event to the commit state machine.
         """
-        before, after = _get_handover_crash_points(self.inbox.machine.pending_transaction)
+        pending = self.inbox.machine.pending_transaction
+        self._record_commit_extent(pending)
+        before, after = _get_handover_crash_points(pending)
         if before is not None:
             self.context.crash_if_configured(before)
         if (sorted_inputs := self.membership.intake.sorted).sorters:
@@ -196,6 +200,12 @@ class KafkaTransactionRunner:
             self.txn_errors.start_missing_topic_check()
         self.membership.on_commit_result(event)
         self.inbox.post(event)
+
+    def _record_commit_extent(self, pending: PendingTransaction | None) -> None:
+        if pending is not None and pending.omitted:
+            self.last_partial = pending.commit_epoch
+        else:
+            self.offset_backup.mark_offsets_renewed()
 
     async def _commit_on_thread(
         self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
@@ -456,7 +466,7 @@ def _get_handover_crash_points(
     The result is the pair (before the commit, after the commit). A point that does not apply is
     None.
     """
-    if pending is None:
+    if pending is None or pending.omitted:
         return None, None
     if pending.kind is TransactionPurpose.CLAIM:
         return None, CrashPoint.AFTER_CLAIM

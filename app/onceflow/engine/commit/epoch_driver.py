@@ -523,15 +523,16 @@ class EpochDriver:
         for partition, position in self.gate.get_commit_offsets().items():
             if position > offsets[partition]:
                 self.intake.check_read_up_to(partition, position)
-            offsets[partition] = max(offsets[partition], position)  # pyright: ignore[reportArgumentType]
+                offsets[partition] = Offset(position)
         offset_backup = self.transactions.offset_backup
         has_sort_progress = self.intake.sorted.publish_progress(offsets)
         self.work.edges.on_drained(offsets)
         self.upgrade_listener.on_drained(offsets)
+        is_recommit_due = offset_backup.is_offset_recommit_due()
         has_effects = (
             self.work.has_effects()
             or has_sort_progress
-            or offset_backup.is_offset_recommit_due()
+            or is_recommit_due
             or self.transactions.outbox_sinks.is_checkpoint_due()
             or self.transactions.sink_losses.baselines.is_commit_due()
             or self.upgrade_listener.requires_commit
@@ -544,7 +545,8 @@ class EpochDriver:
         number, is_backup_due = self.machine.commit_epoch, offset_backup.is_idle_check_due()
         if is_backup_due:
             self.upgrade_listener.request_progress_report()
-        self.inbox.post(ev.RecordsDrained(number, offsets, has_effects, is_backup_due))
+        needs_all = is_recommit_due or not offset_backup.is_enabled
+        self.inbox.post(ev.RecordsDrained(number, offsets, has_effects, is_backup_due, needs_all))
 
     async def _start_producing_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
         """Start producing the output that precedes a commit, such as changelog records."""
@@ -598,8 +600,9 @@ class EpochDriver:
         self.transactions.phases["seal"] = env.monotonic() - started_s
         self.upgrade_listener.add_progress_report_if_due()
         watermarks = self.work.tasks.watermarks.get_watermarks_to_commit()
+        sorts = self.intake.sorted.find_changed_states(self.machine.committed_offsets)
         self.inbox.post(
-            ev.EpochOutputsProduced(effect.commit_epoch, self.two_phase.rows, watermarks)
+            ev.EpochOutputsProduced(effect.commit_epoch, self.two_phase.rows, watermarks, sorts)
         )
 
     async def _wait_for_at_least_once_sends(self, commit_epoch: int) -> bool:

@@ -231,6 +231,15 @@ class SortedInputs(EpochListener):
                 is_needed |= state != self.committed.get(partition)
         return is_needed
 
+    def find_changed_states(self, committed: Mapping[Partition, Offset]) -> frozenset[Partition]:
+        """Return the partitions that need a new marker even if their offsets stay ``committed``."""
+        return frozenset(
+            partition
+            for partition, sorter in self.sorters.items()
+            if partition in committed
+            and sorter.get_state(committed[partition]) != self.committed.get(partition)
+        )
+
     def add_states_to_markers(
         self, positions: Mapping[Partition, PositionToCommit]
     ) -> dict[Partition, PositionToCommit]:
@@ -238,6 +247,8 @@ class SortedInputs(EpochListener):
         found, partitions = {**positions}, positions.keys() & self.sorters.keys()
         self._committing = {p: self.get_state(p, positions[p].offset) for p in partitions}
         for partition, state in self._committing.items():
+            if state is None:
+                continue
             marker = cast("CommitMarker", parse_marker(found[partition].metadata))
             metadata = replace(marker, sort=state).encode()
             found[partition] = structs.replace(found[partition], metadata=metadata)

@@ -60,7 +60,7 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unanswered
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
 from onceflow.http.query_thread_bridge import PendingQuery
-from onceflow.ids import LEADER_SUFFIX, Incarnation, Partition, TaskId
+from onceflow.ids import LEADER_SUFFIX, CommitEpoch, Incarnation, Partition, TaskId
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_OWNER_CHECK_S, STATE_WAIT_S_MAX
@@ -645,8 +645,10 @@ class QueryService(EpochListener):
         """
         source = self.get_ownership_check_partition(task)
         marker = None if source is None else (await self.stable.read([source]))[source].marker
+        # Later commits do not matter, and would keep the query waiting on a busy worker.
+        partial_epoch = self.get_epochs().transactions.last_partial
         while (
-            proof := self.get_ownership_from_marker(marker)
+            proof := self.get_ownership_from_marker(marker, partial_epoch)
         ) is PartitionOwnershipStatus.UNAPPLIED:
             if not await self._wait_for_epoch_end(until_s):
                 return False
@@ -663,13 +665,15 @@ class QueryService(EpochListener):
         here = self.tasks.open.get(task)
         return None if here is None else min(here.partitions)
 
-    def get_ownership_from_marker(self, marker: CommitMarker | None) -> PartitionOwnershipStatus:
+    def get_ownership_from_marker(
+        self, marker: CommitMarker | None, partial_epoch: CommitEpoch | None = None
+    ) -> PartitionOwnershipStatus:
         """Return a partition's ownership status, such as ``OURS`` or ``OTHER_OWNER``.
 
         The status is derived from ``marker``, the metadata of the partition's committed offset.
         """
         return evaluate_partition_ownership(
-            marker, self.context.incarnation, self.get_epochs().transactions.begun
+            marker, self.context.incarnation, self.get_epochs().transactions.begun, partial_epoch
         )
 
     # -- other workers --

@@ -5,7 +5,7 @@
 3. Fetch the group's stable offsets, and then the ends of the changelogs and internal topics. If
    nothing has changed since step 1, this is a cut.
 
-Every commit changes the commit markers. A transaction that step 1 shows had written all its records
+Every commit changes at least one marker. A transaction that step 1 shows had written its records
 before the ends were fetched. A transaction with a record before the ends had ended before step 3,
 which shows it. So other producers may keep writing to the user's topics. The second comparison
 covers commands, which write state without committing offsets.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from simulation.workers.mutations.source import Edit, Mutation
 
 EPOCHS = "decisions.commit.state_machine"
+SELECTION = "decisions.commit.offset_selection"
 BRANCHES = "decisions.commit.prepared_txn_recovery"
 OWN_BRANCH = "decisions.commit.sink_txn_state"
 DRIVER = "engine.commit.epoch_driver"
@@ -110,6 +111,30 @@ _TRANSACTIONS = (
             f"[e for e in {_OFFSETS} if self.inbox.machine.committed_offsets.get(e[0]) != e[1]]"
             f" or {_OFFSETS}",
         ),
+    ),
+    Mutation(
+        "previous-changes-omitted",
+        "A partial commit does not repeat the changes of its predecessor.",
+        Edit(SELECTION, "self._changing | self._last_changed", "self._changing"),
+        scenario="partial_commits_out_of_order",
+    ),
+    Mutation(
+        "strong-read-by-marker-alone",
+        "A strong read does not wait for a partial commit.",
+        Edit("decisions.query_routing", "partial_epoch == current_epoch", "False"),
+        scenario="strong_read_during_partial_commit",
+    ),
+    Mutation(
+        "outcome-from-omitted-markers",
+        "The outcome of a partial commit is read from partitions that it did not write.",
+        Edit("decisions.commit.offset_tracking", "if partition not in pending.omitted", ""),
+        scenario="unknown_partial_commits",
+    ),
+    Mutation(
+        "partial-recommit",
+        "A requested recommit omits the unchanged offsets.",
+        Edit(EPOCHS, " or event.needs_all_offsets", ""),
+        scenario="omitted_offsets_expire_first",
     ),
     Mutation(
         "no-rewind",

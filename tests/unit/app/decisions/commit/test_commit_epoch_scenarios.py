@@ -98,7 +98,7 @@ def test_a_committed_watermark_that_regresses_breaks_inv_clock_3():
         deciding(machine, {P: MarkerWatermark(19_999)}, p=6)
 
 
-def test_an_epoch_commits_every_claimed_partition_with_its_marker():
+def test_the_first_epoch_commits_every_claimed_partition_with_its_marker():
     machine = opened(P, Q)
     effects = deciding(machine, p=5, q=3)
     assert kinds(effects) == ["CommitTransaction"]
@@ -595,7 +595,9 @@ def test_position_and_rebalance_request_helpers_work_without_the_state_machine()
         P: OwnedPartitionPosition(Offset(3), released=PartitionReleaseState.RELEASED, backup=rests),
         Q: OwnedPartitionPosition(Offset(9)),
     }  # fmt: skip
-    proof = determine_commit_outcome({P: found(3, marker(1))}, None, {P: committed[P]}, (OWN, E(1)))
+    proof = determine_commit_outcome(
+        {P: found(3, marker(1))}, None, {P: committed[P]}, (OWN, {P: E(1)})
+    )
     assert proof == TransactionOutcomeEvidence(TransactionVerdict.NOT_COMMITTED)
     wishes = PendingAssignmentChanges()
     wishes.on_assigned(frozenset([P]), 1, set())
