@@ -27,6 +27,7 @@ _COUNTS = {
     "engine.delivery.outbox_dead_letters": "OUTBOX_UNTOLD_MAX",
     "engine.delivery.outbox_applier": "OUTBOX_POLL_RECORDS",
     "engine.event_time.punctuation": "_CONCURRENT_EVERY",
+    "engine.event_time.session_alarms": "ALARM_BYTES_MAX",
     "engine.event_time.timer_queues": "_SCAN_KEYS",
     "engine.event_time.window_closing": "EXPIRED_ROWS_PER_EPOCH",
     "engine.event_time.windowed_table": "_CACHED_PANES_MAX",

@@ -8,7 +8,8 @@ When a row's due time changes, the index is updated only if necessary:
 
 - If the due time moves earlier, the index entry is moved immediately.
 - If the due time moves later, the index entry stays until its old time is reached, and is
-  moved only then.
+  moved only then. A session's entry usually stays even then; see
+  `engine.event_time.session_alarms`.
 
 So postponing a timer a thousand times, or extending a session, rewrites only the key's
 row and not the index.

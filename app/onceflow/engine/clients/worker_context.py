@@ -223,6 +223,8 @@ class WorkerContext:
         self._changelog_topics = changelog_topics
         self._schema_topics = schema_topics
         self._crash_point_hits = 0
+        self.callback_topics: dict[tuple[str, str], TopicT] = {}
+        """The topic objects of callbacks' synthetic records, by table name and topic name."""
         self.tables_with_late_records: set[str] = set()
         """The tables for which a record of the current epoch was late."""
         self._late = Counter[str]()

@@ -103,6 +103,8 @@ class EdgeGuard:
         channel, before, order = record.channel, self.graph.flow, self.graph.order
         if isinstance(record.batch, CallbackBatch):
             processor = CALLBACK + record.batch.table.name
+            if access is not Access.SENDS:
+                record.batch.prepare_tables()
         elif isinstance(record.batch, CallbackRowBatch):
             processor = AGENT + record.batch.agent
         else:

@@ -552,8 +552,8 @@ class DueCallbackPunctuator:
         self, due: _TableCallbackSchedule, arguments: WindowOrTimerCallbackArgs, due_ms: int
     ) -> None:
         self.context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, due.table.name)
-        await self._get_callback_runner().run_callback(
-            due.table, due.part, arguments, arguments.timestamp_ms, due_ms
+        await self._get_callback_runner().run_callbacks(
+            due.table, due.part, [(arguments, arguments.timestamp_ms, due_ms)]
         )
 
     def _end_epoch_if_callback_skipped(self) -> bool:

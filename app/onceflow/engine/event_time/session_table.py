@@ -55,7 +55,11 @@ from onceflow.engine.stores.table_lookup import WindowWrapperLookupMixin
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.engine.stores.window_type import LatenessPolicy, WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
-from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session_row
+from onceflow.state.timer_codec import (
+    session_page_key,
+    timer_index_key,
+    unpack_timer_or_session_row,
+)
 from onceflow.state.window_key_codec import GRACE_KEY, build_changelog_key
 
 if TYPE_CHECKING:
@@ -151,6 +155,7 @@ class SessionTablePartition(TimerOrSessionPartition):
     )
 
     index_entry_value = b"session"
+    uses_alarms = True
     write_hint = "Update a session window with table[key], in the agent that reads the records."
 
     def __init__(
@@ -182,30 +187,28 @@ class SessionTablePartition(TimerOrSessionPartition):
 
     # -- the sessions of a key --
 
-    def try_extend_only_session(
-        self, cell: TableCacheEntry, at_ms: int, op: Callable[[Any, Any], Any], operand: Any
-    ) -> bool:
-        """Apply an in-order record to a key's only session. Return False in any other case.
-
-        Most records are of this kind. They merge nothing, and leave the timer index as it is.
-        """
-        timed = cell.value
-        if timed.__class__ is not TimerOrSessionRow or timed.pages or len(timed.spans) != 1:
-            return False
-        [before] = timed.spans
-        last_ms, old_row = before.last_ms, before.row or b""
-        if not self.closed_until_ms < last_ms <= at_ms <= last_ms + self.windows.gap_ms:
-            return False
-        row = self.codec.row_of(op(self.codec.value_of(old_row), operand))
-        session = TimerOrSession(before.first_ms, at_ms, row)
-        self.check_span_size(cell, session)
+    def store_only_session(self, cell: TableCacheEntry, session: TimerOrSession) -> None:
+        """Store a key's first session, or replace its only session by one that ends no earlier."""
+        store_key, size_bytes = cell.store_key, len(session.row or b"")
+        if len(store_key) + size_bytes > self.size_limit.safe_bytes:
+            self.check_span_size(cell, session)
         try:
-            extended = TimerOrSessionRow(timed.index_time_ms, (session,))
-            self._write_row(cell, extended, len(row) - len(old_row))
+            before = cell.value
+            if before is ABSENT:
+                index_time_ms = session.last_ms + self.close_delay_ms
+                index_key = timer_index_key(store_key, index_time_ms)
+                self.index_changes[index_key] = self.index_entry_value
+            else:
+                index_time_ms = before.index_time_ms
+                if cell.dirty:
+                    size_bytes -= len(before.spans[0].row or b"")
+            self.changed_bytes += size_bytes
+            self.set_value_without_encoding(cell, TimerOrSessionRow(index_time_ms, (session,)))
+            if self.changed is not None:
+                self.changed.append(store_key)
         except Exception as error:
             report_engine_fault(error)
             raise
-        return True
 
     def find_touched_sessions(self, cell: TableCacheEntry, at_ms: int) -> TouchedSessions:
         """Return the open sessions that a record at ``at_ms`` extends.
@@ -379,10 +382,10 @@ class SessionTablePartition(TimerOrSessionPartition):
 
         The timestamp in the arguments is the end of the session.
         """
-        found, value = self.to_table_item(key, span)
-        text = build_changelog_key(self.codec.text_of(key), *found[1])
-        end_ms = span.last_ms + self.windows.gap_ms
-        return WindowOrTimerCallbackArgs(found, value, end_ms, text, span.row, end_ms)
+        codec, end_ms = self.codec, span.last_ms + self.windows.gap_ms
+        window, value = (span.first_ms / 1000, end_ms / 1000), codec.value_of(span.row or b"")
+        text = build_changelog_key(codec.text_of(key), *window)
+        return WindowOrTimerCallbackArgs((key, window), value, end_ms, text, span.row, end_ms)
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
         index_time_ms = self.first_index_time_ms()
@@ -437,8 +440,37 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         else:
             at_ms = round(self.get_timestamp(event) * 1000)
         cell = part.get_timer_or_session_cell(key)
-        if op is not None and part.try_extend_only_session(cell, at_ms, op, operand):
+        timed = cell.value
+        # Most records begin a key's first session, or extend its only one in order.
+        if timed is ABSENT and at_ms > part.closed_until_ms and part.floors is None:
+            first_ms = at_ms
+            value = operand if op is None else op(table.__missing__(key), operand)
+        elif (
+            timed.__class__ is TimerOrSessionRow
+            and not timed.pages
+            and len(timed.spans) == 1
+            and part.closed_until_ms < (only := timed.spans[0]).last_ms <= at_ms
+            and at_ms <= only.last_ms + part.windows.gap_ms
+        ):
+            first_ms = only.first_ms
+            value = operand if op is None else op(part.codec.value_of(only.row or b""), operand)
+        else:
+            self._change_any_session(part, key, event, at_ms, op, operand)
             return
+        part.store_only_session(cell, TimerOrSession(first_ms, at_ms, part.codec.row_of(value)))
+
+    def _change_any_session(
+        self,
+        part: SessionTablePartition,
+        key: Any,
+        event: Any,
+        at_ms: int,
+        op: Callable[[Any, Any], Any] | None,
+        operand: Any,
+    ) -> None:
+        """Do the work of `change` for a record that may merge sessions, or be late."""
+        table: StoredTable = self.table  # pyright: ignore[reportAssignmentType]
+        cell = part.get_timer_or_session_cell(key)
         touched = part.find_touched_sessions(cell, at_ms)
         first_ms = last_ms = at_ms
         if touched:

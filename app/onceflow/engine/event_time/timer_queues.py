@@ -137,6 +137,7 @@ class TimerQueue(DueTimeQueue):
     def __init__(self, part: TimerOrSessionPartition) -> None:
         super().__init__(part)
         part.changed = [cell.store_key for cell in part.dirty]
+        self._heap += part.alarms.committed  # A sorted list is a heap.
 
     def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
         return split_timer_index_key(store_key)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from itertools import compress, filterfalse
+from itertools import compress, filterfalse, islice
 from typing import Any, ClassVar, cast
 
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
@@ -20,6 +20,7 @@ from onceflow.decisions.event_time.timer_index import (
     total_value_bytes,
 )
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
+from onceflow.engine.event_time.session_alarms import SessionAlarms
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import WindowedCodec
 from onceflow.engine.execution.engine_faults import report_engine_fault
@@ -30,6 +31,7 @@ from onceflow.engine.stores.codec_protocol import TableCodec
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior, WindowClosingPolicy
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.environment import env
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.timer_codec import (
     ROWS_FROM,
@@ -119,6 +121,7 @@ class TimerOrSessionPartition(TablePartition):
 
     Fields:
         codec: encodes the rows and the values within them.
+        alarms: when to check the rows whose index entries the scan has passed.
         index_changes: the current transaction's changes to the timer index, by store key.
             A value of None deletes the index entry.
         watermark_ms: the watermark that currently decides which writes are late; None if
@@ -129,7 +132,14 @@ class TimerOrSessionPartition(TablePartition):
             `take_changed_row_keys`; None while writes are not tracked.
     """
 
-    __slots__ = ("_transient_index_keys", "changed", "closing_ms", "index_changes", "watermark_ms")
+    __slots__ = (
+        "_transient_index_keys",
+        "alarms",
+        "changed",
+        "closing_ms",
+        "index_changes",
+        "watermark_ms",
+    )
 
     codec: TimerOrSessionCodec
     rows_from = ROWS_FROM
@@ -143,9 +153,12 @@ class TimerOrSessionPartition(TablePartition):
     """
     reach_ms = 0
     """How many ms after a record's timestamp its timer or session becomes due."""
+    uses_alarms = False
+    """Whether an index entry that is too early may stay; see `session_alarms`."""
 
     def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(cast("TableCodec", codec), number, store)
+        self.alarms = SessionAlarms()
         self.index_changes: dict[bytes, bytes | None] = {}
         self._transient_index_keys: list[bytes] = []
         """The index entries that the current transaction added and then deleted."""
@@ -226,9 +239,13 @@ class TimerOrSessionPartition(TablePartition):
             last_ms = spans[0].last_ms
             index_time_ms = last_ms + self.close_delay_ms
             if timed is not ABSENT:
+                if index_time_ms < self.alarms.times_ms.get(cell.store_key, index_time_ms):
+                    self._delete_index_entry(cell, timed)
+                    index_key = timer_index_key(cell.store_key, index_time_ms)
+                    self.index_changes[index_key] = self.index_entry_value  # even at the same time
                 # After a change to a shorter grace the index entry is later than the old spans' due
                 # time.
-                if index_time_ms > timed.index_time_ms or last_ms >= timed.spans[0].last_ms:
+                elif index_time_ms > timed.index_time_ms or last_ms >= timed.spans[0].last_ms:
                     index_time_ms = timed.index_time_ms
                 if pages is None:
                     pages = timed.pages
@@ -287,6 +304,8 @@ class TimerOrSessionPartition(TablePartition):
         if key in self.index_changes:
             self._transient_index_keys.append(key)
         self.index_changes[key] = None
+        if cell.store_key in self.alarms.times_ms:
+            self.alarms.put(cell.store_key, None)
 
     def take_changed_row_keys(self) -> Iterable[bytes]:
         """Return the store keys of the rows written since the last call, without duplicates.
@@ -306,7 +325,7 @@ class TimerOrSessionPartition(TablePartition):
 
         ``cell`` is the cached row that holds the key's timer or sessions. It must not be empty.
         """
-        spans = self.read_row_timers_or_sessions(cell)
+        spans = (cell.value if cell.fresh else self.decode_cell(cell)).spans
         self.store_timers_or_sessions(cell, spans[1:], grown_bytes=-len(spans[0].row or b""))
         return spans[0]
 
@@ -378,23 +397,43 @@ class TimerOrSessionPartition(TablePartition):
         # A shortened grace period takes effect only once the row gets a new index entry.
         return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
-    def postpone_index_entry(self, row_key: bytes) -> None:
-        """Move a row's entry in the timer index to a later time, if the entry is too early.
+    def postpone_index_entry(self, row_key: bytes, alarm_partitions: int) -> None:
+        """If a row's entry in the timer index is too early, set an alarm or move the entry.
 
         The row holds one key's timer or sessions. Its entry becomes too early when, for example,
-        a record extends a session.
+        a record extends a session. ``alarm_partitions`` is the number of partitions that share
+        the memory for alarms, or 0 if no alarm may be set.
         """
         cell = self.by_store_key.get(row_key) or self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
-        if timed is not ABSENT:
-            due_ms = self.compute_due_ms(timed.spans[0])
-            if due_ms > timed.index_time_ms:
-                self._write_row(cell, TimerOrSessionRow(due_ms, timed.spans, timed.pages), 0)
+        if timed is ABSENT:
+            return
+        due_ms, alarms = self.compute_due_ms(timed.spans[0]), self.alarms
+        if due_ms <= timed.index_time_ms:
+            return
+        if alarm_partitions and (
+            row_key in alarms.times_ms
+            or (
+                alarms.has_room(alarm_partitions)
+                # An entry that is not stored yet moves at no cost.
+                and timer_index_key(row_key, timed.index_time_ms) not in self.index_changes
+            )
+        ):
+            alarms.put(row_key, due_ms)
+        else:
+            self._write_row(cell, TimerOrSessionRow(due_ms, timed.spans, timed.pages), 0)
+
+    def has_due_rows(self, watermark_ms: int | None) -> bool:
+        alarms = self.alarms.committed
+        if alarms and watermark_ms is not None and alarms[0][0] <= watermark_ms:
+            return True
+        return super().has_due_rows(watermark_ms)
 
     def first_index_time_ms(self) -> int | None:
-        """Return the earliest time in the stored timer index, or None if the index is empty."""
+        """Return the earliest committed time at which a row is checked; None without rows."""
         found = self.store.scan_keys(self.codec.name, self.expiry.floor or None, ROWS_FROM)
-        return next((split_timer_index_key(key)[0] for key in found), None)
+        firsts = [*map(split_timer_index_key, islice(found, 1)), *self.alarms.committed[:1]]
+        return min(firsts)[0] if firsts else None
 
     def compute_wanted_ms(self, span: TimerOrSession) -> int:
         """Return when a timer or session would be due if the current settings had created it."""
@@ -423,7 +462,8 @@ class TimerOrSessionPartition(TablePartition):
         last = self.store.last_key(self.codec.name, due_timers_end_key(timestamp_ms))
         if last is None:
             return DueTimeRange(first_ms, first_ms)
-        last_ms, row_key = split_timer_index_key(last)
+        entry = split_timer_index_key(last)
+        last_ms, row_key = max(entry, self.alarms.find_last_committed(timestamp_ms) or entry)
         # The index lists a row only under its first session, so read the row's other sessions.
         row = self.store.get(self.codec.name, row_key)
         spans = () if row is None else unpack_timer_or_session_row(row).spans
@@ -468,6 +508,14 @@ class TimerOrSessionPartition(TablePartition):
             self.expiry.rewind_scan_to(earliest_index_key)
         return rows
 
+    def on_commit(self) -> None:
+        super().on_commit()
+        self.alarms.on_commit()
+
+    def on_abort(self) -> None:
+        super().on_abort()
+        self.alarms.on_abort()
+
     def clear_epoch_state(self) -> None:
         """Reset the index changes and other per-transaction state after a commit or abort."""
         self.index_changes.clear()
@@ -484,16 +532,20 @@ class DueTimersOrSessions(DueEntryCollector):
         self, table: StoredTable, part: TimerOrSessionPartition, watermark_ms: int
     ) -> None:
         self._visited_keys: list[bytes] = []
+        self.may_set_alarms = part.uses_alarms
         super().__init__(table, part, watermark_ms)
         part.closing_ms, part.changed = watermark_ms, []
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (due time, row key) for each due entry of the timer index.
+        """Yield (due time, row key) for each due entry of the timer index, and each due alarm.
 
         Each entry points to the row that holds one key's timer or sessions. The entry's time
         may be too early, for example because a record has since extended the session. This
         method therefore remembers the row keys, so that `finish` can correct the entries.
         """
+        if alarms := self.part.alarms.list_due(self.watermark_ms):
+            env.reach("session_alarm_due")
+            self.index_entries = sorted(self.index_entries + alarms)
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:
                 self._visited_keys.append(entry[1])
@@ -522,7 +574,7 @@ class DueTimersOrSessions(DueEntryCollector):
         Return the arguments for that callback, or None if the table has no callback.
         """
         part = self.part
-        cell = part.find_cache_entry_by_store_key(row_key)
+        cell = part.by_store_key.get(row_key) or part.find_cache_entry_by_store_key(row_key)
         span = part.pop_first_timer_or_session(cell)
         self.closed_count += 1
         if not self.table.closes_windows():
@@ -548,8 +600,13 @@ class DueTimersOrSessions(DueEntryCollector):
         next transaction.
         """
         del is_left
+        part = self.part
+        alarm_partitions = len(self.table.parts) if self.may_set_alarms else 0
         for row_key in self._visited_keys:
-            self.part.postpone_index_entry(row_key)
-        left = min(self.due_index_keys(), default=None)
-        if left is not None:
-            self.part.expiry.resume_next_scan_at(left)
+            part.postpone_index_entry(row_key, alarm_partitions)
+        alarmed = part.alarms.times_ms
+        left = [k for k in self.due_index_keys() if ROWS_FROM + k[BOUNDS_BYTES:] not in alarmed]
+        if left:
+            part.expiry.resume_next_scan_at(min(left))
+        if alarmed and part.alarms.list_due(self.watermark_ms):
+            part.expiry.backlog = True

@@ -15,11 +15,11 @@ its window or timer is dead-lettered; see `oversized_results`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Generator, Mapping
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from types import coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Struct
 
@@ -63,6 +63,8 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
+_FINISHED = object()
+
 
 class WindowOrTimerId(Struct, frozen=True, gc=False):
     """Identifies the window or timer for which a callback runs."""
@@ -87,13 +89,22 @@ class WindowOrTimerCallbackArgs(Struct, frozen=True):
     set_ms: int = 0
 
 
+DueCall: TypeAlias = tuple[WindowOrTimerCallbackArgs, int, int]
+"""A callback's arguments, the event time at which it runs, and the time at which it became due."""
+
+
+def _do_nothing() -> None:
+    """Stand in for ``prepare_tables`` if the tables are prepared already."""
+
+
 class CallbackBatch(InFlightBatch):
     """A batch with one synthetic input record, for running a window or timer callback.
 
     The record has no real offset. ``due_ms`` is the time at which the callback became due.
+    ``prepare_tables`` must be called before the callback first uses a table.
     """
 
-    __slots__ = ("_arguments", "due_ms", "table")
+    __slots__ = ("_arguments", "due_ms", "prepare_tables", "table")
 
     def __init__(
         self,
@@ -102,8 +113,10 @@ class CallbackBatch(InFlightBatch):
         table: StoredTable,
         arguments: WindowOrTimerCallbackArgs,
         due_ms: int,
+        prepare_tables: Callable[[], None],
     ) -> None:
         super().__init__(run, attempt_id, 1)
+        self.prepare_tables = prepare_tables
         self.due_ms = due_ms
         self.table = table
         self._arguments = arguments
@@ -134,6 +147,7 @@ class FailedCallbackTracker(EpochListener):
         ran_out_of_time: whether the last attempt ran out of time before all callbacks had run.
             The retry then runs as few callbacks as possible. Any further callback could also
             be slow and fail, which would abort the retry too.
+        failed: the callbacks to skip.
         size_errors: the errors of the skipped callbacks whose window or timer is dead-lettered.
         paused_tasks: the tasks whose callbacks wait, because their rows cannot be written.
         is_epoch_full: whether the transaction should commit before further callbacks run.
@@ -143,13 +157,13 @@ class FailedCallbackTracker(EpochListener):
         self.has_new_failure = False
         self.ran_out_of_time = self.is_epoch_full = False
         self.paused_tasks: set[TaskId] = set()
-        self._failed: set[WindowOrTimerId] = set()
+        self.failed: set[WindowOrTimerId] = set()
         self.size_errors: dict[WindowOrTimerId, RecordTooLarge] = {}
         self._skipped: set[WindowOrTimerId] = set()
 
     def add(self, target: WindowOrTimerId) -> None:
         self.has_new_failure = True
-        self._failed.add(target)
+        self.failed.add(target)
 
     @property
     def should_commit_now(self) -> bool:
@@ -165,7 +179,7 @@ class FailedCallbackTracker(EpochListener):
 
         If so, record the skip, so that `on_commit` can forget the failure.
         """
-        if target not in self._failed:
+        if target not in self.failed:
             return False
         self._skipped.add(target)
         return True
@@ -176,7 +190,7 @@ class FailedCallbackTracker(EpochListener):
         The commit has deleted their windows and timers, so these callbacks cannot run again.
         """
         del ended
-        self._failed -= self._skipped
+        self.failed -= self._skipped
         for target in self._skipped:
             self.size_errors.pop(target, None)
         self._skipped.clear()
@@ -224,7 +238,7 @@ class WindowAndTimerCallbackRunner:
         self._enough_s = begun_s + budget_s * (CLOSING_SHARE if is_awaited else 1)
         self.call_count = 0
         closing = [each for each in state.list_tables() if each.closes_windows()]
-        self._changed = sum(len(part.dirty) for each in closing for part in each.parts.values())
+        self._changed = sum([len(part.dirty) for each in closing for part in each.parts.values()])
         self._ttl_tables = [each for each in closing if each.kind.ttl_ms is not None]
         self._sources: dict[TablePartition, tuple[Partition, Any]] = {}
 
@@ -243,8 +257,11 @@ class WindowAndTimerCallbackRunner:
             # Avoid topics that joined a running task: tables with grace reject their records, and
             # the window may belong to another topic.
             avoided = self.context.topology.joined_topics
-            partition = min(inputs, key=lambda each: (each.topic in avoided, each))
-            source = self._sources[part] = partition, self.context.app.topic(partition.topic)
+            partition = min([each for each in inputs if each.topic not in avoided] or inputs)
+            topics, names = self.context.callback_topics, (table.name, partition.topic)
+            if names not in topics:
+                topics[names] = self.context.app.topic(partition.topic)
+            source = self._sources[part] = partition, topics[names]
         return source
 
     @property
@@ -268,22 +285,54 @@ class WindowAndTimerCallbackRunner:
         self.skipped.ran_out_of_time = self.is_out_of_time
         return self.skipped.has_new_failure
 
-    async def run_callback(
+    async def run_callbacks(
         self,
         table: StoredTable,
         part: TablePartition,
-        arguments: WindowOrTimerCallbackArgs,
-        timestamp_ms: int,
-        due_ms: int,
+        calls: Iterable[DueCall],
+        prepare_tables: Callable[[], None] = _do_nothing,
+        *,
+        expires_overwritten: bool = True,
     ) -> None:
-        """Run a table's window, timer or expiry callback, subject to the processing timeout.
+        """Run a table's window, timer or expiry callback once for each item of ``calls``.
 
-        The callback runs as if it were processing an input record with the event time
-        ``timestamp_ms``. Its sends and writes therefore join the current transaction.
+        Each call runs as if it were processing an input record, subject to the processing timeout.
+        Its sends and writes therefore join the current transaction.
+
+        Args:
+            table: the table whose callback runs.
+            part: the partition that the due entries belong to.
+            calls: an item is taken only after the previous call has ended.
+            prepare_tables: runs, possibly more than once, before a call uses a table or lets other
+                code run. It does not run for a callback that only sends.
+            expires_overwritten: whether `expire_overwritten_entries` follows each call.
         """
-        await self._run_single_callback(table, part, arguments, timestamp_ms, due_ms)
-        if self._ttl_tables:
-            await self.expire_overwritten_entries()
+        source = None
+        for arguments, timestamp_ms, due_ms in calls:
+            self.call_count += 1
+            if not (self.skipped.failed and await self._skip_if_failed(table, part, arguments)):
+                source = source or self._choose_partition_for_callback(table, part)
+                partition, topic = source
+                # Only a topic's first use of a table is reported, and sinks use another topic.
+                if topic.used_tables or table.rows is not None:
+                    prepare_tables()
+                run = RecordRun(
+                    partition, [0], [arguments.text], [arguments.row], [timestamp_ms], None, 0, 0
+                )
+                batch = CallbackBatch(
+                    run, self.attempt_id, table, arguments, due_ms, prepare_tables
+                )
+                event: RecordEvent = RecordEvent(topic, batch, 0, None)
+                token = current_event_ref.set(CurrentRecordWeakRef(event))
+                try:
+                    failure = await self._invoke_callback(batch, arguments)
+                finally:
+                    event.live = False
+                    current_event_ref.reset(token)
+                if failure is not None or self.gate.oversized:
+                    await self._check_outcome(table, arguments, event, failure)
+            if self._ttl_tables and expires_overwritten:
+                await self.expire_overwritten_entries()
 
     async def expire_overwritten_entries(self) -> None:
         """Run ``on_expire`` for expired entries that were overwritten in this transaction.
@@ -301,35 +350,28 @@ class WindowAndTimerCallbackRunner:
             for table, part in waiting:
                 arguments = part.overwritten.popleft()
                 self.context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, table.name)
-                expired_ms = arguments.timestamp_ms
-                await self._run_single_callback(table, part, arguments, expired_ms, expired_ms)
+                call = arguments, arguments.timestamp_ms, arguments.timestamp_ms
+                await self.run_callbacks(table, part, [call], expires_overwritten=False)
 
-    async def _run_single_callback(
+    async def _skip_if_failed(
+        self, table: StoredTable, part: TablePartition, arguments: WindowOrTimerCallbackArgs
+    ) -> bool:
+        """Return whether a call is skipped, because it failed in an earlier attempt."""
+        target = WindowOrTimerId(table.name, part.number, arguments.text, arguments.set_ms)
+        is_skipped = self.skipped.skip_if_failed_before(target)
+        if is_skipped and (error := self.skipped.size_errors.get(target)):
+            await self._divert_oversized(table, arguments, error)
+        return is_skipped
+
+    async def _check_outcome(
         self,
         table: StoredTable,
-        part: TablePartition,
         arguments: WindowOrTimerCallbackArgs,
-        timestamp_ms: int,
-        due_ms: int,
+        event: RecordEvent,
+        failure: BaseException | None,
     ) -> None:
-        self.call_count += 1
-        target = WindowOrTimerId(table.name, part.number, arguments.text, arguments.set_ms)
-        if self.skipped.skip_if_failed_before(target):
-            if error := self.skipped.size_errors.get(target):
-                await self._divert_oversized(table, arguments, error)
-            return
-        partition, topic = self._choose_partition_for_callback(table, part)
-        run = RecordRun(
-            partition, [0], [arguments.text], [arguments.row], [timestamp_ms], None, 0, 0
-        )
-        batch = CallbackBatch(run, self.attempt_id, table, arguments, due_ms)
-        event = RecordEvent(topic, batch, 0, None)
-        token = current_event_ref.set(CurrentRecordWeakRef(event))
-        try:
-            failure = await self._invoke_callback(table, arguments)
-        finally:
-            event.live = False
-            current_event_ref.reset(token)
+        """Apply the error policy if a call has failed, or has left an oversized entry."""
+        target = WindowOrTimerId(table.name, event.batch.number, arguments.text, arguments.set_ms)
         if self.gate.oversized and (oversized := self.gate.oversized.pop_failure()):
             if failure is None or isinstance(failure, RecordTooLarge):
                 failure = oversized[1]
@@ -391,13 +433,20 @@ class WindowAndTimerCallbackRunner:
             raise _build_aborted_error(table) from lost
 
     async def _invoke_callback(
-        self, table: StoredTable, arguments: WindowOrTimerCallbackArgs
+        self, batch: CallbackBatch, arguments: WindowOrTimerCallbackArgs
     ) -> BaseException | None:
         """Run the callback, and return its exception, or None if it succeeded."""
         failure: BaseException | None = None
+        table = batch.table
         try:
             running = table.on_window_close(arguments.key, arguments.value)
-            await _await_with_timeout(self.context.settings.record_bound_s, running)
+            # Start the timeout only if the callback suspends. Most never do, and a timeout costs as
+            # much as the callback itself.
+            waited_for = next(running.__await__(), _FINISHED)
+            if waited_for is not _FINISHED:
+                batch.prepare_tables()
+                async with asyncio.timeout(self.context.settings.record_bound_s):
+                    await _resume_coroutine(running, waited_for)
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
@@ -406,6 +455,7 @@ class WindowAndTimerCallbackRunner:
             reraise_interruption(error)
             failure = error
         if self.gate.is_read_only and self.gate.attempt_id is self.attempt_id:
+            batch.prepare_tables()
             await finish_requests(self.gate, self.context.settings.record_bound_s)
         if self.gate.attempt_id is not self.attempt_id or self.gate.rejected is not None:
             raise _build_aborted_error(table)
@@ -419,25 +469,13 @@ def _build_aborted_error(table: StoredTable) -> StaleAttempt:
     )
 
 
-async def _await_with_timeout(timeout_s: float, running: Coroutine[Any, Any, None]) -> None:
-    """Await the coroutine of a window or timer callback, with a timeout."""
-    # Start the timeout only if the callback suspends. Most never do, and a timeout costs as much as
-    # the callback itself.
-    try:
-        waited_for = running.send(None)
-    except StopIteration:
-        return
-    async with asyncio.timeout(timeout_s):
-        await _resume_coroutine(running, waited_for)
-
-
 @coroutine
 def _resume_coroutine(
     running: Coroutine[Any, Any, None], waited_for: Any
 ) -> Generator[Any, Any, None]:
-    """Await the rest of a coroutine that was started manually with ``send(None)``.
+    """Await the rest of a coroutine that was started manually.
 
-    ``waited_for`` is the result of that call, usually the future on which the coroutine is
+    ``waited_for`` is what it yielded, usually the future on which the coroutine is
     suspended. It must be passed on to the event loop, which a plain ``await`` would not do.
     """
     with suppress(StopIteration):

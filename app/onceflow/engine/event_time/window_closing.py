@@ -16,6 +16,9 @@ callback may write to other tables. Such a write gets the last timestamp of the 
 window, and can go into any window that closes later. See
 `decisions.event_time.timer_firing_order`.
 
+Consecutive entries of one table are closed as a run. The watermarks of a callback only decide
+which of its table accesses are late, so they are not set for a callback that only sends.
+
 Each entry is deleted and passed to its callback in the same transaction, so an abort
 undoes both. A transaction closes a limited number of entries, and runs callbacks for a
 limited time. The remaining entries stay in the store, and come first in the next
@@ -46,11 +49,12 @@ from onceflow.decisions.event_time.end_of_input import (
 )
 from onceflow.decisions.event_time.timer_firing_order import FiringQueue
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
+from onceflow.engine.event_time.timer_table_partition import DueTimersOrSessions
 from onceflow.engine.event_time.ttl_expiry import purge_expired_entries
 from onceflow.engine.event_time.ttl_partition import TtlPartition
 from onceflow.engine.event_time.window_and_timer_callbacks import (
+    DueCall,
     WindowAndTimerCallbackRunner,
-    WindowOrTimerCallbackArgs,
 )
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
@@ -251,66 +255,74 @@ class _DueWindowAndTimerCloser:
         self._writable = [pair for pair in enumerate(parts) if pair[1].is_writable_by_callbacks]
         self._has_more_stored = False
         """Whether the state store has further due windows or timers that were not loaded."""
+        self._entries_left = 0
+        self._watermarks_ms: list[int] | None = None
+        """The tables' watermarks for the current callback; None until they have been set."""
 
     def has_due_entries(self) -> bool:
         """Return whether the index of any table partition lists a due window or timer."""
         return any(each.index_entries for each in self._parts)
 
-    async def close_next_due_entry(self, callbacks: WindowAndTimerCallbackRunner) -> bool:
-        """Delete the next due window, timer or expired entry, and run its callback.
-
-        Return False if the queue has nothing left to close, or must wait. The store may still
-        hold due entries that have not been loaded into the queue.
-        """
-        if self.next_position is None:
-            return False
-        due_rows, skipped = self._parts[self.next_position.rank], callbacks.skipped
-        may_wait = skipped.is_epoch_full or skipped.paused_tasks  # This runs for every window.
-        if may_wait and skipped.is_paused(due_rows.table, due_rows.part):
-            return False
-        store_key = self.queue.pop(self.next_position)
-        self._has_more_stored = store_key == MORE_DUE_KEY
-        if self._has_more_stored:
-            return False
-        arguments = due_rows.pop_due(store_key)
-        if arguments is not None:
-            await self._run_callback(callbacks, due_rows, arguments)
-        self.next_position = self.queue.peek_next()
-        return True
-
-    async def _run_callback(
-        self,
-        callbacks: WindowAndTimerCallbackRunner,
-        due_rows: DueEntryCollector,
-        arguments: WindowOrTimerCallbackArgs,
-    ) -> None:
-        watermarks_ms = self.queue.get_watermarks_during_callback_ms()
-        for rank, each in self._writable:
-            each.set_callback_watermark(watermarks_ms[rank])
-        await callbacks.run_callback(
-            due_rows.table,
-            due_rows.part,
-            arguments,
-            due_rows.callback_time_ms(arguments),
-            self.queue.now.due_ms,
-        )
-        for rank, each in self._writable:
-            each.requeue_written_rows(watermarks_ms[rank])
-
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
-        """Close the due windows and timers, within the limits of one transaction.
+        """Close the due windows and timers, within the limits of one transaction."""
+        await self.close_entries(callbacks, called_before, EXPIRED_ROWS_PER_EPOCH)
 
-        Both the number of closed entries and the time spent are limited. The time limit is
-        ignored until at least one callback has run. To detect that first callback, the method
-        needs ``called_before``: the value of ``callbacks.call_count`` when closing began.
+    async def close_entries(
+        self, callbacks: WindowAndTimerCallbackRunner, called_before: int, count: int
+    ) -> bool:
+        """Delete up to ``count`` due entries and run their callbacks. Return whether any closed.
+
+        The time limit is ignored until at least one callback has run. ``called_before`` is the
+        value of ``callbacks.call_count`` when closing began. All stream tasks share it, so this
+        guarantees one callback in total.
         """
-        for _ in range(EXPIRED_ROWS_PER_EPOCH):
-            # The first callback ignores the time limit. All stream tasks share `called_before`, so
-            # this guarantees one callback in total.
-            if callbacks.call_count > called_before and callbacks.is_out_of_time:
-                break
-            if not await self.close_next_due_entry(callbacks):
-                break
+        self._entries_left, rank = count, None
+        # A run that ends before another table's turn has reached a limit.
+        while self.next_position is not None and self.next_position.rank != rank:
+            rank = self.next_position.rank
+            rows, calls = self._parts[rank], self._pop_run(callbacks, called_before, rank)
+            await callbacks.run_callbacks(rows.table, rows.part, calls, self._set_watermarks)
+        return self._entries_left < count
+
+    def _pop_run(
+        self, callbacks: WindowAndTimerCallbackRunner, called_before: int, rank: int
+    ) -> Iterator[DueCall]:
+        """Delete one table's due entries and yield their calls, until another table is due."""
+        rows, queue, skipped = self._parts[rank], self.queue, callbacks.skipped
+        # With a TTL or another clock, a watermark has effects that outlast the callback.
+        needs_watermarks = not rows.table.follows_clock or any(
+            each.table.kind.ttl_ms is not None for each in self._parts
+        )
+        while self._entries_left and (position := self.next_position) and position.rank == rank:
+            may_wait = skipped.is_epoch_full or skipped.paused_tasks  # This runs for every window.
+            if (may_wait and skipped.is_paused(rows.table, rows.part)) or (
+                callbacks.call_count > called_before and callbacks.is_out_of_time
+            ):
+                return
+            store_key = queue.pop(position)
+            if store_key == MORE_DUE_KEY:
+                self._has_more_stored = True
+                return
+            self._entries_left -= 1
+            arguments = rows.pop_due(store_key)
+            if arguments is not None:
+                if needs_watermarks:
+                    self._set_watermarks()
+                yield arguments, rows.callback_time_ms(arguments), position.due_ms
+                if (watermarks_ms := self._watermarks_ms) is None:
+                    rows.requeue_written_rows(position.due_ms)  # such as the key's next session
+                else:
+                    self._watermarks_ms = None
+                    for other_rank, each in self._writable:
+                        each.requeue_written_rows(watermarks_ms[other_rank])
+            self.next_position = queue.peek_next()
+
+    def _set_watermarks(self) -> None:
+        """Give the tables the watermarks that decide which writes of this callback are late."""
+        if self._watermarks_ms is None:
+            self._watermarks_ms = self.queue.get_watermarks_during_callback_ms()
+            for rank, each in self._writable:
+                each.set_callback_watermark(self._watermarks_ms[rank])
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
         """Make overdue timers fire at ``watermark_ms``, instead of the transaction's watermark.
@@ -336,6 +348,8 @@ class _DueWindowAndTimerCloser:
         for each, late_ms in zip(
             self._parts, self.queue.get_watermarks_during_callback_ms(), strict=True
         ):
+            if committed is not None and isinstance(each, DueTimersOrSessions):
+                each.may_set_alarms = False  # The scan is rewound below, so it passes no entry.
             each.finish(is_left=is_left)
             watermark_ms = None if committed is None else committed(each.table)
             if each.closed_count:
@@ -413,9 +427,7 @@ async def _close_entries_in_time_order(
         position, number = queue[0]
         due, due_ms = tasks[number], position.due_ms
         due.set_overdue_timer_firing_time(round_up_to_second(due_ms))
-        if (
-            callbacks.call_count > called_before and callbacks.is_out_of_time
-        ) or not await due.close_next_due_entry(callbacks):
+        if not await due.close_entries(callbacks, called_before, 1):
             return due_ms
         closing.limit_after_callback(due_ms, sender.produced)
         until_ms = min(until_ms, closing.until_ms, due.queue.complete_until_ms())

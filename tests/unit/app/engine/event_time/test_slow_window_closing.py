@@ -222,7 +222,7 @@ async def test_an_epoch_reads_only_the_windows_that_it_has_time_to_close(
     monkeypatch.setattr(
         TimerOrSessionPartition,
         "postpone_index_entry",
-        lambda self, key: looked.append(key) or put_off(self, key),
+        lambda self, key, count: looked.append(key) or put_off(self, key, count),
     )
     app = onceflow.App("many", topic_partitions=2)
 
