@@ -532,7 +532,7 @@ class DueTimersOrSessions(DueEntryCollector):
         self, table: StoredTable, part: TimerOrSessionPartition, watermark_ms: int
     ) -> None:
         self._visited_keys: list[bytes] = []
-        self.may_set_alarms = part.uses_alarms
+        self.may_set_alarms = False
         super().__init__(table, part, watermark_ms)
         part.closing_ms, part.changed = watermark_ms, []
 

@@ -59,6 +59,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.observe import metric_definitions
 
@@ -348,8 +349,10 @@ class _DueWindowAndTimerCloser:
         for each, late_ms in zip(
             self._parts, self.queue.get_watermarks_during_callback_ms(), strict=True
         ):
-            if committed is not None and isinstance(each, DueTimersOrSessions):
-                each.may_set_alarms = False  # The scan is rewound below, so it passes no entry.
+            if isinstance(each, DueTimersOrSessions) and each.part.uses_alarms:
+                awaited = get_dataflow_graph(callbacks.context.app).flow.awaited_tables
+                # At the end of the input, the scan is rewound below, so it passes no entry.
+                each.may_set_alarms = committed is None and each.table.name not in awaited
             each.finish(is_left=is_left)
             watermark_ms = None if committed is None else committed(each.table)
             if each.closed_count:
