@@ -1,4 +1,4 @@
-"""Every effect of a record passes through `admit_send_or_write`.
+"""Every effect of a record passes through `admit_send_or_write`, or is covered by a grant.
 
 A function that changes the open epoch either calls it, or is listed here with the reason why what
 it does is no effect of a record. So a new kind of effect cannot be added without a decision.
@@ -11,6 +11,7 @@ import ast
 from codebase.sources import dotted, expect_none, functions, parse, production
 
 ADMITTING = {"admit_send_or_write", "_check_send_and_get_producer"}
+USING_GRANTS = {"StoredTable.part_for_write", "SendGrant.try_send"}
 PRODUCING = {"produce", "produce_many"}
 
 NOT_FOR_A_RECORD = {
@@ -61,7 +62,21 @@ def engine():
 
 def test_only_admitted_effects_change_the_epoch():
     found = set().union(*(bypassing(m) for m in engine() if not m.name.startswith(COMMITTING)))
-    expect_none(found ^ NOT_FOR_A_RECORD.keys())
+    expect_none(found ^ (NOT_FOR_A_RECORD.keys() | USING_GRANTS))
+
+
+def test_each_use_of_a_grant_reads_the_state_that_admission_reads():
+    read = {
+        function.qualname: {n.attr for n in ast.walk(function.node) if isinstance(n, ast.Attribute)}
+        for module in engine()
+        for function in functions(module)
+        if function.qualname in USING_GRANTS | ADMITTING
+    }
+    reactions = {"on_first_access", "SENDS", "WRITES", "save_before_write"}
+    exemptions = {"is_other_thread", "is_read"}
+    state = read["admit_send_or_write"] - reactions - exemptions
+    assert state - read["StoredTable.part_for_write"] == {"output_topics"}
+    assert state - read["SendGrant.try_send"] == {"written_tables", "loop", "thread_id"}
 
 
 def test_a_record_gets_a_table_partition_for_writing_only_by_admission():

@@ -27,6 +27,7 @@ from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.schema_prefetch import register_registry_codecs
 from onceflow.engine.output.message_futures import link_message_future
 from onceflow.engine.output.pending_sends import AcceptedSendResult
+from onceflow.engine.output.send_grant import SendGrant
 from onceflow.engine.output.sender import (
     OutputRecordSender,
     can_send_batch,
@@ -111,7 +112,6 @@ class Topic(SubscribedTopic[K, V]):
     """
 
     join_tables: tuple[Any, ...] = ()
-    _sender: OutputRecordSender | None = None
 
     def __init__(self, app: AppT, **options: Any) -> None:
         if options.get("pattern") is not None:
@@ -122,6 +122,8 @@ class Topic(SubscribedTopic[K, V]):
                 "'b')."
             )
             raise ConfigError(message)
+        self._sender: OutputRecordSender | None = None
+        self._grant: SendGrant | None = None
         super().__init__(app, **options)
         if has_name_suffix() and options.get("root") is None and not self.internal:
             self.topics = [add_topic_suffix(name, app.conf.id) for name in self.topics]
@@ -141,7 +143,7 @@ class Topic(SubscribedTopic[K, V]):
             register_topic_plan(self)
 
     # Faust's signature, with narrower types. It is one function, because it runs for each record.
-    async def send(  # noqa: C901, PLR0912, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def send(  # noqa: C901, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
         self,
         *,
         key: K | bytes | None = None,
@@ -220,24 +222,24 @@ class Topic(SubscribedTopic[K, V]):
             if delivery == "at_least_once":
                 hold_commit_for(self.get_topic_name(), asyncio.ensure_future(sent))
             return sent
-        topics = self.topics
-        name = topics[0] if len(topics) == 1 else self.get_topic_name()
-        if self._is_format_unknown:
-            await self.resolve_format()
-        try:
-            if self.is_stock and schema is key_serializer is value_serializer is None:
-                codecs = self._codecs or self.codecs
-                if codecs.schemas is not None:
-                    await self._ensure_schemas(codecs.schemas, key, value)
-                key_bytes = codecs.encode_key(key)
-                is_tombstone = value is None and self._sends_tombstones
-                value_bytes = None if is_tombstone else codecs.encode_value(value)
-            else:
-                key_bytes, value_bytes, headers = self.serialize_record(
-                    key, value, headers, schema, key_serializer, value_serializer
-                )
-        except Exception as error:
-            raise wrap_encoding_error(name, key, value, error) from error
+        grant = self._grant if schema is key_serializer is value_serializer is None else None
+        if grant is not None and value is not None and grant.topics == self.topics:
+            name, codecs = grant.topic, grant.codecs
+            try:
+                key_bytes, value_bytes = codecs.encode_key(key), codecs.encode_value(value)
+            except Exception as error:
+                raise wrap_encoding_error(name, key, value, error) from error
+            if (
+                (partition is None and timestamp is None and headers is None and callback is None)
+                and delivery == "exactly_once"
+                and grant.try_send(key_bytes, value_bytes)
+            ):
+                return grant.result
+        else:
+            name = self.topics[0] if len(self.topics) == 1 else self.get_topic_name()
+            key_bytes, value_bytes, headers = await self._prepare_and_encode(
+                name, key, value, headers, schema, key_serializer, value_serializer
+            )
         if partition is not None or name not in sender.existing:
             await self._ensure_destination(name, partition)
         if partition is None and key_bytes and self._has_named_keys:
@@ -267,6 +269,29 @@ class Topic(SubscribedTopic[K, V]):
         if sent.__class__ is not AcceptedSendResult:
             await sender.pace.throttle(cast("asyncio.Future[RecordMetadata]", sent))
         return sent
+
+    async def _prepare_and_encode(
+        self, name: str, key: Any, value: Any, headers: Any, *overrides: Any
+    ) -> tuple[bytes | None, bytes | None, Any]:
+        """Return the encoded key and value and the headers, and leave a grant if possible.
+
+        ``overrides`` are the schema and the two serializers that `send` was given.
+        """
+        if self._is_format_unknown:
+            await self.resolve_format()
+        try:
+            if not self.is_stock or overrides != (None, None, None):
+                return self.serialize_record(key, value, headers, *overrides)
+            codecs = self._codecs or self.codecs
+            if codecs.schemas is not None:
+                await self._ensure_schemas(codecs.schemas, key, value)
+            elif self._grant is None and len(self.topics) == 1 and not self._has_named_keys:
+                self._grant = SendGrant(self.sender, self.topics, codecs)
+            key_bytes = codecs.encode_key(key)
+            is_tombstone = value is None and self._sends_tombstones
+            return key_bytes, None if is_tombstone else codecs.encode_value(value), headers
+        except Exception as error:
+            raise wrap_encoding_error(name, key, value, error) from error
 
     async def send_batch(
         self,

@@ -245,12 +245,15 @@ class SubscriptionCursor:
         """
         if self.errors:
             raise self.errors.popleft()
-        if self.batch is None and self.followers:
+        if self.batch is not None:
+            return self.batch
+        if self.followers:
             self._resume_waiting_readers()
-        if self.batch is None:
+        if self.merge is not None or self.unfinished_merges:
             self._leave_merge()
+        if self.gate.pacer.paces:
             self.gate.pacer.end_rounds()
-        if self.batch is None and self.batches:
+        if self.batches:
             self.batch = self._pop_readable_batch()
             while self.batch is not None and self._skip_if_excluded(self.batch):
                 self.begun.pop(self.batch, None)
@@ -465,13 +468,16 @@ class SubscriptionCursor:
         Records that ``take()`` has buffered count as not delivered. Return None if the partition
         has no such records and no partly read batch.
         """
-        held = [h.offset for h in self.collected if h.partition == partition]
-        if held:
+        if self.collected and (
+            held := [h.offset for h in self.collected if h.partition == partition]
+        ):
             return min(held)
         batch = self.batch
         if batch is not None and batch.partition == partition:
             offsets = batch.run.offsets
             return offsets[self.index] if self.index < len(offsets) else batch.next_offset
+        if not self.begun:
+            return None
         begun = [b.run.offsets[i] for b, i in self.begun.items() if b.partition == partition]
         return min(begun, default=None)
 
@@ -759,8 +765,12 @@ class RecordDeliveryGate:
         for cursor in self.cursors:
             if cursor.in_progress:
                 return False
-            if any(cursor.is_behind(partition, limit) for partition, limit in self.limits.items()):
-                return False
+            # Between batches, `done` has all positions of a cursor.
+            done, is_in_batch = cursor.done, cursor.batch or cursor.begun or cursor.collected
+            for partition, limit in self.limits.items():
+                may_be_behind = is_in_batch or done.get(partition, limit) < limit
+                if may_be_behind and cursor.is_behind(partition, limit):
+                    return False
         return True
 
     def list_commit_blockers(self) -> list[CommitBlockingSubscription]:
@@ -860,9 +870,12 @@ def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
     agent and wait for the reply. The commit waits for that record, so the second agent must
     be able to read the request. Its input partitions are therefore read without a limit.
     """
-    positions = {c: c.get_position(partition) for c in gate.cursors}
-    # All readers finish what a `take()` handed out, so that no record below it is left.
-    reached = [max(p, c.taken.get(partition, p)) for c, p in positions.items() if p is not None]
+    reached: list[int] = []
+    for each in gate.cursors:
+        may_read = partition in each.done or each.batch or each.begun or each.collected
+        if may_read and (position := each.get_position(partition)) is not None:
+            # All readers finish what a `take()` handed out, so that no record below it is left.
+            reached += position, each.taken.get(partition, position)
     if partition in gate.closed_cursor_offsets:
         reached.append(gate.closed_cursor_offsets[partition])
     if reached:

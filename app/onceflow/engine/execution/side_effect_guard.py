@@ -1,7 +1,7 @@
 """Checks each send and write (an *effect*) before it joins the current transaction.
 
 Sends, table writes, timers, aggregates, sink rows, late records and dead-letter records all
-go through `admit_send_or_write`. That function does three things:
+go through `admit_send_or_write`, unless a grant covers them. That function does three things:
 
 - It rejects an effect that would not be committed in the same transaction as the offset of
   the record that caused it.
@@ -9,8 +9,17 @@ go through `admit_send_or_write`. That function does three things:
   rollback in memory or by aborting the transaction.
 - It reports new edges of the dataflow graph.
 
+A *grant* is what the first write or send has established for good: the subscription's edge is in
+the graph, the input topic may write the table, and the output topic's codecs are ready. With a
+grant, `StoredTable.part_for_write` and `SendGrant.try_send` admit the usual effect themselves.
+
+A grant cannot become stale, and nothing revokes it, because it holds nothing that can change. The
+state of the record, the gate and the sender, the table partition and the producer are read at each
+use. Unless all are as usual, the effect takes the general path, which alone rejects, buffers or
+takes rollback points. Grants outlast runs and commits, so a run of one record gains from them too.
+
 `tests/codebase/test_effects.py` lists all code that may add to a transaction, so a new kind
-of effect cannot bypass the check.
+of effect cannot bypass the check. It also fails if a use of a grant ignores a new condition.
 """
 
 from __future__ import annotations

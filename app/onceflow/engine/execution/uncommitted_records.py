@@ -12,6 +12,8 @@ from onceflow.decisions.order.sort_state import get_key_time_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run, split_record_run
 from onceflow.kafka.records import RecordRun
 
+_NO_EVENT_TIMES = EventTimeSummary(None, 0, None)
+
 
 class UncommittedRecords:
     """The polled, uncommitted records of a partition, kept for redelivery after an abort.
@@ -137,8 +139,10 @@ class UncommittedEventTimes:
                 the next transaction.
             limit_ms: the highest event time that may advance the watermark.
         """
-        latest_ms, ahead, first_ms = None, 0, None
         runs, self.runs = self.runs, []
+        if not runs:
+            return _NO_EVENT_TIMES
+        latest_ms, ahead, first_ms = None, 0, None
         for offsets, times_ms, keys in runs:
             count = bisect_left(offsets, position)
             if not count:

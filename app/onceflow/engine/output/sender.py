@@ -174,7 +174,7 @@ class OutputRecordSender(EpochListener):
         self.on_send_lost: Callable[[BaseException], None] = lambda _: None
         self._plain = plain
         self._accepted = AcceptedSendCache()
-        self._delivery: ContextVar[str] = ContextVar("delivery")
+        self.delivery_override: ContextVar[str] = ContextVar("delivery")
 
     def set_plan(self, plan: OrderPlan, inheriting_topics: frozenset[str]) -> None:
         """Adopt the topics in which a record needs a sort key, or the time of its input."""
@@ -203,7 +203,7 @@ class OutputRecordSender(EpochListener):
             self._create_topic_in_background(topic)
         if key is None and topic in self.compacted:
             raise self._missing_key_error(topic)
-        reference, delivery = get_current_ref(None), self._delivery.get(delivery)
+        reference, delivery = get_current_ref(None), self.delivery_override.get(delivery)
         event: Any = reference() if reference is not None else None
         if event.__class__ is DetachedEvent and delivery == "exactly_once":
             return self._buffer_send(event, topic, key, value, headers, partition, timestamp)
@@ -240,7 +240,7 @@ class OutputRecordSender(EpochListener):
                 self._wait_for_queue_space(transaction)
                 transaction.produce(topic, value, key, partition, timestamp_ms, headers)
         except Exception as error:
-            self._report_producer_error(error)
+            self.report_producer_error(error)
             raise
         self.sent += 1
         self.sent_bytes += size_bytes
@@ -271,7 +271,7 @@ class OutputRecordSender(EpochListener):
             self.gate.on_first_access(record, Access.SENDS, topic)  # It can change the answer.
         return topic in self.timestamps.inheriting_topics
 
-    def _report_producer_error(self, error: Exception) -> None:
+    def report_producer_error(self, error: Exception) -> None:
         """Prevent the commit after an error that no record has caused, even if it is caught.
 
         An unexpected exception also stops the worker, as it would during a commit.
@@ -425,7 +425,7 @@ class OutputRecordSender(EpochListener):
             if done < len(values):
                 self._wait_for_queue_space(transaction)
         except Exception as error:
-            self._report_producer_error(error)
+            self.report_producer_error(error)
             raise
         if done < len(values):
             size_bytes = total_size_bytes(keys[:done], values[:done])
@@ -459,11 +459,11 @@ class OutputRecordSender(EpochListener):
     @contextmanager
     def override_delivery_guarantee(self, delivery: str) -> Generator[None]:
         """Set the ``delivery=`` guarantee of the sends that Faust makes inside the block."""
-        token = self._delivery.set(delivery)
+        token = self.delivery_override.set(delivery)
         try:
             yield
         finally:
-            self._delivery.reset(token)
+            self.delivery_override.reset(token)
 
     def _check_send_and_get_producer(
         self, record: RecordEvent, topic: str, create_point: Callable[[Any], RollbackPoint] | None
@@ -481,7 +481,7 @@ class OutputRecordSender(EpochListener):
         try:
             admit_send_or_write(self.gate, record, SEND, topic, transaction, create_point)
         except Exception as error:  # a rollback point flushes the producer's buffer
-            self._report_producer_error(error)
+            self.report_producer_error(error)
             raise
         return transaction
 
@@ -710,7 +710,7 @@ class OutputRecordSender(EpochListener):
             mark_attempt_uncommittable(self.gate, error)
             return False
         except Exception as error:
-            self._report_producer_error(error)
+            self.report_producer_error(error)
             raise
         return True
 

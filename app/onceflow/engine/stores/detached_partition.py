@@ -54,6 +54,7 @@ class _DetachedPartition:
     table: Any
     part: TablePartition
     event: DetachedEvent
+    is_plain = False
 
     def __getattr__(self, name: str) -> NoReturn:
         self.event.reject(f"scans the table {self.table.name}")

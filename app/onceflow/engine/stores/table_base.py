@@ -431,7 +431,24 @@ class StoredTable(TableMapping[K, V]):
         Raise an error if writing is not allowed now, for example outside an agent.
         """
         reference = get_current_ref(None)
-        record: Any = reference() if reference is not None else None
+        record: Any = reference and reference()
+        if record.__class__ is RecordEvent:
+            batch, gate = record.batch, self.gate
+            if (  # The first two conditions are the grant; see `side_effect_guard`.
+                self.name in record.channel.written_tables
+                and batch.partition.topic in self._verified_topics
+                and record.live
+                and batch.attempt_id is gate.attempt_id
+                and not (gate.is_committing or gate.is_read_only or gate.undo)
+                and get_ident() == gate.loop.thread_id
+            ):
+                record.has_effects = True
+                part: Any = self.parts.get(batch.number)
+                return part
+        return self._admit_write(record)
+
+    def _admit_write(self, record: Any) -> TablePartition:
+        """Return the partition for a write that no grant covers, after all checks."""
         if record.__class__ is not RecordEvent:
             if record.__class__ is DetachedEvent:
                 return get_detached_part(self, record, is_write=True)
@@ -578,30 +595,6 @@ class StoredTable(TableMapping[K, V]):
                     return self.copies.watch(key, part.decode_cell(cell))
         value = self.found(key)
         return self.copies.watch(key, self.__missing__(key) if value is ABSENT else value)
-
-    def __setitem__(self, key: K, value: V) -> None:
-        # Fast path for a cached row when the checks in `part_for_write` would pass.
-        reference = get_current_ref(None)
-        record: Any = reference() if reference is not None else None
-        if record.__class__ is RecordEvent and key.__class__ is str:
-            batch, gate = record.batch, self.gate
-            if (
-                batch.attempt_id is gate.attempt_id
-                and batch.partition.topic in self._verified_topics
-            ):
-                part = self.parts[batch.number]
-                cell = part.cells.get(key) if part.is_plain and not self.copies.watched else None
-                if cell is not None:
-                    try:
-                        admit_send_or_write(
-                            gate, record, TABLE_WRITE, self.name, part, create_rollback_point
-                        )
-                    except WrongThreadError as wrong:
-                        wrong.loop.call(self.__setitem__, key, value)
-                    else:
-                        part.write(cell, value)
-                    return
-        super().__setitem__(key, value)
 
     def _relative_event(self, event: Any = None) -> float:
         if event is None:

@@ -87,7 +87,8 @@ class TableMapping(FaustTable[K, V]):
             return
         if self.copies.watched:
             self.copies.on_write(key, value)
-        part.write(part.cell_to_write(key), value)
+        cell = part.cells.get(key) if key.__class__ is str and part.is_plain else None
+        part.write(cell or part.cell_to_write(key), value)
 
     def __delitem__(self, key: K) -> None:
         self._remove(key)

@@ -476,7 +476,7 @@ class TablePartition(ExpiringPartition):
         """
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
-        if record.__class__ is RecordEvent:
+        if record.__class__ is RecordEvent and record.index + 1 < len(record.batch.run.keys):
             head = store_key[: self.head_bytes]
             records = self.prefetch_size if self.prefetched.get(head) == {} else _PREFETCH_MIN
             coming = slice(record.index, record.index + records)

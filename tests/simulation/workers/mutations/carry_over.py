@@ -107,11 +107,11 @@ CARRY_OVER = (
     ),
     Edit(
         GATE,
-        "        held = [h.offset for h in self.collected",
+        "        if self.collected and (",
         "        record = self.gate.carried.get(self)\n"
         "        if record is not None and record.batch.partition == partition:\n"
         "            return record.offset\n"
-        "        held = [h.offset for h in self.collected",
+        "        if self.collected and (",
     ),
     Edit(GATE, "if cursor.in_progress:", "if cursor.in_progress and cursor not in self.carried:"),
     Edit(DRIVER, "import set_attempt_id", "import carry_over, set_attempt_id"),
@@ -139,6 +139,8 @@ CARRY_OVER = (
         _FORWARD,
     ),
     # The next epoch is aborted if the record had an effect anyway, or the assignment changed.
+    Edit("engine.stores.table_base", "or gate.undo", "or gate.undo or gate.carried"),
+    Edit("engine.output.send_grant", "or gate.undo", "or gate.undo or gate.carried"),
     Edit(
         "engine.execution.side_effect_guard",
         "    if gate.is_committing or (\n",

@@ -151,6 +151,12 @@ _TRANSACTIONS = (
         ),
     ),
     Mutation(
+        "granted-effect-not-noted",
+        "A record that fails after a granted write or send is retried without undoing it.",
+        Edit("engine.stores.table_base", "record.has_effects = True", "pass"),
+        Edit("engine.output.send_grant", "record.has_effects = True", "pass"),
+    ),
+    Mutation(
         "store-before-commit",
         "The state store is written before Kafka has decided, which breaks INV-STATE-1.",
         Edit(
