@@ -19,7 +19,8 @@ def compare(settings=None, **case):
 @pytest.mark.parametrize("interval_ms", [100, 1_000])
 def test_steady_input_has_long_runs_and_the_same_latency(interval_ms):
     plain, gathered = compare({"commit_interval_ms": interval_ms})
-    assert plain["run_records"] < 2 < 5 < gathered["run_records"]
+    assert plain["run_records"] < 2
+    assert gathered["run_records"] > 5
     assert gathered["latency_ms"] < plain["latency_ms"] + interval_ms / 10
     assert gathered["longest_wait_ms"] < 115
 

@@ -572,5 +572,5 @@ class Conductor(FaustConductor):
 
     def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]:
         """Return the read position (cursor) of each subscription to ``partition``."""
-        channels = self._tp_index.get(cast("TP", partition), ())
-        return [c.cursor for c in cast("list[Topic]", list(channels)) if c.is_iterator]
+        index: Any = self._tp_index
+        return [each.cursor for each in index.get(partition, ()) if each.is_iterator]

@@ -492,14 +492,16 @@ class RecordIntake(EpochListener):
         must wait. Both parts stay in the queue, in order. Return False if no record can be
         delivered yet.
         """
-        first = at.queue[0]
+        first, tables = at.queue[0], DeliveryWaitReason.TABLES
         for reason, ready in self._reasons.items():
-            if reason is DeliveryWaitReason.TABLES is not first.held_by:
+            if reason is tables is not first.held_by:
                 continue
             first.held_by = reason
             records = ready(at)
             if not records:
                 return False
+            if records >= len(first.run.offsets):
+                continue
             first.run, rest = split_record_run(first.run, records)
             if rest is not None:
                 at.queue.insert(1, replace(first, run=rest, lacking={*first.lacking}))
