@@ -65,6 +65,8 @@ CAPACITIES = {
     # The memory budget is a setting with a minimum, so entries count as huge instead.
     "engine.stores.table_partition._CELL_BYTES": (30_000_000, 200_000_000),
     "engine.joins.restored_join_records._CACHED_KEYS_MAX": (1, 2, 3),
+    "engine.event_time.idle_mode._IDLE_AFTER_S": (0, 1),
+    "engine.event_time.idle_mode._NOTICE_AFTER_S": (1, 2),
 }
 """The values that a seed may give to each capacity."""
 

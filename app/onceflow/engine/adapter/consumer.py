@@ -244,10 +244,15 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _watch_versions(self) -> None:
-        """Watch for changes of this version's role in an upgrade, and for savepoint holds."""
+        """Watch this version's role in an upgrade, savepoint holds, and idle notices."""
+
+        def on_polled() -> None:
+            self.runtime.epochs.hold.check()
+            self.runtime.tasks.watermarks.idle.on_metadata_polled()
+
         if self.runtime.inbox.is_running:
             with _exit_on_fatal_error(self.runtime):
-                await self.runtime.upgrade_watcher.run(self.runtime.epochs.hold.check)
+                await self.runtime.upgrade_watcher.run(on_polled)
 
     @Service.task
     async def _stop_bounded_run(self) -> None:

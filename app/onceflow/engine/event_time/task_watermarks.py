@@ -37,6 +37,7 @@ from onceflow.decisions.event_time.watermarks import (
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.history_readers import iter_reader_times_ms
+from onceflow.engine.event_time.idle_mode import IDLE_PROPAGATION_MS, IdleMode
 from onceflow.engine.event_time.idle_timeout import get_idle_timeout
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
@@ -155,6 +156,7 @@ class TaskWatermarks(EpochListener):
         self._state = state
         self._graph = graph
         self.upstream = upstream
+        self.idle: IdleMode
         self._late_warner = LateRecordWarner(context, state)
         self._grace_warner = ShortenedGraceWarner(context)
         self._lag_warner = WatermarkLagWarner(context)
@@ -555,6 +557,7 @@ class TaskWatermarks(EpochListener):
                 if self.closing is not None:
                     self._advance_to_final_watermarks(task, feeds, self.closing)
         self._track_source_watermark_advance()
+        self.idle.update(offsets)
         self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
         self._held = self._find_tasks_held_for_active_version()
         is_marked = any(
@@ -745,10 +748,11 @@ class TaskWatermarks(EpochListener):
         ignores uncommitted writes, because they cause a commit anyway.
         """
         for _, tables in self.iter_table_watermarks(self.tasks_with_pending_watermarks()):
-            for _, part, watermark_ms in tables:
-                if part.has_due_rows(watermark_ms):
+            for table, part, watermark_ms in tables:
+                if not part.has_due_rows(watermark_ms):
+                    self._searched.append((part, watermark_ms))
+                elif not self.idle.can_postpone_expiry(table):
                     return True
-                self._searched.append((part, watermark_ms))
         return False
 
     def _track_source_watermark_advance(self) -> None:
@@ -757,7 +761,7 @@ class TaskWatermarks(EpochListener):
         They learn of it only through a commit. The readers of an internal topic need every advance
         of its sources. A quiet partition needs to see that a sibling has begun to advance.
         """
-        sources, counts = self._find_source_topics(), self._context.topology.partition_counts
+        sources, counts = self.find_source_topics(), self._context.topology.partition_counts
         self._has_moved = self._has_moved or any(
             partition.topic in sources
             or (
@@ -770,7 +774,8 @@ class TaskWatermarks(EpochListener):
             if at.watermark_ms != (old := task.watermarks.inputs[partition]).watermark_ms
         )
 
-    def _find_source_topics(self) -> set[str]:
+    def find_source_topics(self) -> set[str]:
+        """Return the topics from which internal topics take their watermarks."""
         causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
         return set[str]().union(*self._graph.origins.values(), *causes)
 
@@ -784,8 +789,9 @@ class TaskWatermarks(EpochListener):
         ``limit_ms`` is the latest plausible event time. A window that begins later comes from
         a wrong timestamp and may stay open for years, so it does not cause a commit.
         """
+        interval_ms = IDLE_PROPAGATION_MS if self.idle.is_on else self.propagation_interval_ms
         if now_ms - self._committed_ms < (
-            self.propagation_interval_ms if self._has_moved else _IDLE_COMMIT_INTERVAL_MS
+            interval_ms if self._has_moved else _IDLE_COMMIT_INTERVAL_MS
         ):
             return False
         self._committed_ms = now_ms
@@ -800,7 +806,7 @@ class TaskWatermarks(EpochListener):
     @property
     def is_due(self) -> bool:
         """Whether a commit is needed even without records, because watermarks have advanced."""
-        return self._is_due
+        return self._is_due or self.idle.requires_commit
 
     def get_watermarks_to_commit(self) -> dict[Partition, MarkerWatermark]:
         """Return each partition's new watermark, to store in its committed offset's metadata."""
@@ -880,7 +886,7 @@ class TaskWatermarks(EpochListener):
 
         This method is called about once a second.
         """
-        if self._context.topology.has_event_time:
+        if self._context.topology.has_event_time and await self.idle.take_upstream_poll():
             self._watch_quiet_partitions()
             await self.upstream.poll_sources(
                 self._input_watermarks_ms, self.process_ms(), self.age_ms
@@ -889,7 +895,7 @@ class TaskWatermarks(EpochListener):
     def _watch_quiet_partitions(self) -> None:
         """Let idle partitions follow their topics, if they are behind and anything waits."""
         now_ms, tasks = self.process_ms(), self.tasks_with_watermarks()
-        sources = self._find_source_topics()
+        sources = self.find_source_topics()
 
         @cache
         def is_awaited(topic: str) -> bool:

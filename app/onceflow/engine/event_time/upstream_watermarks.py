@@ -10,7 +10,8 @@ nothing if the worker reads no such topic, and `QuietPartitions` needs nothing.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Protocol
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
@@ -78,6 +79,7 @@ class UpstreamWatermarks:
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""
         self._ends: Mapping[Partition, int] = {}
+        self._markers: Mapping[Partition, CommittedOffset] = {}
         self._counts: Mapping[str, int] = {}
         self._poll_lock = asyncio.Lock()
         self._senders: Mapping[str, UpstreamTopicSources] = {}
@@ -121,19 +123,32 @@ class UpstreamWatermarks:
         if any(p.topic in filled for p in watermarks()) or self.quiet.list_wanted_partitions():
             async with self._poll_lock:
                 own = {each: at for each, at in watermarks().items() if each.topic in filled}
-                # Sources count as idle only while brokers respond, like other partitions.
-                timeout = asyncio.get_running_loop().call_later(
-                    RESPONSE_AGE_S_MAX, self._on_poll_failed
-                )
-                try:
+                with self._noting_failure():
                     await self._fetch_source_state(own, now_ms, age_ms)
-                except OnceflowError as error:
-                    self._on_poll_failed()
-                    self._context.transient_errors.record_or_raise(error)
-                finally:
-                    timeout.cancel()
+
+    async def is_unchanged_before(self, due_ms: int) -> bool:
+        """Return whether the commits of the last poll are the latest, and precede ``due_ms``."""
+        known = self._markers
+        if not known or any((_marker_watermark_ms(at) or 0) >= due_ms for at in known.values()):
+            return False
+        with self._noting_failure():
+            return await self.poller.read_commits(known) == self._markers
+        return False
+
+    @contextmanager
+    def _noting_failure(self) -> Generator[None]:
+        # Sources count as idle only while brokers respond, like other partitions.
+        timeout = asyncio.get_running_loop().call_later(RESPONSE_AGE_S_MAX, self._on_poll_failed)
+        try:
+            yield
+        except OnceflowError as error:
+            self._on_poll_failed()
+            self._context.transient_errors.record_or_raise(error)
+        finally:
+            timeout.cancel()
 
     def _on_poll_failed(self) -> None:
+        self._markers = {}
         for at in self._inputs.values():
             if at.progress.marks is not None:
                 at.progress.marks.clear_idle_state()
@@ -161,6 +176,7 @@ class UpstreamWatermarks:
         if self._refresh_senders() != causes or counts is not self._counts:
             return
         idle_timeout = PartitionIdleTimeout(self._context.settings.idle_after_ms)
+        self._markers = markers
         self._find_backlogs(markers, ends)
         for topic, partitions in sources.items():
             if partitions:

@@ -167,6 +167,12 @@ class ProgressPoller:
                 self.on_polled([each for each in self._inputs if Target(each.topic) in targets])
             return committed, ends
 
+    async def read_commits(
+        self, partitions: Collection[Partition]
+    ) -> Mapping[Partition, CommittedOffset]:
+        """Return the last commits of some partitions, without waiting for open transactions."""
+        return await self._clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
+
     def _get_written(self, partition: Partition) -> int:
         at, before = self._inputs[partition].progress, self.tracker.snapshots.get(partition)
         return max(at.polled_to, at.fetched_to, before.end if before else MIN_OFFSET)
@@ -178,7 +184,7 @@ class ProgressPoller:
         workers = sum(self._context.topology.partition_counts.values()) / max(1, len(owned))
         cost_s = len(wanted) * workers / _FLEET_OFFSETS_PER_S
         self._next_poll_s = min(max(self._next_poll_s, now_s) + cost_s, now_s + _PAUSE_S_MAX)
-        committed = await self._clients.read_offsets(wanted, OffsetReadConsistency.LATEST)
+        committed = await self.read_commits(wanted)
         ends = await self._clients.admin.fetch_end_offsets(wanted)
         if stuck := self._find_stuck_sources(committed, ends):
             await self._markers.fetch_end_offsets(stuck)

@@ -29,6 +29,7 @@ from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.values import (
     DeadLetterLocation,
     Hold,
+    IdleNotice,
     SinkBaseline,
     StartRejection,
     StateCorrection,
@@ -99,6 +100,12 @@ HOLD = Kind(
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
 """The pause in which a savepoint finds its cut. It expires."""
+
+IDLE_NOTICE = Kind(
+    "manifest idle ", keys.PARTITION, values.json(IdleNotice),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""Keyed by a partition of its worker. It counts only while that incarnation owns partitions."""
 
 # -- state --
 

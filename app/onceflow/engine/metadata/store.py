@@ -123,8 +123,8 @@ class MetadataStore:
         """Return whether this worker has called `put` for the key."""
         return kind.encode(key, None).key in self._puts
 
-    def put_once(self, kind: Kind[K, V], key: K, value: V) -> None:
-        """Write a value that is true only if the current transaction commits."""
+    def put_once(self, kind: Kind[K, V], key: K, value: V | None) -> None:
+        """Write a value that is true only if the current transaction commits. None deletes."""
         record = kind.encode(key, value)
         self._for_attempt = {**self._for_attempt, record.key: record}
 

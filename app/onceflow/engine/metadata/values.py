@@ -171,6 +171,13 @@ class StartRejection(Struct):
     inputs: dict[str, int]
 
 
+class IdleNotice(NamedTuple):
+    """Says that a worker has no records, and no entry that is due at the watermark ``due_ms``."""
+
+    incarnation: str
+    due_ms: int
+
+
 class PartitionAccess(NamedTuple):
     """Says that records of ``topic`` use the same partition number of a table or topic."""
 

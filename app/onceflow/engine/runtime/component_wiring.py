@@ -44,6 +44,7 @@ from onceflow.engine.delivery.sink_baselines import SinkBaselines
 from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
 from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
+from onceflow.engine.event_time.idle_mode import IdleMode
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
 from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
@@ -384,6 +385,7 @@ class EngineComponents:
         writer.get_watermark_ms = watermarks.get_highest_time_ms
         writer.get_limits_ms = lambda: self.context.get_order_limits_ms()  # noqa: PLW0108
         watermarks.upstream.sorted, watermarks.upstream.poller = intake.sorted, intake.poller
+        watermarks.idle = IdleMode(self.context, watermarks, self.offset_backup, self.inbox)
         self.replay_checkpointer.sort_states = intake.sorted.committed
 
     def _create_sinks(self) -> None:
@@ -619,6 +621,7 @@ class EngineComponents:
             self.sender.sort_keys,
             self.replay_checkpointer,  # before the watermarks lose their previous values
             self.tasks.watermarks,
+            self.tasks.watermarks.idle,
             self.tasks.backfill,
             self.punctuator.skipped,
             self.callback_rows,

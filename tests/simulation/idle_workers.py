@@ -1,0 +1,139 @@
+"""Workers without input, with windows and timers behind a repartition, for `test_idle_workers`."""
+
+from __future__ import annotations
+
+import json
+import time
+import traceback
+from collections import Counter
+
+import onceflow
+from onceflow.simulation.runner import temporary_run_directory
+from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
+
+LATE_S_MAX = 6
+"""An idle watermark is confirmed, committed, polled and applied, each at intervals of a second."""
+
+REQUESTS_MAX = 15 - 7
+"""Per second. Real clients also repeat empty fetches: five for the input, two for an outbox."""
+
+
+class Shop:
+    """A sale sets a timer or else opens a window. Both report the time at which they were due."""
+
+    def __init__(self, simulation, workers):
+        self.simulation, self.kafka = simulation, simulation.kafka
+        self.database = SimulatedDatabase(simulation.scheduler)
+        self.requests, self.commits, self.late_s = Counter(), 0, []
+        for topic in ("sales", "payments", "results"):
+            self.kafka.create_topic(topic, 2)
+        self.kafka.on_commit.append(self._on_commit)
+        self.kafka.network.on_request.append(lambda _, name: self.requests.update([name]))
+        self.workers = [simulation.add_worker(self._make_app) for _ in range(workers)]
+        for each in self.workers:
+            each.start()
+        simulation.sleep(8)
+
+    def _make_app(self):
+        app = onceflow.App("shop", topic_partitions=2, web_enabled=False)
+        sales, payments, results = (
+            app.topic(name, key_type=str, value_serializer="json")
+            for name in ("sales", "payments", "results")
+        )
+
+        async def on_due(_, due_s):
+            await results.send(value=due_s)
+
+        async def on_close(key, _):
+            await results.send(value=key[1][0] + 1 + 100)
+
+        timers = app.Timers("timers", on_due=on_due, grace=0)
+        counts = app.Table("counts", default=int, on_window_close=on_close).tumbling(1, grace=100)
+        sink = SimulatedOutboxSink(self.database, "db")
+
+        @app.agent(app.group_by(sales, "product", name="product"), sink=[sink])
+        async def count(stream):
+            async for sale in stream:
+                if sale["due_s"]:
+                    timers.set(sale["product"], at=sale["due_s"], value=sale["due_s"])
+                else:
+                    counts[sale["product"]] += 1
+                yield sale
+
+        @app.agent(app.join(sales, payments, within=(0, 1), grace=45))
+        async def match(stream):
+            async for _ in stream:
+                pass
+
+        return app
+
+    def _on_commit(self, transaction):
+        self.commits += 1
+        results = [each for each in transaction.records if each.topic == "results"]
+        self.late_s += [time.time() - float(each.value) for each in results]
+
+    def sell(self, partition, after_s=None):
+        sale = {"product": "tea", "due_s": after_s and time.time() + after_s}
+        self.kafka.append("sales", b"k", json.dumps(sale).encode(), partition=partition)
+
+    def expect_quiet(self, duration_s):
+        self.commits = 0
+        self.requests.clear()
+        self.simulation.sleep(duration_s)
+        assert self.commits / len(self.workers) <= duration_s // 30 + 1, self.commits
+        assert self.requests.total() / len(self.workers) / duration_s < REQUESTS_MAX, self.requests
+
+    def expect_results(self, count):
+        assert self.simulation.wait_until(lambda: len(self.late_s) == count, 120), self.late_s
+        assert all(0 <= each < LATE_S_MAX for each in self.late_s), self.late_s
+
+
+def window_then_timer(shop):
+    """The join buffer expires during the pause. Only one worker has the window and the timer."""
+    shop.sell(0)
+    shop.sell(1)
+    for _ in range(12):
+        shop.kafka.append("payments", b"other", b"1", partition=0)
+        shop.simulation.sleep(1)
+    shop.simulation.sleep(22)
+    shop.expect_quiet(59)
+    shop.expect_results(1)
+    shop.simulation.sleep(4)
+    shop.expect_quiet(5)
+    shop.sell(0, after_s=5)
+    shop.expect_results(2)
+
+
+def takeover(shop):
+    shop.sell(0, after_s=95)
+    shop.sell(1)
+    shop.simulation.sleep(40)
+    shop.workers[0].kill()
+    shop.workers[0].start()
+    shop.simulation.sleep(35)
+    shop.expect_quiet(15)
+    shop.expect_results(2)
+
+
+def worker_without_notices(shop):
+    """Like one of 0.3.0, each worker in turn says nothing about its timer."""
+    for number, worker in enumerate(shop.workers):
+        idle = worker.runtime.tasks.watermarks.idle
+        idle._is_busy = lambda: True
+        shop.sell(0, after_s=25)
+        shop.sell(1, after_s=25)
+        shop.expect_results(number + 1)
+        del idle._is_busy
+
+
+def play(request: str) -> str:
+    """Run "SCENARIO WORKERS", and return its failure and any unexpected exits."""
+    name, workers = request.split()
+    with temporary_run_directory() as directory:
+        simulation = Simulation(0, directory)
+        try:
+            simulation.run(lambda: globals()[name](Shop(simulation, int(workers))))
+        except AssertionError:
+            return traceback.format_exc(limit=-2)
+        return " ".join(map(str, simulation.problems))
