@@ -106,10 +106,15 @@ def split_window_key(store_key: bytes) -> WindowKeyParts:
     """Split the store key of a windowed table into the table key (JSON), start and end."""
     start_s = decode_sortable_seconds(store_key[:8])
     end_s = decode_sortable_seconds(store_key[8:BOUNDS_BYTES])
+    return WindowKeyParts(extract_inner_key(store_key), start_s, end_s)
+
+
+def extract_inner_key(store_key: bytes) -> bytes:
+    """Return the encoded table key in a window's store key."""
     inner = store_key[BOUNDS_BYTES:]
     if inner.startswith(_WHOLE_KEY):
         inner = inner[2 : inner.rindex(b",[")]
-    return WindowKeyParts(inner, start_s, end_s)
+    return inner
 
 
 def expired_key_range(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:

@@ -62,6 +62,7 @@ CAPACITIES = {
     "decisions.event_time.session_windows.ENTRIES_MAX": (2, 3),
     "decisions.event_time.versioned_values.ENTRIES_MAX": (2, 3),
     "engine.stores.equal_key_lookup._KEYS_SURVEYED": (2, 3),
+    "engine.stores.window_expiry._LOOKAHEAD_MS": (1, 10_000_000),
     # The memory budget is a setting with a minimum, so entries count as huge instead.
     "engine.stores.table_partition._CELL_BYTES": (30_000_000, 200_000_000),
     "engine.joins.restored_join_records._CACHED_KEYS_MAX": (1, 2, 3),

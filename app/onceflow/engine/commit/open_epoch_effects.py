@@ -175,14 +175,16 @@ class OpenEpoch:
             [*self._get_writable_tables_and_aggregates(), *copied], self.clients.transaction
         )
         by_name = {source.name: source for source in self.state_registry.list_state_sources()}
+        counts = {name: source.partition_count for name, source in by_name.items()}
         for (name, number), change in self.sealed.changes.items():
+            task = TaskId(counts[name], number)
             invariant(
-                TaskId(by_name[name].partition_count, number) in self.tasks.open,
+                task in self.tasks.open,
                 "INV-STATE-3: only the owner of a task writes its changelogs",
                 table=name,
             )
             written = (store_key for store_key, row in change.rows if row is not None)
-            self.tasks.record_if_keys_misplaced(by_name[name], number, written)
+            self.tasks.record_if_keys_misplaced(by_name[name], task, written)
         self._report_dropped_late_records(by_name)
         self.context.diagnostics.raise_if_strict()
         return self.sealed.records

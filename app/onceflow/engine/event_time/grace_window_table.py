@@ -90,7 +90,7 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
             current transaction. The set keeps a record from being reported twice.
     """
 
-    __slots__ = ("checked_batch", "late", "late_records")
+    __slots__ = ("_late_as_of", "checked_batch", "late", "late_records")
 
     def __init__(
         self,
@@ -102,13 +102,17 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
         super().__init__(codec, number, store)
         self.grace = grace
         self.late = NOTHING_LATE
+        self._late_as_of: tuple[int | None, int | None] | None = None
         self.checked_batch: InFlightBatch | None = None
         self.late_records: set[tuple[InFlightBatch, int]] = set()
         self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, grace.grace_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:
         """Update the cutoff for late records. Windows that this watermark closes reject writes."""
-        self.late = self.grace.bounds(self.lateness_watermark_ms(watermark_ms))
+        as_of = watermark_ms, None if self.closed is None else self.closed.closed_before_ms
+        if as_of != self._late_as_of:
+            self._late_as_of = as_of
+            self.late = self.grace.bounds(self.lateness_watermark_ms(watermark_ms))
 
     def find_cutoffs(self, floor_ms: int | None) -> LatenessCutoffs:
         """Return the cutoffs for a key whose watermark is at least ``floor_ms``."""

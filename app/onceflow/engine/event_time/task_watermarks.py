@@ -8,8 +8,8 @@ The watermarks of the previous transaction decide which records are late. The ne
 which windows close. Each table uses the watermark of the topics that feed it, according to
 `topology.dataflow_graph`.
 
-Tasks with the same input topics have the same tables, fed by the same topics. Each pass over the
-tasks looks that up once, and keeps nothing, so a change of the topology cannot be missed.
+Tasks with the same input topics have the same tables, fed by the same topics. That is looked up
+once for all of them. The result is kept only during one commit, and only for one dataflow graph.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
+    from onceflow.decisions.dataflow import Dataflow
     from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
@@ -162,6 +163,8 @@ class TaskWatermarks(EpochListener):
         self._lag_warner = WatermarkLagWarner(context)
         self._is_pending = self._is_due = False
         self._held: set[TaskId] = set()
+        self._fed_tables: dict[tuple[int, frozenset[str], bool], list[_FedTable]] = {}
+        self._fed_tables_flow: Dataflow | None = None
         self._has_moved = False
         """Whether a watermark that others wait for has advanced since the last commit."""
         self._committed_ms = 0
@@ -214,13 +217,15 @@ class TaskWatermarks(EpochListener):
 
     def _map_fed_tables(self, tasks: Iterable[Task]) -> dict[Task, list[_FedTable]]:
         """Return each task's `event_time_tables`, including any that are not yet open there."""
-        shared: dict[tuple[int, frozenset[str]], list[_FedTable]] = {}
+        flow, is_shadow = self._graph.flow, self._context.upgrade.policy.is_shadow
+        if not self._is_pending or flow is not self._fed_tables_flow:
+            self._fed_tables, self._fed_tables_flow = {}, flow
+        shared, read = self._fed_tables, flow.history_readers
         found: dict[Task, list[_FedTable]] = {}
         for task in tasks:
-            key = task.id.partition_count, frozenset(map(_get_topic, task.watermarks.inputs))
+            topics = frozenset(map(_get_topic, task.watermarks.inputs))
+            key = task.id.partition_count, topics, is_shadow
             if key not in shared:
-                read = self._graph.flow.history_readers
-                is_shadow = self._context.upgrade.policy.is_shadow
                 shared[key] = [
                     _FedTable(each, self.feeding_topics(each, task), is_shadow or each.name in read)
                     for each in self._list_tables(task.id.partition_count)
@@ -527,7 +532,7 @@ class TaskWatermarks(EpochListener):
         self._late_warner.warn_if_late_due_to_idleness(
             [task.watermarks for task in timed], self._graph.get_topics_that_update_table
         )
-        self._is_pending = True
+        self._is_pending, self._fed_tables = True, {}
         get_timeout, merges = cache(self._get_idle_timeout), self._graph.order.merges
         for task, tables in self._map_fed_tables(timed).items():
             task.has_due_left, watermarks = False, task.watermarks

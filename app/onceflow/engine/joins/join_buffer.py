@@ -282,6 +282,7 @@ class JoinBufferPartition(GraceWindowPartition):
     __slots__ = (
         "_block_ms",
         "_cached_bytes",
+        "_has_stored_sides",
         "_lengths_ms",
         "_plans",
         "_sides",
@@ -305,6 +306,7 @@ class JoinBufferPartition(GraceWindowPartition):
         super().__init__(replace(interval, longest_ms=max(lengths_ms)), codec, number, store)
         self.segments: dict[bytes, JoinBufferTimeSegment] = {}
         self._sides = orjson.dumps(sides)
+        self._has_stored_sides = False
         self._block_ms = interval.block_ms
         self._lengths_ms = lengths_ms
         self._stored_blocks = stored
@@ -454,8 +456,10 @@ class JoinBufferPartition(GraceWindowPartition):
         outdated, it is written along with the other rows.
         """
         rows = super().seal()
-        if len(rows) and self.store.get(self.codec.name, SIDES_KEY) != self._sides:
-            rows.add(SIDES_KEY, to_changelog_key(SIDES_KEY), self._sides)
+        if not self._has_stored_sides and len(rows):
+            self._has_stored_sides = self.store.get(self.codec.name, SIDES_KEY) == self._sides
+            if not self._has_stored_sides:
+                rows.add(SIDES_KEY, to_changelog_key(SIDES_KEY), self._sides)
         return rows
 
     def on_commit(self) -> None:

@@ -138,17 +138,19 @@ async def produce_epoch_changelogs(
     """
     sealed = EpochStoreChanges()
     for source in sources:
-        for number, rows in source.seal().items():
+        changed = source.seal()
+        if not changed:
+            continue
+        topic = source.changelog_topic_name
+        sealed.records[topic] = sealed.records.get(topic, 0) + sum(map(len, changed.values()))
+        for number, rows in changed.items():
             where = (source.name, number)
             sealed.changes[where] = TableChanges(
                 list(zip(rows.store_keys, rows.values, strict=True)),
                 tuple(rows.deleted_ranges),
                 ttl_index_keys=rows.ttl_index_keys,
             )
-            sealed.records[source.changelog_topic_name] = sealed.records.get(
-                source.changelog_topic_name, 0
-            ) + len(rows)
-            await _produce_changelog(source.changelog_topic_name, where, rows, sealed, transaction)
+            await _produce_changelog(topic, where, rows, sealed, transaction)
     return sealed
 
 
@@ -166,8 +168,9 @@ async def _produce_changelog(
         "INV-STATE-2: every change of a store has a changelog record",
         topic=topic,
     )
-    sealed.appended[where] = len(rows), keys[last], values[last]
-    await produce_records_with_retry(transaction, topic, where[1], keys[:last], values[:last])
+    sealed.appended[where] = last + 1, keys[last], values[last]
+    if last:
+        await produce_records_with_retry(transaction, topic, where[1], keys[:last], values[:last])
 
     def on_delivery(error: Any, message: Any) -> None:
         # A record without an offset may not have arrived, and the transaction will not commit.

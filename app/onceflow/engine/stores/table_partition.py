@@ -730,7 +730,8 @@ class TablePartition(ExpiringPartition):
         self.expiry.on_commit()
         if len(self.by_store_key) > CACHED_CELLS_MAX or self.expired.keys:
             self.clear_cache_entries()
-        self.expired.clear()
+        if self.expired.keys or self.expired.stop:
+            self.expired.clear()
         self.prefetched = {}
         self.clear_epoch_state()
 

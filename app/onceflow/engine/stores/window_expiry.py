@@ -111,7 +111,7 @@ class ExpiringPartition:
     def has_due_rows(self, watermark_ms: int | None) -> bool:
         """Return whether any stored entry is ready to expire or fire at a watermark."""
         expiry, horizon = self.expiry, self._get_horizon(watermark_ms)
-        if watermark_ms is None or expiry.is_known_empty(horizon):
+        if watermark_ms is None or horizon <= expiry.floor or expiry.is_known_empty(horizon):
             return False
         return expiry.has_rows_before(horizon, self.horizon_key(watermark_ms + _LOOKAHEAD_MS))
 
@@ -352,7 +352,7 @@ class WindowCloseTimeStore:
         return None if row is None else _ClosedWindowsRow(*orjson.loads(row))
 
     @cached_property
-    def _closed_before_ms(self) -> int | None:
+    def closed_before_ms(self) -> int | None:
         """The event time up to which windows are closed, counting the current transaction."""
         stored = self._read_row()
         return None if stored is None else stored.closed_ms
@@ -364,13 +364,13 @@ class WindowCloseTimeStore:
         at that watermark, for example after the grace period was extended. The result is then
         just high enough to keep the window closed.
         """
-        return lateness_watermark_ms(self._closed_before_ms, self.grace_ms, watermark_ms)
+        return lateness_watermark_ms(self.closed_before_ms, self.grace_ms, watermark_ms)
 
     def record_closed(self, watermark_ms: int) -> None:
         """Record that the current transaction closes all windows due at ``watermark_ms``."""
         self._closed_ms = max_ignoring_none(self._closed_ms, watermark_ms - self.grace_ms)
         # The ``on_expire`` call for a late record's entry runs at an earlier watermark.
-        self._closed_before_ms = max_ignoring_none(self._closed_before_ms, self._closed_ms)
+        self.closed_before_ms = max_ignoring_none(self.closed_before_ms, self._closed_ms)
         self._is_stored = False
 
     @property
@@ -386,7 +386,7 @@ class WindowCloseTimeStore:
     def on_abort(self) -> None:
         """Forget that the aborted transaction closed any windows."""
         self._closed_ms = None
-        vars(self).pop("_closed_before_ms", None)  # It is read from the store again.
+        vars(self).pop("closed_before_ms", None)  # It is read from the store again.
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
         """Save the time up to which windows are closed, by adding a row to ``rows``.

@@ -57,6 +57,7 @@ from onceflow.state.window_key_codec import (
     GRACE_KEY,
     SIDES_KEY,
     encode_sortable_seconds,
+    extract_inner_key,
     split_window_key,
     to_record_key,
 )
@@ -166,7 +167,7 @@ class TableRowDecoder:
         if self.layout is StoreKeyLayout.PLAIN:
             return RowKeyParts(store_key)
         if self.layout is StoreKeyLayout.WINDOWED:
-            return RowKeyParts(split_window_key(store_key).inner, _parse_window_bounds(store_key))
+            return RowKeyParts(extract_inner_key(store_key), _parse_window_bounds(store_key))
         windowed = SET_LAYOUTS[self.layout]
         bounds, inner, member = split_member_key(store_key, windowed=windowed)
         return RowKeyParts(inner, _parse_window_bounds(bounds) if windowed else None, member)
@@ -233,7 +234,7 @@ class TimerOrSessionRowDecoder(TableRowDecoder):
         return ROWS_FROM + form
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
-        return RowKeyParts(split_window_key(to_main_row_key(store_key)).inner, _ALL_TIME)
+        return RowKeyParts(extract_inner_key(to_main_row_key(store_key)), _ALL_TIME)
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         """Decode a stored entry into one (window, value) pair per session or timer.
@@ -259,7 +260,7 @@ class JoinBufferDecoder(TableRowDecoder):
     bounds_bytes: ClassVar[None] = None  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
-        _, text, *_ = orjson.loads(split_window_key(store_key).inner)
+        _, text, *_ = orjson.loads(extract_inner_key(store_key))
         key = text.encode() if isinstance(text, str) else bytes.fromhex(text["hex"])
         return RowKeyParts(key, _ALL_TIME, store_key)
 
@@ -307,7 +308,7 @@ class VersionedRowDecoder(TableRowDecoder):
         The versions of one table key can be spread over several stored entries. Their store keys
         differ only in a prefix, which is returned in the ``member`` field.
         """
-        bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
+        bounds, inner = store_key[:BOUNDS_BYTES], extract_inner_key(store_key)
         return RowKeyParts(inner, _ALL_TIME, bounds)
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:

@@ -106,11 +106,11 @@ class TaskManager:
         self._shapes: dict[str, RowDecoder] = {}
 
     def record_if_keys_misplaced(
-        self, table: StoredTable | WindowedAggregate, number: int, store_keys: Iterable[bytes]
+        self, table: StoredTable | WindowedAggregate, task: TaskId, store_keys: Iterable[bytes]
     ) -> None:
         """Add a table's name to ``scattered`` if it has a key in the wrong partition.
 
-        ``store_keys`` are keys that are stored in partition ``number``. Only a sample of them is
+        ``store_keys`` are keys that are stored in ``task``. Only a sample of them is
         checked. A key is in the wrong partition if it hashes to a different partition number.
         """
         name = table.name
@@ -118,7 +118,7 @@ class TaskManager:
             shape = self._shapes.get(name) or self._shapes.setdefault(
                 name, create_row_decoder(table)
             )
-            if has_keys_in_wrong_partition(shape, store_keys, number, table.partition_count):
+            if has_keys_in_wrong_partition(shape, store_keys, task.number, task.partition_count):
                 self.scattered.add(name)
 
     def _get_tables_of_task(self, task: TaskId) -> dict[str, StoredTable | WindowedAggregate]:
@@ -278,7 +278,7 @@ class TaskManager:
                 continue
             for name, table in self._get_tables_of_task(task).items():
                 table.open_part(task.number, store)
-                self.record_if_keys_misplaced(table, task.number, store.scan_keys(name))
+                self.record_if_keys_misplaced(table, task, store.scan_keys(name))
         self._replicas.on_partitions_changed()
         for table in self._state_registry.list_tables():
             await table.call_recover_callbacks()
@@ -331,11 +331,13 @@ class TaskManager:
             "INV-STATE-1: only an epoch that Kafka has committed may be applied to a state store",
         )
         numbers, now_ms = {partition.number for partition in held}, wall_ms()
-        sources = {source.name: source for source in self._state_registry.list_state_sources()}
+        sources = self._state_registry.list_state_sources()
+        counts = {each.name: each.partition_count for each in sources}
+        topics = {each.name: each.changelog_topic_name for each in sources}
         self.changelogs.on_apply()
         by_task: dict[TaskId, dict[str, TableChanges]] = {}
         for (name, number), change in sealed.changes.items():
-            by_task.setdefault(TaskId(sources[name].partition_count, number), {})[name] = change
+            by_task.setdefault(TaskId(counts[name], number), {})[name] = change
         for task_id, changes in by_task.items():
             store = self.get_store(task_id)
             if store is not None and task_id.number in numbers:
@@ -343,12 +345,13 @@ class TaskManager:
                 for name, change in changes.items():
                     count, key, value = sealed.appended[name, task_id.number]
                     position = self.changelogs.record_append(
-                        Partition(sources[name].changelog_topic_name, task_id.number),
+                        Partition(topics[name], task_id.number),
                         change.position or 0,
                         count,
                         RecordFingerprint.of(key, value, now_ms),
                     )
-                    changes[name] = change._replace(position=position)
+                    if position != change.position:
+                        changes[name] = change._replace(position=position)
                 store.save_checkpoints()
                 store.apply(changes, now_ms=now_ms)
                 self.open[task_id].applied_s = env.monotonic()

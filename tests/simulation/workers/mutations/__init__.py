@@ -14,6 +14,7 @@ from itertools import count, islice
 from typing import NamedTuple
 
 from simulation.workers.mutations import (
+    due_search_variants,
     growth_variants,
     key_order_variants,
     lake_variants,
@@ -31,6 +32,7 @@ from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 MUTATIONS = {
     each.name: each
     for module in (
+        due_search_variants,
         growth_variants,
         key_order_variants,
         lake_variants,

@@ -20,3 +20,34 @@ def test_expiry_does_not_skip_rows_that_were_not_read_yet(monkeypatch):
     expiry.resume_next_scan_at(b"y")
     expiry.on_commit()
     assert [key for key, _ in expiry.scan_expired(b"z")] == [b"b"]
+
+
+class CountingStore:
+    def __init__(self, *keys):
+        self.keys, self.version, self.reads = [*keys], 0, 0
+
+    def scan_keys(self, _, start, stop):
+        self.reads += 1
+        return (key for key in sorted(self.keys) if (start or b"") <= key < stop)
+
+
+def test_an_unchanged_store_is_not_read_until_its_next_entry_is_due():
+    expiry = ExpiryScanner(store := CountingStore(b"m"), "table")
+    assert not any(expiry.has_rows_before(bytes([each]), b"z") for each in b"abcdefghijklm")
+    assert store.reads == 2
+    assert expiry.has_rows_before(b"n", b"z")
+
+
+def test_a_range_that_was_empty_is_read_again_after_a_write():
+    expiry = ExpiryScanner(store := CountingStore(), "table")
+    assert not expiry.has_rows_before(b"z")
+    store.keys, store.version = [b"m"], 1
+    assert expiry.has_rows_before(b"n")
+
+
+def test_a_rewound_scan_reads_the_keys_before_the_empty_range():
+    expiry = ExpiryScanner(CountingStore(b"b"), "table")
+    expiry.skip_scans_to(b"m")
+    assert not expiry.has_rows_before(b"z")
+    expiry.rewind_scan_to(b"b")
+    assert expiry.has_rows_before(b"z")
