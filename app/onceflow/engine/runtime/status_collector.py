@@ -136,6 +136,7 @@ class StatusCollector(EpochListener):
         self.coordinator_view: CoordinatorClusterStatus | None = None
         self._watching: list[asyncio.Task[None]] = []
         self._committing: tuple[int, float] | None = None
+        self._last_commit: tuple[float, list[TaskId]] = 0.0, []
         self._role_labels: dict[str, str] = {}
 
     def publish_identity(self) -> None:
@@ -218,16 +219,13 @@ class StatusCollector(EpochListener):
     def on_commit(self, ended: EpochEnded) -> None:
         """Update the health status and the metrics after a commit.
 
-        The metrics are the number of records produced and each task's last commit time.
+        Each task's last commit time is only noted. `measure` publishes it.
         """
         runtime = self._runtime
         self.on_abort(ended)
         runtime.context.health.committed()
         runtime.context.transient_errors.has_committed = True
-        for task in runtime.tasks.open:
-            runtime.context.metrics.update(
-                metric_definitions.LAST_COMMIT, wall_ms() / 1000, format_task_name(task)
-            )
+        self._last_commit = wall_ms() / 1000, [*runtime.tasks.open]
 
     def on_abort(self, ended: EpochEnded) -> None:
         """Add the records produced in the ended transaction to the per-topic metric.
@@ -249,6 +247,9 @@ class StatusCollector(EpochListener):
 
     def measure(self) -> None:
         runtime = self._runtime
+        at_s, tasks = self._last_commit
+        for name in [format_task_name(each) for each in tasks if each in runtime.tasks.open]:
+            runtime.context.metrics.update(metric_definitions.LAST_COMMIT, at_s, name)
         rows = sorted(self._build_partition_rows(), key=_partition_sort_key)
         runtime.context.status_board.set_topology(build_topology_diagram(runtime))
         runtime.context.status_board.publish(
