@@ -578,4 +578,4 @@ class Conductor(FaustConductor):
     def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]:
         """Return the read position (cursor) of each subscription to ``partition``."""
         index: Any = self._tp_index
-        return [each.cursor for each in index.get(partition, ()) if each.is_iterator]
+        return [each.cursor for each in [*index.get(partition, ())] if each.is_iterator]
