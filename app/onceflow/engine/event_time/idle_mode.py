@@ -106,8 +106,8 @@ class IdleMode(EpochListener):
         if self._is_idle and (sources := self._watermarks.find_source_topics()):
             tasks = self._watermarks.tasks.values()
             inputs = [e for task in tasks for e in (task.pending or task.watermarks).inputs.items()]
-            own = [at for partition, at in inputs if partition.topic in sources]
-            soon_ms = max([at.watermark_ms or 0 for at in own], default=0) + _LEAD_MS
+            own = {partition: at for partition, at in inputs if partition.topic in sources}
+            soon_ms = max([at.watermark_ms or 0 for at in own.values()], default=0) + _LEAD_MS
             self._is_alone = len(offsets) == sum(self._context.topology.partition_counts.values())
             due_ms = self._get_due_ms()
             if not self._is_alone:
@@ -115,7 +115,7 @@ class IdleMode(EpochListener):
                 is_current = now_s - self._metadata_s <= _METADATA_AGE_S_MAX
                 due_ms = min(notice_ms, self._get_others_due_ms()) if is_current else 0
             self._until_ms = due_ms
-            self.is_on = soon_ms < due_ms and all(_can_restart_behind(at, due_ms) for at in own)
+            self.is_on = soon_ms < due_ms and _can_restart_behind(own, due_ms)
         self._write_notice(notice_ms)
 
     def _is_busy(self) -> bool:
@@ -216,14 +216,19 @@ class IdleMode(EpochListener):
         return True
 
 
-def _can_restart_behind(at: InputWatermark, due_ms: int) -> bool:
-    """Return whether a restart from an older watermark of a source would delay no result.
+def _can_restart_behind(sources: Mapping[Partition, InputWatermark], due_ms: int) -> bool:
+    """Return whether a restart from older watermarks of these sources would delay no result.
 
-    Without a measured delay, the next owner takes the age of the watermark for the delay, until
-    new records make the partition follow its topic.
+    Without a measured delay, the next owner takes the age of a watermark for the delay. That does
+    no harm if the partition can follow a sibling: one with a measured delay, or with a new record.
     """
-    is_estimated = not (at.ages_ms or at.follows_upstream) and at.has_advanced_while_idle
-    return not is_estimated or (due_ms == _NEVER_MS and not at.is_per_partition)
+    advancing = [(p.topic, at) for p, at in sources.items() if at.has_advanced_while_idle]
+    measured = {topic for topic, at in advancing if at.ages_ms}
+    return all(
+        not at.is_per_partition and (topic in measured or due_ms == _NEVER_MS)
+        for topic, at in advancing
+        if not (at.ages_ms or at.follows_upstream)
+    )
 
 
 def _find_time_before_due(part: ExpiringPartition, limit_ms: int) -> int:

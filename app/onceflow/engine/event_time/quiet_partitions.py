@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping
+from functools import cache
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.event_time.topic_delay import SiblingSnapshot, TopicDelayEstimator
@@ -58,14 +59,19 @@ class QuietPartitions:
         should_follow: Callable[[str, InputWatermark], bool],
     ) -> None:
         """Select the partitions, among this worker's ``inputs``, that follow their topics."""
+
+        @cache  # Partitions that begin together would see the same polls.
+        def create(topic: str, *, has_own_samples: bool) -> TopicDelayEstimator:
+            return TopicDelayEstimator(
+                get_idle_timeout(self._context, topic),
+                has_own_samples=has_own_samples,
+                has_senders=topic in own_topics,
+            )
+
         self._inputs = inputs
         self._estimators = {
             (each, at.idle_since_ms): self._estimators.get((each, at.idle_since_ms))
-            or TopicDelayEstimator(
-                get_idle_timeout(self._context, each.topic),
-                has_own_samples=bool(at.ages_ms),
-                has_senders=each.topic in own_topics,
-            )
+            or create(each.topic, has_own_samples=bool(at.ages_ms))
             for each, at in inputs.items()
             if self._context.topology.partition_counts[each.topic] > 1
             and should_follow(each.topic, at)
@@ -89,8 +95,8 @@ class QuietPartitions:
             topics.setdefault(each.topic, {})[each.number] = SiblingSnapshot(
                 markers[each].offset, committed_ms if own is None else own.watermark_ms
             )
-        for (each, _), estimator in self._estimators.items():
-            estimator.add_poll(topics.get(each.topic, {}), now_ms, wall_ms())
+        for estimator, topic in {e: p.topic for (p, _), e in self._estimators.items()}.items():
+            estimator.add_poll(topics.get(topic, {}), now_ms, wall_ms())
 
     def get_topic_watermark_ms(
         self, partition: Partition, at: InputWatermark, unconfirmed_ms: int

@@ -151,9 +151,9 @@ class WorkerStallMonitor:
             at = committed.get(partition)
             if at is None:
                 waiting[partition] = WaitingItemStatus((None, restored), reason)
-            elif self._is_held_on_purpose(partition):
+            elif not self._has_pending_input(known := intake.inputs[partition], at):
                 continue
-            elif self._has_pending_input(known := intake.inputs[partition], at):
+            elif not self._is_held_on_purpose(partition):
                 progress = at, restored, known.moved
                 waiting[partition] = WaitingItemStatus(
                     progress, self._classify_wait(known, at, reason)
