@@ -198,7 +198,8 @@ class LogEvent(StrEnum):
     """info: ``task`` has started to process records."""
 
     TASK_CLOSED = "task_closed"
-    """info: ``task`` has been closed on this worker, after a rebalance or during a shutdown."""
+    """info: ``task`` has been closed on this worker, after a rebalance or during a shutdown.
+    A task that a rebalance returns to the same worker normally stays open."""
 
     DATA_FILE_DAMAGED = "data_file_damaged"
     """warning: The file ``path`` in the data directory is empty or damaged, and is replaced.

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from onceflow.environment import token_hex
+from onceflow.environment import env, token_hex
 from onceflow.errors import StorageFailed
 
 
@@ -44,6 +44,16 @@ def replace_file(path: Path, contents: bytes) -> None:
             fresh.unlink(missing_ok=True)
     with suppress(OSError):  # Some network file systems cannot sync a directory.
         _sync(path.parent)
+
+
+def is_file_locked(path: Path) -> bool:
+    """Return whether any process has locked a file. The test itself locks it for an instant."""
+    try:
+        with path.open("rb", buffering=0) as file:
+            env.lock_file(file.fileno())
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def _sync(path: Path) -> None:

@@ -27,7 +27,7 @@ afterwards. This module imports neither a Kafka client nor Faust.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -48,6 +48,7 @@ from onceflow.state.store_directory import (
     CLUSTER_ROW,
     FLUSHED_ROW,
     FORMAT_VERSION,
+    WHOLE_STORE,
     OpenedStoreDatabase,
     RebuildCause,
     RebuildReason,
@@ -56,7 +57,9 @@ from onceflow.state.store_directory import (
     build_caught_up_time_key,
     build_changelog_offset_key,
     build_topic_id_metadata_key,
+    decode_metadata,
     encode_number,
+    find_rebuild_reasons,
     open_or_rebuild_store,
 )
 from onceflow.state.store_reader import StoreReader
@@ -115,7 +118,7 @@ class TaskStore(StoreReader):
         self._tables: frozenset[str] = frozenset()
         self._ttl_tables: dict[str, ttl_index.TtlIndexLayout] = {}
         self._dirty_since_ms: int | None = None
-        self._closed = False
+        self._closed = self._is_replaced = False
         budget.register(self.flush, self.flush_if_old)
 
     @staticmethod
@@ -127,6 +130,7 @@ class TaskStore(StoreReader):
         *,
         now_ms: int,
         trusted_for_ms: int,
+        suspended: TaskStore | None = None,
     ) -> TaskStore:
         """Open the state store at ``path``, and find the tables that cannot be trusted.
 
@@ -143,6 +147,8 @@ class TaskStore(StoreReader):
                 changelog. After that time the table is rebuilt, because Kafka may have removed
                 tombstones that the table has not seen. Pass half of the changelogs'
                 ``delete.retention.ms``.
+            suspended: The store at ``path``, if it is still open. The result is the same as after
+                closing it, but the new store continues with its database if possible.
 
         Raises:
             ConfigError: Another process has the store open, or the directory contains unrelated
@@ -154,12 +160,57 @@ class TaskStore(StoreReader):
             "INV-STATE-4: the changelog topic id of every table must be known",
             missing=missing,
         )
+        if suspended is not None:
+            with closing(suspended), suppress(TaskCorrupted):
+                if store := suspended.hand_over(identity, tables, now_ms, trusted_for_ms):
+                    return store
         try:
             return _open_store_without_retry(path, identity, tables, budget, now_ms, trusted_for_ms)
         except TaskCorrupted:
             # Damage met while writing metadata is recorded in the directory, so that the second
             # time the store starts empty, with that reason.
             return _open_store_without_retry(path, identity, tables, budget, now_ms, trusted_for_ms)
+
+    def hand_over(
+        self, identity: StoreIdentity, tables: Sequence[str], now_ms: int, trusted_for_ms: int
+    ) -> TaskStore | None:
+        """Pass the database to a new store, unless its files must be opened again.
+
+        The new store inherits nothing that this one has cached, and this one counts as closed.
+        """
+        if self.is_damaged or self._directory.find_rebuild_reason() or {*tables} != self._tables:
+            return None
+        metadata = decode_metadata(self._database.read_metadata_rows())
+        reasons = find_rebuild_reasons(
+            metadata, identity, tables, now_ms=now_ms, trusted_for_ms=trusted_for_ms
+        )
+        if WHOLE_STORE in reasons:
+            return None
+        self.suspend()
+        self._budget.unregister(self.flush)
+        self._closed = self._is_replaced = True
+        self._families = type(self._families)()
+        files = OpenedStoreDatabase(self._database, metadata, reasons)
+        with ExitStack() as undo:
+            store = undo.enter_context(closing(TaskStore(self._directory, files, self._budget)))
+            store._dirty_since_ms = self._dirty_since_ms  # noqa: SLF001 - the flush stays due
+            store.initialize(identity, tables, now_ms)
+            undo.pop_all()
+        return store
+
+    def suspend(self) -> None:
+        """End the scans and the failure reports. Afterwards, close it or pass it to `open`."""
+        self.on_failure = None
+        for scan in tuple(self._scans):
+            scan.close()
+
+    @property
+    def is_open(self) -> bool:
+        return super().is_open and not self._is_replaced
+
+    @property
+    def is_damaged(self) -> bool:
+        return self._is_marked_damaged
 
     def changelog_position(self, table: str) -> int | None:
         """Return the next changelog offset to restore for ``table``, or None if it has none yet."""
@@ -438,6 +489,7 @@ class TaskStore(StoreReader):
         self, batch: WriteBatch, changes: Mapping[str, TableChanges], now_ms: int | None
     ) -> None:
         """Write ``batch`` to RocksDB, and then update the changelog offsets in memory."""
+        invariant(not self._is_replaced, "INV-STATE-3: a closed state store must not be written")
         self._database.write(batch)
         for table, change in changes.items():
             if change.position is not None:

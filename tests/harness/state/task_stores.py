@@ -26,6 +26,7 @@ def open_store(
     identity: StoreIdentity = IDENTITY,
     tables: Sequence[str] = TABLES,
     budget: StoreMemoryBudget | None = None,
+    suspended: TaskStore | None = None,
 ) -> TaskStore:
     """Open a store, and empty its outdated tables as a worker with complete changelogs would."""
     store = TaskStore.open(
@@ -35,6 +36,7 @@ def open_store(
         budget or StoreMemoryBudget(BUDGET_BYTES),
         now_ms=now_ms,
         trusted_for_ms=TRUSTED_FOR_MS,
+        suspended=suspended,
     )
     with ExitStack() as undo:
         undo.callback(store.close)

@@ -6,6 +6,7 @@ from simulation.workers.directed_growth import GROWTH_SCENARIOS
 from simulation.workers.directed_key_order import KEY_ORDER_SCENARIOS
 from simulation.workers.directed_partial_commits import PARTIAL_COMMIT_SCENARIOS
 from simulation.workers.directed_progress import PROGRESS_SCENARIOS
+from simulation.workers.directed_rebalances import REBALANCE_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_slow_readers import SLOW_READER_SCENARIOS
 from simulation.workers.directed_standbys import STANDBY_SCENARIOS
@@ -16,6 +17,7 @@ SCENARIOS = {
     **directed.SCENARIOS,
     **SINK_LOSS_SCENARIOS,
     **STANDBY_SCENARIOS,
+    **REBALANCE_SCENARIOS,
     **BATCH_SCENARIOS,
     **GROWTH_SCENARIOS,
     **SUBSCRIPTION_SCENARIOS,

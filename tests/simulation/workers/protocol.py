@@ -49,6 +49,10 @@ def check_open_tasks(workers: Iterable[SimulatedWorker]) -> Iterator[GuaranteeVi
                 yield GuaranteeViolation(
                     "store of a partition that is not assigned", f"{worker}: {stale}"
                 )
+            counts, group = runtime.context.topology.partition_counts, runtime.membership
+            own = {(counts[each.topic], each.number) for each in group.assigned}
+            if group.is_member and (moved := runtime.tasks.suspended.stores.keys() - own):
+                yield GuaranteeViolation("store of a task that has moved", f"{worker}: {moved}")
 
 
 class ProtocolChecker:

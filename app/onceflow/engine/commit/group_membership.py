@@ -301,6 +301,7 @@ class GroupMembership:
         worker does not try to leave while Kafka is unreachable.
         """
         intake = self.intake
+        self.tasks.on_assignment_changed(())
         if self._connected is not None:
             await self._connected.stop()
             self._connected = None
@@ -375,6 +376,7 @@ class GroupMembership:
             self._get_partition_counts(assignment.subscribed)
         )
         self.assigned = assignment.partitions
+        self.tasks.on_assignment_changed(self.assigned)
         self.intake.calls.on_assigned(self.assigned)
         self.is_member, self._has_lost_session = True, False
         self._rejections = 0
@@ -552,6 +554,7 @@ class GroupMembership:
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)
+        self.tasks.on_assignment_changed(self.assigned, may_return=may_return)
         counts = self.context.topology.partition_counts
         absent = find_missing_partitions(self.assigned, counts)
         self.incomplete = frozenset(

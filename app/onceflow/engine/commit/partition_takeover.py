@@ -122,7 +122,7 @@ class PartitionTakeoverDriver:
             await self.tasks.close(self.effect.partitions)
 
     async def _run_takeover_steps(self) -> None:
-        # A store that is still open could be stale: another worker may have written since.
+        # A task that is still open could be stale: another worker may have written since.
         await self.tasks.close(self.effect.partitions)
         self.tasks.report_takeover_started(self.effect.partitions)
         await asyncio.sleep(self.effect.after_s)
@@ -134,7 +134,7 @@ class PartitionTakeoverDriver:
             event = await self._perform_effect(steps.send(event))
 
     async def cancel(self) -> None:
-        """Cancel the takeover and close the stores that it opened."""
+        """Cancel the takeover and close the tasks that it opened."""
         if self.task is not None:
             self.task.cancel()
             await asyncio.gather(self.task, return_exceptions=True)

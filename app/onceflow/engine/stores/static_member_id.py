@@ -29,6 +29,7 @@ import msgspec
 from msgspec import Struct
 
 from onceflow.environment import env, token_hex
+from onceflow.state.data_files import is_file_locked
 
 _CONFIGURED_PREFIX = "given-"
 _GENERATED_PREFIX = "worker-"
@@ -108,6 +109,13 @@ class StaticMemberId:
         """Return whether another one of these workers has its id in this data directory."""
         others = {each.name for each in self._directory.glob("*")} - {self._name}
         return any(each in others or _CONFIGURED_PREFIX + each in others for each in workers)
+
+    def has_other_holders(self) -> bool:
+        """Return whether another running worker holds an id in this data directory."""
+        try:
+            return any(is_file_locked(p) for p in self._directory.iterdir() if p.name != self._name)
+        except OSError:
+            return False
 
     def begin_subscription(self, topics: Mapping[str, int]) -> bool:
         """Return whether the group may hand this worker an outdated partition assignment.

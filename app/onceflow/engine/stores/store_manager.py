@@ -167,12 +167,16 @@ class StoreManager:
     async def close_stores(self, stores: list[TaskStore]) -> None:
         """Close stores on a thread. Each takes about 0.1 s, and longer on a slow disk."""
         if stores:
-            for store in stores:
-                store.leave_memory_budget()
-            job = asyncio.ensure_future(asyncio.to_thread(_close_stores, stores))
-            self._closing.append(job)
-            job.add_done_callback(self._closing.remove)
-            await asyncio.shield(job)
+            await asyncio.shield(self.begin_closing(stores))
+
+    def begin_closing(self, stores: list[TaskStore]) -> asyncio.Future[None]:
+        """Like `close_stores`, but return the job instead of waiting for it."""
+        for store in stores:
+            store.leave_memory_budget()
+        job = asyncio.ensure_future(asyncio.to_thread(_close_stores, stores))
+        self._closing.append(job)
+        job.add_done_callback(self._closing.remove)
+        return job
 
     async def wait_until_closed(self) -> None:
         """Wait for the stores that are being closed to release their directory locks."""
@@ -185,7 +189,13 @@ class StoreManager:
             with suppress(OnceflowError):
                 store.flush_and_wait()
 
-    def open_store(self, name: str, identity: StoreIdentity, tables: list[str]) -> TaskStore:
+    def open_store(
+        self,
+        name: str,
+        identity: StoreIdentity,
+        tables: list[str],
+        suspended: TaskStore | None = None,
+    ) -> TaskStore:
         """Open the store of this name within the memory budget of the process."""
         if self._budget is None:
             self._budget = StoreMemoryBudget(
@@ -200,6 +210,7 @@ class StoreManager:
             self._budget,
             now_ms=wall_ms(),
             trusted_for_ms=self.trusted_for_ms,
+            suspended=suspended,
         )
         store.on_failure = self.on_store_failed
         return store

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.stores.state_source import StateSource
     from onceflow.engine.stores.store_manager import StoreManager
+    from onceflow.engine.tasks.suspended_tasks import SuspendedTasks
     from onceflow.kafka.records import RecordRun
     from onceflow.state.task_store import StoreIdentity, TaskStore
 
@@ -74,11 +75,13 @@ class StoreRestorer:
     clients: KafkaClients
     stores: StoreManager
     changelogs: ChangelogGuard
+    suspended: SuspendedTasks
 
     def open(self, task: TaskId, identity: StoreIdentity) -> RestoringStore:
         sources = self.stores.list_sources(task)
         names = [each.name for each in sources]
-        store = self.stores.open_store(self.stores.get_task_directory(task).name, identity, names)
+        directory = self.stores.get_task_directory(task)
+        store = self.stores.open_store(directory.name, identity, names, self.suspended.take(task))
         return RestoringStore(task, store, sources)
 
     async def admit(self, restoring: Sequence[RestoringStore]) -> None:

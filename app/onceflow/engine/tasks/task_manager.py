@@ -23,6 +23,7 @@ from onceflow.engine.tables.row_decoders import RowDecoder, create_row_decoder
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.tasks.restore import RestoringStore, StoreRestorer
 from onceflow.engine.tasks.standby_stores import StandbyStores
+from onceflow.engine.tasks.suspended_tasks import SuspendedTasks
 from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.environment import env
 from onceflow.errors import invariant
@@ -59,6 +60,7 @@ class TaskManager:
 
     Fields:
         open: Maps the id of each open task to the task.
+        suspended: Keeps the stores of tasks that a rebalance may return.
         changelogs: Checks that the changelogs have lost no records.
         watermarks: Tracks how far event time has advanced in each task.
         backfill: Fills a new materialized table with the earlier records of its source topic.
@@ -96,7 +98,8 @@ class TaskManager:
         self.backfill = TableBackfill(
             clients.open_reader, topic_registry.time_extractors, str(context.app.conf.id), inputs
         )
-        self.restorer = StoreRestorer(context, clients, stores, changelogs)
+        self.suspended = SuspendedTasks(context, stores)
+        self.restorer = StoreRestorer(context, clients, stores, changelogs, self.suspended)
         self.standbys = StandbyStores(self.restorer)
         self.get_deferred: Callable[[], Iterable[Partition]] = tuple
         self.has_deferred = asyncio.Event()
@@ -140,6 +143,17 @@ class TaskManager:
     ) -> dict[TaskId, frozenset[Partition]]:
         found = group_by_task(frozenset(partitions), self._context.topology.partition_counts)
         return {task: frozenset(inputs) for task, inputs in found.items()}
+
+    def on_assignment_changed(
+        self, assigned: Iterable[Partition], *, may_return: bool = False
+    ) -> None:
+        """Begin to close the suspended tasks that are not assigned, unless they ``may_return``."""
+        counts = self._context.topology.partition_counts
+        tasks = frozenset(TaskId(counts[p.topic], p.number) for p in assigned if p.topic in counts)
+        if may_return:
+            self.suspended.expect_assignment(tasks)
+        else:
+            self.suspended.keep_only(tasks)
 
     def report_takeover_started(self, partitions: Iterable[Partition]) -> None:
         """Add the tasks of newly assigned partitions to the worker's health status."""
@@ -258,6 +272,7 @@ class TaskManager:
             self.open[task] = Task(task, inputs, applied_s=env.monotonic())
             self._context.health.task(task, TaskState.RESTORING)
         await self.standbys.release(opened)
+        await self.suspended.wait_for_other_workers(opened)
         await self._store_manager.wait_until_closed()
         restoring: list[RestoringStore] = []
         for task in filter(self._get_tables_of_task, opened):
@@ -275,6 +290,7 @@ class TaskManager:
         for task in opened:
             store = self.open[task].store
             if store is None:
+                self.suspended.take(task)
                 continue
             for name, table in self._get_tables_of_task(task).items():
                 table.open_part(task.number, store)
@@ -377,18 +393,19 @@ class TaskManager:
         return any(task.number in table.parts for table in self._get_tables_of_task(task).values())
 
     async def close(self, partitions: Iterable[Partition]) -> None:
-        """Close every task that contains one of these partitions, including its state store."""
+        """Discard every task that has one of these partitions, and suspend or close its store."""
         gone = frozenset(partitions)
+        stopped: list[TaskStore] = []
         closing: list[TaskStore] = []
         for task in [each for each in self.open.values() if each.partitions & gone]:
             del self.open[task.id]
             for table in self._get_tables_of_task(task.id).values():
                 table.close_part(task.id.number)
             if task.store is not None:
-                closing.append(task.store)
+                stopped.append(task.store)
             self.clear_reports(task.id)
-            log.info(LogEvent.TASK_CLOSED, task=format_task_name(task.id))
-        self.changelogs.forget_stores(closing)
+            closing += self.suspended.suspend_or_close(task.id, task.store)
+        self.changelogs.forget_stores(stopped)
         self.watermarks.progress.inputs.drop_partitions(gone)
         self.watermarks.drop_partitions(gone)
         self._replicas.on_partitions_changed()
@@ -404,8 +421,10 @@ class TaskManager:
         """Close the stores of deferred tasks, as a worker in the same directory may get them."""
         self.undeferrable.clear()
         await self.standbys.release(self._group_partitions_by_task(partitions))
+        await self._store_manager.wait_until_closed()  # Also for those of suspended tasks.
 
     async def close_all(self) -> None:
+        self.on_assignment_changed(())
         await self.close([p for task in self.open.values() for p in task.partitions])
         await self.standbys.release_others(frozenset())
         await self._store_manager.wait_until_closed()

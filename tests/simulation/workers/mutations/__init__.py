@@ -20,6 +20,7 @@ from simulation.workers.mutations import (
     lake_variants,
     past_faults,
     protocol_variants,
+    rebalance_variants,
     rescale_variants,
     savepoint_variants,
     session_variants,
@@ -42,6 +43,7 @@ MUTATIONS = {
         savepoint_variants,
         session_variants,
         standby_variants,
+        rebalance_variants,
         ttl_variants,
         upgrade_variants,
     )

@@ -119,8 +119,8 @@ async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path,
     group, driver = RebalanceDriver(app), TopologyDriver(app, tmp_path)
     async with driver:
         await group.lose(Partition("clicks", 0))
-        group.assign(Partition("clicks", 0))
         assert await asyncio.to_thread(closing.wait, 60)
+        group.assign(Partition("clicks", 0))
         driver._on_worker_exit(RuntimeError("killed"), 9)
     async with TopologyDriver(counting(), tmp_path) as driver:
         await driver.feed("clicks", "", key="a")
