@@ -16,7 +16,8 @@ spec:
       behavior:
         # Each scaling step moves partitions and their state, so scale in small steps and scale down
         # slowly.
-        scaleUp: { policies: [{ type: Pods, value: 2, periodSeconds: 60 }] }
+        # A removed pod's partitions lag for the session timeout, which must not add the pod again.
+        scaleUp: { stabilizationWindowSeconds: 120, policies: [{ type: Pods, value: 2, periodSeconds: 60 }] }
         scaleDown: { stabilizationWindowSeconds: 600, policies: [{ type: Pods, value: 1, periodSeconds: 300 }] }
   triggers:
     - type: prometheus

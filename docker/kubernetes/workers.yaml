@@ -57,15 +57,20 @@ spec:
           args: [worker, "shop:app"]
           env:
             - { name: ONCEFLOW_BROKER, value: "kafka:9092" }
-            # The pod keeps its name, so a quick restart after a crash causes no rebalance.
+            # The pod keeps its name, so it gets its own partitions back after a restart.
             - name: ONCEFLOW_WORKER_ID
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             # Keeps a warm copy of each task's state on another node (app/docs/standby-replicas.md).
             - { name: ONCEFLOW_STANDBY_REPLICAS, value: "1" }
             - name: ONCEFLOW_FAILURE_DOMAIN
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-            # A stopping pod hands its tasks to the replicas. Remove this if you disable them.
-            - { name: ONCEFLOW_ON_STOP, value: leave }
+            # A restart causes no rebalance: the pod's partitions wait for it and its volume.
+            # Without persistent volumes, or for the shortest pauses, use "leave" and remove the
+            # session timeout below (app/docs/containers.md).
+            - { name: ONCEFLOW_ON_STOP, value: stay }
+            # Must cover the replacement of a pod, including the image pull. After a scale-in or the
+            # loss of a node, the pod's partitions pause this long.
+            - { name: ONCEFLOW_SESSION_TIMEOUT_MS, value: "45000" }
             - { name: ONCEFLOW_HTTP, value: "0.0.0.0:9464" }
             # Restrict access with a NetworkPolicy, or else use TLS and a token.
             - { name: ONCEFLOW_HTTP_EXPOSURE, value: allow }

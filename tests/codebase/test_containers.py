@@ -419,9 +419,21 @@ def test_pods_are_started_with_what_the_code_reads():
 def test_pods_keep_replicas_on_other_nodes():
     [container] = pods()["worker"]["containers"]
     settings = Settings.load({}, service_of(container)["environment"])
-    assert (settings.standby_replicas, settings.on_stop) == (1, "leave")
+    assert settings.standby_replicas == 1
     [domain] = [each for each in container["env"] if each["name"] == "ONCEFLOW_FAILURE_DOMAIN"]
     assert domain["valueFrom"] == {"fieldRef": {"fieldPath": "spec.nodeName"}}
+
+
+def test_pods_restart_without_a_rebalance_and_a_scale_in_does_not_undo_itself():
+    [container] = pods()["worker"]["containers"]
+    settings = Settings.load({}, service_of(container)["environment"])
+    assert settings.keeps_place
+    assert settings.session_timeout_ms > Settings.load({}, {}).session_timeout_ms
+    [scaled] = [each for each in manifests(*KUBERNETES) if each["kind"] == "ScaledObject"]
+    behavior = scaled["spec"]["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]
+    assert (
+        behavior["scaleUp"]["stabilizationWindowSeconds"] > 2 * settings.session_timeout_ms / 1000
+    )
 
 
 def test_a_rolling_update_waits_for_a_warm_up_and_no_probe_kills_it():

@@ -45,12 +45,12 @@ class Growth:
         self.start()
 
     def make_app(self) -> Any:
+        protocol = ("classic", "consumer")[self.simulation.scheduler.seed % 2]
         app = onceflow.App(
             APP_ID,
             topic_partitions=BEFORE,
             session_timeout_ms=6000,
-            group_protocol=("classic", "consumer")[self.simulation.scheduler.seed % 2],
-            **self.settings,
+            **{"group_protocol": protocol, **self.settings},
         )
         self.program(app, app.topic("in", key_type=str, partitions=BEFORE), self)
 

@@ -10,18 +10,30 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
+from onceflow.errors import Unanswered
+from onceflow.operate.rescale.planning import InputProducerRunState, RescaleRequest
 from onceflow.operate.reset.execute import collect_app_state, execute_reset
 from onceflow.operate.reset.planning import ResetRequest, plan_reset
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.store_damage import StoreDamage
+from onceflow.simulation.worker import SimulatedWorker
 from onceflow.state.data_files import is_file_locked
 from onceflow.state.store_directory import MARKER_NAME
+from simulation.rescale_command import run_rescale
+from simulation.savepoint_command import run_savepoint_command
 from simulation.workers.capacities import override_capacities
+from simulation.workers.directed_growth import AFTER, Growth, table
 from simulation.workers.directed_standbys import CHANGELOG, ENTRIES, PARTITIONS, Shop
 
 SESSION_S = 6
 ALL = [*range(PARTITIONS)]
+
+
+def _make_patient(worker: SimulatedWorker) -> None:
+    """Have a worker keep its stores for any time, because results must not rely on the limit."""
+    context = worker.runtime.context
+    context.settings = context.settings.model_copy(update={"session_timeout_ms": 10**6})
 
 
 class Fleet(Shop):
@@ -62,15 +74,10 @@ class Fleet(Shop):
         return sorted(int(each.parent.name[-1]) for each in markers if is_file_locked(each))
 
     def strand(self, *, is_patient: bool = True) -> None:
-        """Start ``b``, so that ``a`` gives up its partitions, and keep ``a`` from rejoining.
-
-        A patient worker keeps its stores however long that takes. Results must not rely on the
-        time limit.
-        """
+        """Start ``b``, so that ``a`` gives up its partitions, and keep ``a`` from rejoining."""
         worker = self.workers["a"]
         if is_patient:
-            context = worker.runtime.context
-            context.settings = context.settings.model_copy(update={"session_timeout_ms": 10**6})
+            _make_patient(worker)
         self.kafka.network.disturb_all(worker.process, "JoinGroup", Fate.REQUEST_LOST)
         self.launch("b")
         self.simulation.wait_until(lambda: not worker.runtime.tasks.open, 20)
@@ -128,11 +135,23 @@ def moved_stores_become_replicas(fleet: Fleet) -> None:
 
 
 def other_owner_between_revocation_and_assignment(fleet: Fleet) -> None:
+    """Neither an agent nor a query sees the outdated store."""
+
+    async def look_up(app) -> int | None:
+        try:
+            return (await app.tables["state"].lookup("0-1", wait=1)).value
+        except Unanswered:
+            return None
+
     fleet.open("a")
+    query = partial(fleet.workers["a"].call, look_up, 30)
+    fleet.expect("wrong answer", query(), fleet.expected)
     fleet.strand()
     fleet.let_b_work()
+    fleet.expect("stale answer", query(), None)
     fleet.rejoin()
     fleet.check(a=0)
+    fleet.expect("wrong answer", query(), fleet.expected)
 
 
 def kept_store_misses_tombstones(fleet: Fleet) -> None:
@@ -181,6 +200,41 @@ def reset_while_stores_are_kept(fleet: Fleet) -> None:
     fleet.check(a=0)
 
 
+def savepoint_restored_while_stores_are_kept(fleet: Fleet) -> None:
+    simulation, location = fleet.simulation, fleet.simulation.directory / "savepoint"
+    run = partial(run_savepoint_command, simulation, partial(fleet._make_app, "c"), tuple)
+    fleet.open("a")
+    fleet.expect("create failed", run("create", location)[0], 0)
+    fleet.work(6)
+    fleet.strand()
+    fleet.let_b_work()
+    fleet.expect("restore failed", run("restore", location, "--execute")[0], 0)
+    fleet.rejoin()
+    fleet.check(a=0)
+
+
+def rescale_while_stores_are_kept(fleet: Fleet) -> None:
+    """The worker knows only the earlier partition count, so it must exit."""
+    simulation = fleet.simulation
+    simulation.is_expected_exit = lambda ended: ended.code == 4
+    growth = Growth(simulation, table, group_protocol="classic")
+    growth.send(2)
+    stranded, other = growth.workers
+    _make_patient(stranded)
+    disturb = partial(fleet.kafka.network.disturb_all, stranded.process, "JoinGroup")
+    disturb(Fate.REQUEST_LOST)
+    other.shut_down()
+    simulation.sleep(2 * SESSION_S)
+    fleet.expect("store closed", any(stranded.runtime.tasks.suspended.stores.values()), True)
+    request = RescaleRequest("in", AFTER, 0, InputProducerRunState.STOPPED, {"counts": "same"})
+    run_rescale(simulation, growth.make_app, request, growth.databases["two_phase"])
+    disturb(None)
+    growth.send(2)
+    growth.wait(growth.have_exited)
+    growth.start()
+    growth.expect_results(growth.sent)
+
+
 def assignment_never_comes(fleet: Fleet) -> None:
     fleet.open("a")
     fleet.strand(is_patient=False)
@@ -201,10 +255,13 @@ def stop_while_stores_are_kept(fleet: Fleet) -> None:
 
 def lost_partitions_unlock_their_stores(fleet: Fleet) -> None:
     fleet.open("a", "b")
-    fleet.kafka.network.isolate(process := fleet.workers["a"].process)
+    disturb = partial(fleet.kafka.network.disturb_all, fleet.workers["a"].process)
+    disturb("Heartbeat", Fate.REQUEST_LOST)
+    disturb("JoinGroup", Fate.REQUEST_LOST)
     fleet.work(SESSION_S + 3)
     fleet.expect("store left locked", fleet.list_locked("a"), [])
-    fleet.kafka.network.heal(process)
+    disturb("Heartbeat", None)
+    fleet.rejoin()
     fleet.check()
 
 
@@ -280,6 +337,7 @@ REBALANCE_SCENARIOS = {
         *(assignment_never_comes, stop_while_stores_are_kept, lost_partitions_unlock_their_stores),
         *(only_the_damaged_store_is_reopened, shared_directory_with_earlier_release),
         *(takeover_waits_for_a_kept_store, rolling_restart_without_rebalance),
+        *(savepoint_restored_while_stores_are_kept, rescale_while_stores_are_kept),
         slow_restart_and_scale_down,
     )
 }

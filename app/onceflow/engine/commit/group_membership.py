@@ -554,7 +554,6 @@ class GroupMembership:
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)
-        self.tasks.on_assignment_changed(self.assigned, may_return=may_return)
         counts = self.context.topology.partition_counts
         absent = find_missing_partitions(self.assigned, counts)
         self.incomplete = frozenset(
@@ -563,6 +562,7 @@ class GroupMembership:
         # With KIP-848, a worker may lose just one of several co-partitioned partitions. The rest
         # are not read until the set is complete again.
         left = partitions | self.incomplete
+        self.tasks.on_assignment_changed(self.assigned - left, may_return=may_return)
         if may_return:
             self.intake.calls.suspend(left)
         else:
