@@ -421,7 +421,8 @@ class TaskManager:
         """Close the stores of deferred tasks, as a worker in the same directory may get them."""
         self.undeferrable.clear()
         await self.standbys.release(self._group_partitions_by_task(partitions))
-        await self._store_manager.wait_until_closed()  # Also for those of suspended tasks.
+        if self.static_member_id.has_other_holders():  # Suspended tasks may still be closing.
+            await self._store_manager.wait_until_closed()
 
     async def close_all(self) -> None:
         self.on_assignment_changed(())
