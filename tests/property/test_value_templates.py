@@ -13,6 +13,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import faust
+import msgspec
 import pydantic
 import pytest
 from faust.models import fields
@@ -97,6 +98,20 @@ class Loose:
     note: Any
 
 
+class Struct(msgspec.Struct):
+    amount: Decimal
+    at: datetime
+    note: str = "none"
+
+
+class Omitting(Struct, omit_defaults=True):
+    pass
+
+
+class TaggedStruct(Struct, tag=True):
+    pass
+
+
 class Model(pydantic.BaseModel):
     amount: Decimal
     at: datetime | None = None
@@ -141,9 +156,9 @@ class Name(enum.StrEnum):
     NOTE = "note"
 
 
-USUAL = [Record, Anonymous, Coerced, Data, Loose, Model, Validated, Open, dict]
+USUAL = [Record, Anonymous, Coerced, Data, Loose, Model, Validated, Open, dict, Struct]
 CLASSES = [*USUAL, CoercedTwin, Parsed, Nullable, Trimmed, Initialized, Compared, Plain]
-CLASSES += [PlainWithDefault, Scalars, Serialized, Aliased, Dumped]
+CLASSES += [PlainWithDefault, Scalars, Serialized, Aliased, Dumped, Omitting, TaggedStruct]
 TABLES = [(cls, cls) for cls in CLASSES] + [(dict[str, Decimal], dict), (Record | None, Record)]
 TABLES += [(None, cls) for cls in (Record, Anonymous, Coerced, Parsed, PlainWithDefault)]
 TABLES += [(int, dict)]
@@ -190,7 +205,7 @@ def create(cls, members):
         if cls is Open and "_private" in members:
             value._private = value.__pydantic_extra__.pop("_private")
         return value
-    if cls is Loose:
+    if cls is Loose or issubclass(cls, Struct):
         return cls(members["amount"], members["at"], members.get("note"))
     value = object.__new__(cls)
     if issubclass(cls, faust.Record):

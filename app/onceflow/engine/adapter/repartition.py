@@ -3,6 +3,10 @@
 Where possible, ``group_by`` forwards the polled records in bulk. It forwards them one by
 one if, for example, a stream processor must see each record first. `serde.key_codecs`
 explains how the new keys are written and read.
+
+A key function may read the current event, send and write, so each record gets an event. A key that
+is a plain field runs no code of the application, and is read without one. That reading has no
+effects and stops before any unusual record, which is then handled with its event.
 """
 
 from __future__ import annotations
@@ -13,11 +17,12 @@ from decimal import Decimal
 from functools import cached_property, partial, reduce
 from inspect import isawaitable, iscoroutine
 from itertools import compress
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, cast
 
 from faust.exceptions import KeyDecodeError, Skip
 from faust.models import FieldDescriptor
+from faust.serializers.registry import Registry
 from faust.types import ModelT
 from faust.types.models import FieldDescriptorT
 from mode.utils.futures import maybe_async
@@ -50,6 +55,8 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import WATCHED_KEYS_MAX
 from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
 from onceflow.serialization.tables.key_equality import check_key_lossless, encode_canonical_key
+from onceflow.serialization.topics.flat_records import list_plain_record_fields
+from onceflow.serialization.topics.flat_structs import find_flat_struct_fields
 from onceflow.serialization.topics.json_codec import is_json_serializer
 
 _RAW_KEY_TYPES = (None, str, bytes, int, float, Decimal)
@@ -86,6 +93,15 @@ class RekeyedRecords(NamedTuple):
     values: list[bytes | None]
     times_ms: list[int]
     headers: list[Any] | None
+
+
+class _PlainField(NamedTuple):
+    """Reads a field from the values of the class ``owner``, and encodes it as a key."""
+
+    owner: type[Any]
+    get: Callable[[Any], Any]
+    encode_text: Callable[[str], Any]
+    encode: Callable[[Any], Any]
 
 
 class _EncodedKeyCache(dict[str, Any]):
@@ -262,10 +278,72 @@ class Repartitioner:
         Raises:
             Exception: The key function failed after it had sent a record or written to a table.
         """
+        run, stop = batch.run, min(start + _RECORDS_PER_TURN, stop)
+        keys = self._read_plain_keys(run.values[start:stop]) if self._plain_field else []
+        if start + len(keys) < stop:
+            keys += self._call_key_function(batch, start + len(keys), stop)
+        stop = start + len(keys)
+        values, times_ms = run.values[start:stop], run.event_times[start:stop]
+        writer, name = self.target.sender.sort_keys, self.target.get_topic_name()
+        headers = writer.build_headers(name, run, start, stop) if name in writer.topics else None
+        if _SKIPPED not in keys:
+            return RekeyedRecords(stop, keys, values, times_ms, headers)
+        is_forwarded = [key is not _SKIPPED for key in keys]
+        return RekeyedRecords(
+            stop,
+            [*compress(keys, is_forwarded)],
+            [*compress(values, is_forwarded)],
+            [*compress(times_ms, is_forwarded)],
+            headers and [*compress(headers, is_forwarded)],
+        )
+
+    @cached_property
+    def _plain_field(self) -> _PlainField | None:
+        """The means to read the new keys, if no code of the application takes part in that."""
+        source, new_keys = cast("Topic", self._stream.channel), self._key_encoder
+        registry: Any = source.app.serializers
+        kind: Any = source.schema.value_type
+        if (
+            new_keys is None
+            or not new_keys.has_stock_codec
+            or not is_json_serializer(source.schema.value_serializer or registry.value_serializer)
+            or type(registry) is not Registry
+            or (get := _build_plain_getter(self._declared_key, kind)) is None
+        ):
+            return None
+        return _PlainField(
+            kind or dict, get, new_keys.string_encoder, new_keys.encode_without_header
+        )
+
+    def _read_plain_keys(self, values: list[bytes | None]) -> list[bytes | None]:
+        """Return the new keys of the leading ``values`` that need no event."""
+        cls, get, encode_text, encode = cast("_PlainField", self._plain_field)
+        decode = self._stream.channel.codecs.decode_value
+        keys: list[bytes | None] = []
+        known: dict[str, Any] = {}
+        for raw in values:
+            try:
+                if (value := decode(raw)).__class__ is not cls:
+                    if value is not None:  # Such as models in a topic without a type.
+                        self._plain_field = None
+                    break
+                if (new := get(value)).__class__ is not str:
+                    key = encode(new)
+                elif (key := known.get(new)) is None:
+                    key = known[new] = encode_text(new)
+            except Exception:  # noqa: BLE001 - it is raised again, with the record's event
+                break
+            if key.__class__ is not bytes and key is not None:
+                break
+            keys.append(key)
+        return keys
+
+    def _call_key_function(self, batch: InFlightBatch, start: int, stop: int) -> list[bytes | None]:
+        """Return the new keys up to the first record that cannot be forwarded in bulk."""
         stream, make_key, run = self._stream, self._key, batch.run
         source = cast("Topic", stream.channel)
         decode, (encode, known) = source.read_only_decoder, self._create_key_encoders()
-        gate, stop = source.cursor.gate, min(start + _RECORDS_PER_TURN, stop)
+        gate = source.cursor.gate
         keys: list[bytes | None] = []
         for index in range(start, stop):
             # The key function may read the current event.
@@ -291,20 +369,7 @@ class Repartitioner:
             if gate.oversized:
                 gate.check_oversized()
             keys.append(key)
-        stop = start + len(keys)
-        values, times_ms = run.values[start:stop], run.event_times[start:stop]
-        writer, name = self.target.sender.sort_keys, self.target.get_topic_name()
-        headers = writer.build_headers(name, run, start, stop) if name in writer.topics else None
-        if _SKIPPED not in keys:
-            return RekeyedRecords(stop, keys, values, times_ms, headers)
-        is_forwarded = [key is not _SKIPPED for key in keys]
-        return RekeyedRecords(
-            stop,
-            [*compress(keys, is_forwarded)],
-            [*compress(values, is_forwarded)],
-            [*compress(times_ms, is_forwarded)],
-            headers and [*compress(headers, is_forwarded)],
-        )
+        return keys
 
     def _create_key_encoders(self) -> tuple[Callable[[Any], Any], _EncodedKeyCache]:
         """Return a function that encodes a record's new key, and an empty cache for string keys.
@@ -370,6 +435,24 @@ def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any],
             "the name of a field, or a field of a faust.Record."
         )
     return key
+
+
+def _build_plain_getter(key: Any, kind: Any) -> Callable[[Any], Any] | None:
+    """Return the key function for values of the type ``kind``, if it runs no application code.
+
+    Without a type, the function is for dicts.
+    """
+    cls = key.__class__
+    if kind is None:
+        if cls is itemgetter:
+            return key
+        return itemgetter(key) if cls is str and "." not in key else None
+    names = [*(list_plain_record_fields(kind) or find_flat_struct_fields(kind))]
+    if cls is str:
+        return attrgetter(key) if key in names and not issubclass(kind, Mapping) else None
+    get: Any = build_key_function(key)
+    is_plain = get.__class__ is attrgetter and all(name in names for name in get.__reduce__()[1])
+    return get if is_plain else None
 
 
 def _is_stock_field(key: Any) -> bool:

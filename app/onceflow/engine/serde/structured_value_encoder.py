@@ -26,6 +26,7 @@ from onceflow.serialization.models.plain_data_conversion import (
     PlainDataConverter,
     may_contain_custom_objects,
 )
+from onceflow.serialization.topics.flat_structs import get_flat_struct_encoder
 from onceflow.serialization.topics.json_codec import (
     convert_unsupported_json_value,
     is_json_first_codec,
@@ -146,6 +147,11 @@ class TopicValueEncoder:
         Raises:
             TypeError: a part of the value cannot be encoded.
         """
+        if self._is_json and (encode_flat := get_flat_struct_encoder(value.__class__)):
+            # A flat struct has no hidden fields, and its own class reads it back unchanged.
+            reader = self._find_type_read_by_app()
+            if (reader is None or reader.kind is value.__class__) and (text := encode_flat(value)):
+                return text
         if value is None or isinstance(value, (bytes, ModelT)):
             return self._dumps(value)
         reader = self._find_type_read_by_app()

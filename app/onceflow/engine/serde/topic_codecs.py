@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from copy import copy
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn
 
 from faust.exceptions import ValueDecodeError
 from faust.models import Record
@@ -33,13 +33,12 @@ from onceflow.serialization.json_parsing import (
     read_json_keeping_digits,
 )
 from onceflow.serialization.models.model_decoding import ModelDataOrigin
+from onceflow.serialization.topics.flat_records import get_record_specializer
 from onceflow.serialization.topics.json_codec import (
     build_record_factory,
     get_faust_model_options,
-    get_unconverted_field_names,
     has_custom_decoding,
     has_decimals,
-    has_field_defaults,
     is_json_serializer,
     to_decimal,
 )
@@ -73,26 +72,13 @@ class TopicCodecs(NamedTuple):
 
 
 def _build_record_decoder(model: type[Any], slow: Callable[[bytes | None], Any]) -> Any:
-    """Return a fast decoder from JSON to ``model``, with the decoder ``slow`` as its fallback."""
-    loads, create_record, names = (
-        parse_strict_json,
-        build_record_factory(model),
-        get_unconverted_field_names(model),
-    )
-    new, has_defaults = object.__new__, has_field_defaults(model)
+    """Return a decoder from any JSON to ``model``, with the decoder ``slow`` as its fallback."""
+    create_record = build_record_factory(model)
 
     def decode(raw: Any) -> Any:
         try:
             try:
-                data = loads(raw)
-                if (
-                    data.__class__ is dict
-                    and [*data] == names
-                    and not (has_defaults and None in data.values())
-                ):
-                    record = new(model)
-                    record.__dict__ = data
-                    return record
+                data = parse_strict_json(raw)
             except (ValueError, TypeError, RecursionError):
                 if raw is None:
                     return slow(raw)
@@ -228,7 +214,9 @@ def build_value_decoder(
     if typ is None:
         return _build_untyped_json_decoder(decode_via_faust)
     if isinstance(typ, type) and issubclass(typ, Record) and not has_custom_decoding(typ):
-        return cast("Callable[[bytes | None], Any]", _build_record_decoder(typ, decode_via_faust))
+        general = _build_record_decoder(typ, decode_via_faust)
+        specialize = get_record_specializer(typ, is_stored=False)
+        return specialize(general) if specialize else general
     return decode_via_faust
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Protocol, cast
@@ -39,7 +40,12 @@ from onceflow.serialization.tables.type_preserving_json import (
 )
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper, call_with_keeper
 from onceflow.serialization.tables.value_templates import ValueTemplates
-from onceflow.serialization.topics.flat_records import build_flat_record_decoder
+from onceflow.serialization.topics.flat_records import get_record_specializer
+from onceflow.serialization.topics.flat_structs import (
+    STORED_START,
+    get_flat_struct_encoder,
+    get_stored_struct_specializer,
+)
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.serialization.topics.structured_type_codecs import (
     encode_table_value,
@@ -77,8 +83,8 @@ def _find_ignoring_behavior(table: Table) -> KeptBehavior | None:
 class ValueCodec:
     """Encodes and decodes the values of a table.
 
-    Integers, flat Faust records and values that have a template (see `value_templates`) take
-    shortcuts, which give the same results as the general code.
+    Integers, flat records and structs, and values that have a template (see `value_templates`)
+    take shortcuts, which give the same results as the general code.
 
     Attributes:
         annotation: the value type that the table was declared with.
@@ -130,9 +136,20 @@ class ValueCodec:
         self._templates = ValueTemplates(self.value_type, self._decode_current)
         has_shortcuts = self._has_shortcuts = self._json_values and type(registry) is Registry
         self._has_plain_integers = has_shortcuts and int in self.stable
-        self._decode_flat = (
-            build_flat_record_decoder(self.value_type) if has_shortcuts and is_record else None
-        )
+        self._encode_flat, self._decode_flat = self._build_flat_codec()
+
+    def _build_flat_codec(
+        self,
+    ) -> tuple[Callable[[Any], bytes | None] | None, Callable[[bytes], Any] | None]:
+        """Return the generated encoder and decoder of the value type. Both may return None."""
+        cls: Any = self.value_type
+        if not (self._has_shortcuts and isinstance(cls, type)):
+            return None, None
+        if self._model and (specialize := get_record_specializer(cls, is_stored=True)):
+            return get_flat_record_encoder(cls), specialize(_decline)
+        if self._declared and (specialize := get_stored_struct_specializer(cls)):
+            return get_flat_struct_encoder(cls, STORED_START), specialize(_decline)
+        return None, None
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
         """Return the bytes of a value, and its decoded copy if encoding has made one anyway."""
@@ -143,10 +160,8 @@ class ValueCodec:
         if self._unknown_fields.by_id or (kept and kept & self._older_behaviors):
             row, copy = self._encode_any(value)
             return row, None if _ENTRIES_AS_JSON in kept else copy
-        if cls is self._model and self._decode_flat:
-            encode_flat = get_flat_record_encoder(cls)
-            if encode_flat and (row := encode_flat(value)):
-                return row, None
+        if cls is self.value_type and self._encode_flat and (row := self._encode_flat(value)):
+            return row, None
         templates = self._templates
         if cls in templates.accessors and (row := templates.encode(value)):
             return row, None
@@ -225,6 +240,8 @@ class ValueCodec:
 
     def encode_value(self, value: Any) -> bytes:
         """Encode a value as Faust does."""
+        if value.__class__ is int and self._has_plain_integers:
+            return b"%d" % value
         return self.encode_with_copy(value)[0]
 
     def _encode_typed(self, value: Any) -> tuple[bytes, Any]:
@@ -275,6 +292,10 @@ class ValueCodec:
             if number.__class__ is float and not number.is_integer():
                 return number
         return self._keep_unknown_fields(self._decode(row), row)
+
+
+def _decline(row: bytes) -> None:
+    del row
 
 
 def _list_attribute_names(model: Any) -> frozenset[str]:

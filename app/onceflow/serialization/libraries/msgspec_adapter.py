@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cached_property, lru_cache
 from typing import Any, Final
 
@@ -53,6 +54,9 @@ class StructAdapter(ModelAdapter):
 
     def create_state_accessor(self) -> InstanceStateAccessor:
         return _MsgspecStructStateAccessor(self.cls, dict(_iter_msgspec_struct_fields(self.cls)))
+
+    def can_store_unchanged(self, classes: Mapping[str, type[Any]]) -> bool:
+        return tuple(classes) == self.field_names and not self.cls.__struct_config__.omit_defaults
 
     def to_external(self, form: ExternalFormConverter, value: Any) -> Any:
         config = value.__struct_config__

@@ -59,27 +59,27 @@ class MsgspecReader:
     def __init__(self, kind: Any) -> None:
         self._kind = kind
         # Not strict: JSON may have a duration in seconds, and other programs write "12" for 12.
-        self._decode = msgspec.json.Decoder(
-            kind, strict=False, dec_hook=_decode_nested_model
-        ).decode
+        self.parse = msgspec.json.Decoder(kind, strict=False, dec_hook=_decode_nested_model).decode
         self._has_decimals = Decimal in collect_nested_types(kind, _is_pydantic_or_faust_type)
 
     def read(self, text: bytes) -> Any:
         try:
-            return self._decode(text)
-        except msgspec.ValidationError:
-            raise
-        except msgspec.DecodeError:
-            # NaN and infinity, which Python writes.
-            return self.build(
-                read_json_keeping_digits(text) if self._has_decimals else read_json(text)
-            )
+            return self.parse(text)
+        except msgspec.DecodeError as error:
+            return self.read_rejected(text, error)
+
+    def read_rejected(self, text: bytes, error: ValueError) -> Any:
+        """Decode text for which `parse` has raised ``error``, or raise that again."""
+        if isinstance(error, msgspec.ValidationError) or not isinstance(error, msgspec.DecodeError):
+            raise error
+        # NaN and infinity, which Python writes.
+        return self.build(read_json_keeping_digits(text) if self._has_decimals else read_json(text))
 
     def build(self, members: Any) -> Any:
         rounded = convert_floats_with_source_digits(members, float)
         if self._has_decimals and rounded is not members:
             with suppress(msgspec.DecodeError):
-                return self._decode(encode_json_keeping_digits(members) or b"")
+                return self.parse(encode_json_keeping_digits(members) or b"")
             rounded = convert_floats_with_source_digits(
                 members, lambda number: Decimal(number.digits)
             )

@@ -19,6 +19,7 @@ from onceflow.serialization.libraries.type_annotations import (
     unwrap_type,
 )
 from onceflow.serialization.models.library_readers import (
+    MsgspecReader,
     is_msgspec_compatible,
     select_library_reader,
     select_stored_json_reader,
@@ -99,9 +100,10 @@ class ModelReader:
                 "processed. Use a pydantic model, a dataclass, a msgspec struct, an attrs class, "
                 "a TypedDict or a faust.Record"
             ) from error
-        self._read: ValueBuilder = (
-            self._parse_json_and_build_object if reader is None else reader.read
-        )
+        self._msgspec = reader if isinstance(reader, MsgspecReader) else None
+        read = self._parse_json_and_build_object if reader is None else reader.read
+        self.parse: ValueBuilder = self._msgspec.parse if self._msgspec else read
+        """The first step of `read`, for hot paths. Pass its ValueError to `read_rejected`."""
         # A tombstone is None for a list or a number, and for msgspec's unions of structs.
         self.needs_value = has_fields(kind) or (
             not is_msgspec_compatible(kind)
@@ -115,9 +117,18 @@ class ModelReader:
             ValueError: the text does not match the type. The message names the type and the field.
         """
         try:
-            return self._read(text)
+            return self.parse(text)
         except ValueError as error:
+            return self.read_rejected(text, error)
+
+    def read_rejected(self, text: bytes, error: ValueError) -> Any:
+        """Finish `read` for text for which `parse` has raised ``error``."""
+        if self._msgspec is None:
             raise self._add_type_name_to_error(error) from error
+        try:
+            return self._msgspec.read_rejected(text, error)
+        except ValueError as final:
+            raise self._add_type_name_to_error(final) from final
 
     def build(self, members: Any) -> Any:
         """Build an object of the declared type from already parsed JSON.

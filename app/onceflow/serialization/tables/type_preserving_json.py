@@ -87,6 +87,7 @@ from onceflow.serialization.topics.flat_records import FlatRecordEncoder, build_
 from onceflow.serialization.topics.json_codec import (
     format_json_key,
     get_faust_model_options,
+    has_own_init,
     write_table_json,
 )
 
@@ -410,7 +411,7 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
         or options.coercions
         or options.validation
         or hasattr(model, "__post_init__")
-        or model.__init__ is not model._model_init  # noqa: SLF001 - the one that Faust writes
+        or has_own_init(model)
         or any(
             each.exclude or each.coerce or type(each).__module__ != fields.__name__
             for each in descriptors

@@ -2,6 +2,8 @@
 
 JSON preserves such values, so the encoder needs no type hints and no conversions. It declines every
 other record, and the caller then uses the general encoder. Both write the same bytes.
+
+The encoder, the decoders and the constructor are generated for each class; see `record_shapes`.
 """
 
 from __future__ import annotations
@@ -9,23 +11,31 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import date, datetime
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, update_wrapper
 from inspect import getattr_static
 from typing import Any, TypeAlias
 from uuid import UUID
 
-import msgspec
-import orjson
-from faust.models import Record, fields
+from faust.models import Record, fields, registry
 
-from onceflow.serialization.json_parsing import copy_bytes_to_free_spare_buffer, encode_simple_json
+from onceflow.serialization.json_parsing import encode_simple_json
 from onceflow.serialization.libraries.type_annotations import CLASSES_CACHED_MAX
 from onceflow.serialization.topics.json_codec import (
     get_faust_model_options,
     get_unconverted_field_names,
     has_custom_decoding,
-    has_field_defaults,
     share_evaluated_fields,
+)
+from onceflow.serialization.topics.record_shapes import (
+    SCALAR_CLASSES,
+    Decoder,
+    are_ordinary_names,
+    compile_function,
+    define_shape,
+    format_dict,
+    generate_decoder,
+    generate_encoder,
+    is_generated,
 )
 
 FlatRecordEncoder: TypeAlias = Callable[[Any], bytes | None]
@@ -44,6 +54,16 @@ _ENCODING_ATTRIBUTES = (
 )
 """The attributes that a record class can override to change its JSON."""
 
+_CONSTRUCTOR = """
+def generated(self, {parameters} *, __strict__=True, __faust=None, **kwargs):
+    if kwargs or self.__class__ is not __model:
+        return __general(self, {arguments} __strict__=__strict__, **kwargs)
+    __members = self.__dict__
+    __members["__evaluated_fields__"] = set()
+    {assignments}
+"""
+"""Does the same as Faust's constructor, but without a call of each field's descriptor."""
+
 
 def build_flat_record_encoder(
     model: type[Any], text_classes: frozenset[type[Any]] = frozenset()
@@ -58,66 +78,86 @@ def build_flat_record_encoder(
     """
     if not writes_fields_unchanged(model):
         return None
-    options = get_faust_model_options(model)
-    names = tuple(options.descriptors)
+    options, nullable = get_faust_model_options(model), SCALAR_CLASSES | text_classes
+    if not are_ordinary_names(options.descriptors):
+        return None
     # Faust reads null as the field's default, so JSON would not preserve None in other fields.
-    nullable = {name for name in names if options.defaults.get(name) is None}
+    classes = {
+        name: nullable if options.defaults.get(name) is None else nullable - {type(None)}
+        for name in options.descriptors
+    }
+    metadata = {"ns": options.namespace} if options.include_metadata else None
+    return generate_encoder(classes, [f"value.__dict__[{name!r}]" for name in classes], metadata)
 
-    def encode(record: Any) -> bytes | None:
-        attributes, write = record.__dict__, encode_simple_json
-        members: dict[str, Any] = {}
-        try:
-            for name in names:
-                value = members[name] = attributes[name]
-                cls = type(value)
-                if cls is str or cls is int or cls is bool:
-                    continue
-                # The difference is not 0 for NaN and infinity.
-                if (cls is float and value - value == 0.0) or cls in text_classes:
-                    write = _write_with_orjson
-                elif value is not None or name not in nullable:
-                    return None
-            if options.include_metadata:
-                members["__faust"] = {"ns": options.namespace}
-            return write(members)
-        except (KeyError, TypeError, ValueError):
-            return None  # A field is missing, or holds a lone surrogate or a huge integer.
 
-    return encode
+def list_plain_record_fields(model: Any) -> list[str]:
+    """Return the fields of a record class; nothing if decoding or reading them runs any code."""
+    if not (isinstance(model, type) and issubclass(model, Record)) or model.__is_abstract__:
+        return []
+    descriptors = get_faust_model_options(model).descriptors
+    is_plain = (
+        not has_custom_decoding(model)
+        and are_ordinary_names(descriptors)
+        and model.__getattribute__ is object.__getattribute__
+        and getattr_static(model, "_BUILD_init") is getattr_static(Record, "_BUILD_init")
+        and all(getattr_static(model, name) is field for name, field in descriptors.items())
+    )
+    return (is_plain and get_unconverted_field_names(model)) or []
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def build_flat_record_decoder(model: type[Any]) -> Callable[[bytes], Any] | None:
-    """Return a function that decodes the output of a `FlatRecordEncoder`, and else returns None.
+def get_record_specializer(
+    model: type[Any], *, is_stored: bool
+) -> Callable[[Decoder], Decoder] | None:
+    """Return a function that speeds up a decoder of a record class, if its fields are plain.
 
-    Return None instead of a function if Faust does more for this class than to set its fields.
+    In a table (``is_stored``), only what a `FlatRecordEncoder` writes is sped up: whitespace after
+    the JSON is an annotation, and a nested object may name a class.
     """
-    if not writes_fields_unchanged(model) or has_custom_decoding(model):
-        return None
-    if (names := get_unconverted_field_names(model)) is None:
+    names, options = list_plain_record_fields(model), get_faust_model_options(model)
+    if not names or (is_stored and not writes_fields_unchanged(model)):
         return None
     share_evaluated_fields(model)
-    scalar = str | int | float | bool
+    _replace_constructor(model)
+    kinds: dict[str, Any] = dict.fromkeys(
+        names, str | int | float | bool | None if is_stored else Any
+    )
+    kinds["__faust"] = define_shape({"ns": str})
+    values = {name: f"shape.f{n}" for n, name in enumerate(names)}
+    # The general decoder decides what the name of another class means.
+    metadata, if_unknown = f"shape.f{len(names)}", "None" if is_stored else "model"
+    fits = [f"({metadata} is None or registry.get({metadata}.f0, {if_unknown}) is model)"]
     # Faust reads null as the field's default.
-    kind = dict[str, scalar] if has_field_defaults(model) else dict[str, scalar | None]
-    parse, new = msgspec.json.Decoder(kind).decode, object.__new__
-    end = encode_record_end(model)
-    has_metadata, end_at = end != b"}", -len(end)
+    fits += [f"{values[n]} is not None" for n in names if options.defaults.get(n) is not None]
+    return generate_decoder(
+        define_shape(kinds, ["__faust"]),
+        {"model": model, "new": object.__new__, "registry": registry},
+        is_candidate="raw[-1:] == b'}'" if is_stored else "raw is not None",
+        fits=" and ".join(fits),
+        create=f"record = new(model); record.__dict__ = {format_dict(values)}; return record",
+    )
 
-    def decode(row: bytes) -> Any:
-        if row[end_at:] != end:
-            return None
-        try:
-            members = parse(row[:end_at] + b"}" if has_metadata else row)
-        except ValueError:
-            return None
-        if [*members] != names:
-            return None
-        record = new(model)
-        record.__dict__ = members
-        return record
 
-    return decode
+def _replace_constructor(model: Any) -> None:
+    general, options = model.__init__, get_faust_model_options(model)
+    if is_generated(general):
+        return
+    defaults = {name: f"_default_{name}_" for name in options.optionalset}
+    ordered = sorted(options.fields, key=defaults.__contains__)
+    source = _CONSTRUCTOR.format(
+        parameters=" ".join(
+            f"{name}=None," if name in defaults else f"{name}," for name in ordered
+        ),
+        arguments=" ".join(f"{name}," for name in ordered),
+        assignments="; ".join(
+            f"__members[{name!r}] = {name}"
+            + (f" if {name} is not None else {defaults[name]}" if name in defaults else "")
+            for name in options.fields
+        ),
+    )
+    scope = {variable: options.defaults[name] for name, variable in defaults.items()}
+    made = compile_function(source, "constructor", scope | {"__model": model, "__general": general})
+    model.__init__ = update_wrapper(made, general, ("__name__", "__qualname__"))
 
 
 def encode_record_end(model: type[Any]) -> bytes:
@@ -126,14 +166,6 @@ def encode_record_end(model: type[Any]) -> bytes:
     if not options.include_metadata:
         return b"}"
     return b',"__faust":{"ns":%b}}' % encode_simple_json(options.namespace)
-
-
-def _write_with_orjson(members: dict[str, Any]) -> bytes:
-    """Encode a dict that contains floats or instances of `TEXT_CLASSES` as JSON.
-
-    Faust uses orjson too. Another library might format these values differently.
-    """
-    return copy_bytes_to_free_spare_buffer(orjson.dumps(members, str, orjson.OPT_UTC_Z))
 
 
 def writes_fields_unchanged(model: type[Any]) -> bool:

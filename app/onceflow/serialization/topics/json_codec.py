@@ -40,6 +40,7 @@ from onceflow.serialization.models.plain_data_conversion import (
     to_external,
 )
 from onceflow.serialization.models.type_inspection import has_fields
+from onceflow.serialization.topics.record_shapes import is_generated
 
 JSON_OPTIONS = orjson.OPT_NON_STR_KEYS | orjson.OPT_UTC_Z
 """The orjson options that Faust uses, so that onceflow writes the same bytes as Faust."""
@@ -372,6 +373,12 @@ def _has_own_from_data(record: Any) -> bool:
     return record.from_data.__func__ is not Record.from_data.__func__
 
 
+def has_own_init(record: Any) -> bool:
+    """Return whether the ``__init__`` of a record class is neither Faust's nor its equivalent."""
+    init = record.__init__
+    return (init.__wrapped__ if is_generated(init) else init) is not record._model_init  # noqa: SLF001 - the one that Faust writes
+
+
 def has_custom_construction(record: type[Any]) -> bool:
     """Return whether the constructor of a `faust.Record` validates, or runs application code."""
     options = get_faust_model_options(record)
@@ -379,7 +386,7 @@ def has_custom_construction(record: type[Any]) -> bool:
         options.coercions
         or options.validation
         or hasattr(record, "__post_init__")
-        or record.__init__ is not record._model_init  # noqa: SLF001 - the one that Faust writes
+        or has_own_init(record)
         or record.__new__ is not object.__new__
         or record.__setattr__ is not object.__setattr__
     )
@@ -427,7 +434,7 @@ def is_direct_json_field(record: Any, name: str) -> bool:
         and field.date_parser is parse_iso_time
         and options.defaults.get(name) is None
         and not (options.coercions or hasattr(record, "__post_init__"))
-        and record.__init__ is record._model_init  # noqa: SLF001 - as above
+        and not has_own_init(record)
     )
 
 

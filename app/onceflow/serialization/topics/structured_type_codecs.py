@@ -108,7 +108,10 @@ def build_model_decoder(
             return None
         try:
             if loads is None:
-                return model.read(raw)
+                try:
+                    return model.parse(raw)
+                except ValueError as error:
+                    return model.read_rejected(raw, error)
             found = loads(raw)
             return found if found.__class__ is model.kind else model.build(found)
         except ValueError as error:

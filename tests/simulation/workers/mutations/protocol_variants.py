@@ -297,6 +297,18 @@ _SINKS = (
     ),
 )
 
+_SHORTCUTS = (
+    Mutation(
+        "keys-shift-after-malformed-record",
+        "group_by reads on past a malformed record, so records get the keys of their successors.",
+        Edit(
+            "engine.adapter.repartition",
+            "with the record's event\n                break\n",
+            "with the record's event\n                continue\n",
+        ),
+    ),
+)
+
 _DELAYS = (
     Mutation(
         "backoff-in-seconds",
@@ -309,4 +321,4 @@ _DELAYS = (
     ),
 )
 
-MUTATIONS = (*_TRANSACTIONS, *_SINKS, *_DELAYS)
+MUTATIONS = (*_TRANSACTIONS, *_SINKS, *_SHORTCUTS, *_DELAYS)

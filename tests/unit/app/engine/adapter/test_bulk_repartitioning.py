@@ -1,6 +1,9 @@
 """``group_by`` forwards records in bulk, also while a commit waits for it."""
 
+from operator import attrgetter, itemgetter
+
 import faust
+import msgspec
 import pytest
 
 import onceflow
@@ -13,6 +16,15 @@ from onceflow.testing import TopologyDriver
 class Item(faust.Record):
     product: str
     number: int
+
+
+class Struct(msgspec.Struct):
+    product: str
+    number: int
+
+    @property
+    def shelf(self):
+        return faust.current_event().key
 
 
 def declare():
@@ -67,3 +79,31 @@ async def test_an_odd_record_does_not_affect_its_neighbours(tmp_path, odd, expec
             await driver.feed_many(items, [("k", value) for value in values])
             await driver.settle()
     assert seen == [("a", 0), ("b", 1), *expected, ("c", 2)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "expected"),
+    [
+        (Item, "product", "abcd"),
+        (Struct, attrgetter("product"), "abcd"),
+        (Struct, "shelf", "ABCD"),
+        (Struct, attrgetter("shelf"), "ABCD"),
+        (None, "product", "abcd"),
+        (None, itemgetter("product"), "abcd"),
+    ],
+)
+async def test_each_record_gets_its_own_key_with_or_without_an_event(tmp_path, kind, key, expected):
+    app, seen = onceflow.App("shop", topic_partitions=1), []
+    items = app.topic("items", key_type=str, value_type=kind)
+
+    @app.agent(items)
+    async def collect(stream):
+        async for event in stream.group_by(key, name="new").events():
+            seen.append(event.key)  # noqa: PERF401 - the stream never ends
+
+    a, b, c, d = ((e.upper(), b'{"product":"%b","number":1}' % e.encode()) for e in "abcd")
+    async with TopologyDriver(app, tmp_path) as driver:
+        for records in ([a], [b, ("X", b"{"), c, d]):
+            await driver.feed_many(items, records)
+            await driver.settle()
+    assert seen == [*expected]
