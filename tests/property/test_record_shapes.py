@@ -197,7 +197,9 @@ def test_a_topic_of_structs_gets_the_results_of_the_general_codec(seed, monkeypa
     random, app = Random(seed), onceflow.App("shop")
     for cls, _, values in iter_cases(random, msgspec.Struct):
         topic = app.topic(cls.__name__, value_type=cls)
-        if random.random() < 0.5:  # The encoding depends on whether the application reads the topic.
+        if (
+            random.random() < 0.5
+        ):  # The encoding depends on whether the application reads the topic.
             app.topics.add(topic)
         with monkeypatch.context() as patch:
             patch.setattr(structured_value_encoder, "get_flat_struct_encoder", lambda _: None)

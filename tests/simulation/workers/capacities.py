@@ -68,6 +68,8 @@ CAPACITIES = {
     "engine.joins.restored_join_records._CACHED_KEYS_MAX": (1, 2, 3),
     "engine.event_time.idle_mode._IDLE_AFTER_S": (0, 1),
     "engine.event_time.idle_mode._NOTICE_AFTER_S": (1, 2),
+    # Processing takes no virtual time, so only a negative turn ends within a run.
+    "engine.adapter.stream.TURN_S": (-1,),
 }
 """The values that a seed may give to each capacity."""
 

@@ -68,6 +68,7 @@ from onceflow.public_names import get_public_name
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.consumer import Conductor
+    from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 
 T = TypeVar("T")
 
@@ -284,7 +285,7 @@ class Stream(faust.Stream[V_co]):
         # Hot loop: one function, because a call per record would cost more than its work.
         cursor, gate, app = channel.cursor, channel.cursor.gate, self.app
         decode, values_of = channel.reading()
-        processors, set_current = self._processors, current_event_ref.set
+        processors, set_current, new = self._processors, current_event_ref.set, object.__new__
         event: RecordEvent | None = None
         hooks = SensorHooks.for_stream(app, self)
         punctuator, task = get_punctuator(app), asyncio.current_task()
@@ -292,8 +293,7 @@ class Stream(faust.Stream[V_co]):
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
-                repartitioner = self._repartitioner
-                if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
+                if self._repartitioner and await self._repartition_in_bulk(batch, punctuator):
                     continue
                 values = values_of(batch.run)
                 count, merge = len(values), cursor.merge
@@ -318,9 +318,10 @@ class Stream(faust.Stream[V_co]):
                         get_runtime(app).failures.on_decode_error(channel, batch, index, error)
                         cursor.in_progress -= 1
                         continue
-                    event = RecordEvent(channel, batch, index, value)
+                    event = new(RecordEvent)  # with its __init__ inlined
+                    event.channel, event.batch, event.index = channel, batch, index
+                    event.value, event.live, self.current_event = value, True, event
                     set_current(CurrentRecordWeakRef(event))
-                    self.current_event = event
                     if hooks:
                         hooks.on_records_in([event])
                     if processors:
@@ -518,8 +519,11 @@ class Stream(faust.Stream[V_co]):
             await self._yield_to_event_loop()
 
     async def _yield_to_event_loop(self) -> None:
-        await asyncio.sleep(0)
-        self._turn_ends_s = env.monotonic() + TURN_S
+        """Let other tasks run, unless they have just done so while the reader awaited records."""
+        self._turn_ends_s = cast("Topic", self.channel).cursor.woken_s + TURN_S
+        if env.monotonic() > self._turn_ends_s:
+            await asyncio.sleep(0)
+            self._turn_ends_s = env.monotonic() + TURN_S
 
     # -- joins, which Faust declares but does not implement; `App.join` does it --
 
@@ -856,20 +860,21 @@ class Stream(faust.Stream[V_co]):
         return repartition
 
     async def _repartition_in_bulk(
-        self, repartitioner: Repartitioner, batch: InFlightBatch
+        self, batch: InFlightBatch, punctuator: DueCallbackPunctuator | None
     ) -> bool:
         """Forward the next records of ``batch`` to the repartition topic in bulk.
 
         Return False if the next record must be forwarded individually instead.
         """
         channel, processors = cast("Topic", self.channel), self._processors
+        repartitioner = cast("Repartitioner", self._repartitioner)
         if not (
             all(map(self._is_request_unwrapper, processors[:-1]))
             and repartitioner.can_forward_in_bulk(batch)
         ):
             return False
-        cursor, punctuator = channel.cursor, get_punctuator(self.app)
-        start, stop = cursor.index, len(batch.run)
+        cursor, count = channel.cursor, len(batch.run.offsets)
+        start, stop = cursor.index, count
         if cursor.gate.closed:
             if not await cursor.gate.wait_until_record_allowed(cursor, batch):
                 return True
@@ -888,7 +893,7 @@ class Stream(faust.Stream[V_co]):
         self._set_failure_offset_range(event, stop)
         cursor.in_progress += 1
         cursor.index = stop
-        if stop == len(batch.run.offsets):
+        if stop == count:
             cursor.finish_batch(batch)
         sender, name, done = repartitioner.target.sender, repartitioner.target.get_topic_name(), 0
         while done < len(keys):
@@ -901,7 +906,8 @@ class Stream(faust.Stream[V_co]):
                 time_class=InheritedEventTime,
                 headers=headers and headers[some],
             )
-            await asyncio.sleep(0)
+            if done < len(keys) or stop < count:
+                await asyncio.sleep(0)
         self.events_total += done
         await self._finish_record_slice(event)
         return True

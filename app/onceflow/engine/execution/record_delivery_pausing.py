@@ -50,6 +50,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
     SuspectedFailureRecords,
 )
+from onceflow.environment import env
 from onceflow.errors import invariant
 from onceflow.ids import MIN_OFFSET, AttemptId, Partition
 
@@ -159,6 +160,7 @@ class SubscriptionCursor:
         unacknowledged: the records that a ``noack()`` stream has moved past without
             acknowledging them. It maps (partition, offset) to the batch, oldest first.
         was_idle: whether a reader has run out of records since delivery last resumed.
+        woken_s: the time at which a reader last stopped waiting in `next_batch`.
         first_until_s: the time until which this subscription has *priority*. With priority, it
             reads a partition's records before other subscriptions do. It gets priority after one
             of its records has failed or was too slow. If another record then fails, the other
@@ -195,6 +197,7 @@ class SubscriptionCursor:
     unacknowledged: dict[tuple[Partition, int], InFlightBatch] = field(default_factory=dict)
     was_idle: bool = False
     paused: set[Partition] = field(default_factory=set[Partition])
+    woken_s: float = 0.0
     first_until_s: float = 0.0
     followers: dict[Partition, list[SubscriptionCursor]] = field(default_factory=dict[Any, Any])
     is_awaited: bool = False
@@ -237,6 +240,7 @@ class SubscriptionCursor:
                 return batch
             self.gate.mark_reader_idle(self)
             await self.waiters.wait()
+            self.woken_s = env.monotonic()
 
     def get_readable_batch(self) -> InFlightBatch | None:
         """Return the batch to read from, or None if no batch may be read right now.

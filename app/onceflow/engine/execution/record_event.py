@@ -121,6 +121,7 @@ class RecordEvent(Event, Generic[V_co]):
         self, channel: SubscribedTopic, batch: InFlightBatch, index: int, value: Any
     ) -> None:
         # Runs for every record, so all other attributes are derived lazily.
+        # `Stream._iterate_records` has a copy of these assignments.
         self.channel = channel
         self.batch = batch
         self.index = index
