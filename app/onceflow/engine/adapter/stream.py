@@ -68,7 +68,6 @@ from onceflow.public_names import get_public_name
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.consumer import Conductor
-    from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 
 T = TypeVar("T")
 
@@ -293,7 +292,8 @@ class Stream(faust.Stream[V_co]):
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
-                if self._repartitioner and await self._repartition_in_bulk(batch, punctuator):
+                repartitioner = self._repartitioner
+                if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
                     continue
                 values = values_of(batch.run)
                 count, merge = len(values), cursor.merge
@@ -860,21 +860,20 @@ class Stream(faust.Stream[V_co]):
         return repartition
 
     async def _repartition_in_bulk(
-        self, batch: InFlightBatch, punctuator: DueCallbackPunctuator | None
+        self, repartitioner: Repartitioner, batch: InFlightBatch
     ) -> bool:
         """Forward the next records of ``batch`` to the repartition topic in bulk.
 
         Return False if the next record must be forwarded individually instead.
         """
         channel, processors = cast("Topic", self.channel), self._processors
-        repartitioner = cast("Repartitioner", self._repartitioner)
         if not (
             all(map(self._is_request_unwrapper, processors[:-1]))
             and repartitioner.can_forward_in_bulk(batch)
         ):
             return False
         cursor, count = channel.cursor, len(batch.run.offsets)
-        start, stop = cursor.index, count
+        start, stop, punctuator = cursor.index, count, get_punctuator(self.app)
         if cursor.gate.closed:
             if not await cursor.gate.wait_until_record_allowed(cursor, batch):
                 return True

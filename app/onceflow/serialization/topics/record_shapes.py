@@ -133,7 +133,10 @@ def generate_encoder(
     """
     members = {name: f"v{n}" for n, name in enumerate(classes)}
     members |= {"__faust": "metadata"} if metadata else {}
-    scope = {"Shape": define_shape(dict.fromkeys(members, Any)), "metadata": metadata}
+    scope: dict[str, Any] = {
+        "Shape": define_shape(dict.fromkeys(members, Any)),
+        "metadata": metadata,
+    }
     scope |= {"write": encode_simple_json, "write_like_faust": _write_with_orjson, "start": start}
     is_simple, is_flat = ["True"], ["True"]
     for n, accepted in enumerate(classes.values()):
