@@ -57,7 +57,7 @@ CONTAINERS: Final = (
     *(ChainMap, UserDict, UserList, singledispatchmethod),
     *(MethodType, partial, partialmethod, property, cached_property, staticmethod, classmethod),
 )
-_ENDS: Final = (TableManagerT, AgentT, TopicT, WindowWrapperT, type(None))
+_ENDS: Final = (TableManagerT, AgentT, TopicT, WindowWrapperT)
 _PLAIN_TYPES: Final = frozenset({bytes, int, float, bool, type(None)})
 FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.", "onceflow.sinks.")
 _LIBRARY_PATHS: Final = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
@@ -67,6 +67,8 @@ _LOOKUP_FUNCTIONS: Final = (
     *map(vars(builtins).get, ("eval", "exec", "globals", "__import__")),
 )
 """The functions with which code can find a table by a string, besides ``app.tables``."""
+
+_LOOKUP_FUNCTION_IDS: Final = frozenset(map(id, _LOOKUP_FUNCTIONS))
 
 
 def find_reachable_objects(function: Any, known: Iterable[Any]) -> list[Any]:
@@ -114,6 +116,7 @@ class CodeSearch:
         self._methods: dict[tuple[int, int], MethodType] = {}
         self._seen: dict[int, Any] = {}
         self._modules: set[str] = set()
+        self._libraries: dict[str | None, bool] = {}
         self._has_lookup = False
         self._strings: set[str] = set()
         self._unnamed = defaultdict[str, list[Any]](list)
@@ -128,8 +131,8 @@ class CodeSearch:
             for name in matching or [e for e in self._unnamed if not str(e).startswith("__")]:
                 self._waiting += self._unnamed.pop(name)
             found += self._drain(len(self._seen) + _GUESSED_OBJECTS_MAX)
-        has_app = any(issubclass(type(each), AppT) for each in self._seen.values())
-        if self._has_lookup or (has_app and "tables" in self.names):
+        are_apps = (issubclass(type(each), AppT) for each in self._seen.values())
+        if self._has_lookup or ("tables" in self.names and any(are_apps)):
             named = [each for each in self._tables.values() if each.name in self._strings]
             found += named or self._tables.values()
         return found
@@ -140,6 +143,9 @@ class CodeSearch:
             value = self._waiting.popleft()
             if id(value) not in seen and type(value) not in _PLAIN_TYPES:
                 seen[id(value)] = value
+                if type(value) is str:
+                    self._strings.add(value)
+                    continue
                 with suppress(Exception):  # An object that resists inspection gives no hint.
                     if id(value) in self._tables or issubclass(type(value), (AgentT, TopicT)):
                         found.append(value)
@@ -149,10 +155,10 @@ class CodeSearch:
 
     def _visit(self, value: Any) -> None:
         cls: type[Any] = type(value)  # isinstance() would evaluate lazy proxies
-        if issubclass(cls, TableManagerT) or any(value is each for each in _LOOKUP_FUNCTIONS):
+        if cls is tuple:
+            self._waiting += self._list_items(value)
+        elif id(value) in _LOOKUP_FUNCTION_IDS or issubclass(cls, TableManagerT):
             self._has_lookup = True
-        elif cls is str:
-            self._strings.add(value)
         elif cls is FunctionType:
             self._visit_function(value)
         elif cls is MethodType and type(value.__func__) is FunctionType:
@@ -233,7 +239,7 @@ class CodeSearch:
             if cls is dict and name in value:
                 value = value[name]
                 continue
-            if issubclass(cls, (*CONTAINERS, *_ENDS)) or id(value) in self._tables:
+            if value is None or issubclass(cls, (*CONTAINERS, *_ENDS)) or id(value) in self._tables:
                 break
             if (found := getattr_static(value, name, None)) is None:
                 is_dynamic = hasattr(cls, "__getattr__") or hasattr(cls, "__getitem__")
@@ -284,6 +290,11 @@ class CodeSearch:
             (self._waiting if name in self.names else self._unnamed[name]).append(value)
 
     def _is_library(self, module: str | None) -> bool:
+        if module not in self._libraries:
+            self._libraries[module] = self._belongs_to_library(module)
+        return self._libraries[module]
+
+    def _belongs_to_library(self, module: str | None) -> bool:
         package = (module or "builtins").partition(".")[0]
         if package in sys.stdlib_module_names or f"{module}.".startswith(FRAMEWORKS):
             return True

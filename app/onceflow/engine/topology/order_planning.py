@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from faust.types import AgentT
@@ -33,6 +33,7 @@ class OrderPlanner:
     context: WorkerContext
     list_tables: Callable[[], Sequence[Any]]
     find_names: Callable[[str], frozenset[str]]
+    _asked_topics: dict[object, list[str]] = field(default_factory=dict[object, list[str]])
 
     @property
     def _agents(self) -> Mapping[str, Any]:
@@ -67,7 +68,7 @@ class OrderPlanner:
             sends=[edge for edge, origin in edges.items() if self._is_send(edge, origin)]
             + unmatched,
             join_steps={**join_steps},
-            requests={name: self._list_asked_topics(name) for name in agents},
+            requests={name: self._list_asked_topics(name, flow) for name in agents},
             batch_agents={name for name in agents if self._is_batched(name)},
             unmerged_agents={
                 name
@@ -107,11 +108,17 @@ class OrderPlanner:
             is_guess and "stream" in self.find_names(edge.processor.removeprefix(AGENT))
         )
 
-    def _list_asked_topics(self, agent: str) -> list[str]:
+    def _list_asked_topics(self, agent: str, flow: Dataflow) -> list[str]:
+        """The search is slow, so it is repeated only when the agent may have a new recipient."""
         if not self.find_names(agent) & _REQUEST_CALLS:
             return []
-        named = find_reachable_objects(self._agents[agent].fun, ())
-        return [t for e in named if isinstance(e, AgentT) for t in get_topic_names(e.channel)]
+        has_started = bool(self._agents[agent]._actors)  # noqa: SLF001 - Faust has no other way
+        key = agent, has_started, len(self._agents), flow.get_targets(AGENT + agent, Access.SENDS)
+        if key not in self._asked_topics:
+            named = find_reachable_objects(self._agents[agent].fun, ())
+            channels = [each.channel for each in named if isinstance(each, AgentT)]
+            self._asked_topics[key] = [t for each in channels for t in get_topic_names(each)]
+        return self._asked_topics[key]
 
     def _map_awaited_topics(self, tables: Sequence[Any]) -> dict[str, set[str]]:
         """Map the input topics of agents with ``after=`` to the topics that ``tables`` follow."""

@@ -298,7 +298,7 @@ class _WideSearch(CodeSearch):
         super()._visit(value)
         if cls is FunctionType:
             self._add_attributes(vars(value))
-        if cls is str or issubclass(cls, (*CONTAINERS, *_PROCESS_WIDE, type, SimpleNamespace)):
+        if issubclass(cls, (*CONTAINERS, *_PROCESS_WIDE, type, SimpleNamespace)):
             return
         if not self._is_own(value):
             self._enter_library(value)
@@ -325,6 +325,8 @@ class _WideSearch(CodeSearch):
                 continue
             self._held[id(value)] = value
             cls: type[Any] = type(value)
+            if cls is str or cls is int:
+                continue
             with suppress(Exception):  # For example, the target of a weak proxy is gone.
                 is_end = issubclass(cls, (AppT, AgentT, ChannelT, WindowWrapperT))
                 if is_end or id(value) in self._tables:
