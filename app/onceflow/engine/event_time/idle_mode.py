@@ -61,7 +61,7 @@ _LEAD_MS: Final = 1_000
 _METADATA_AGE_S_MAX: Final = 2.0
 """How long notices are trusted after a role poll. The next one is due after a second."""
 
-_POLL_INTERVAL_S: Final = 10.0
+_POLL_INTERVAL_S: Final = 35.0
 """How often unchanged sources are polled in idle mode, so that idle times keep counting."""
 
 _NEVER_MS: Final = WATERMARK_MS_MAX
@@ -72,6 +72,7 @@ class IdleMode(EpochListener):
 
     Attributes:
         is_on: Whether nothing waits for the watermarks of the last epoch.
+        has_nothing_due: Whether no entry of this worker needs a commit at those watermarks.
         requires_commit: Whether the epoch changes the notice.
     """
 
@@ -84,7 +85,8 @@ class IdleMode(EpochListener):
     ) -> None:
         self._context, self._watermarks = context, watermarks
         self._backup, self._inbox = backup, inbox
-        self.is_on = self.requires_commit = self._is_idle = self._is_alone = False
+        self.is_on = self.has_nothing_due = self.requires_commit = False
+        self._is_idle = self._is_alone = False
         self._offsets: Mapping[Partition, Offset] = {}
         self._active_s = env.monotonic()
         self._due_ms: int | None = None
@@ -102,7 +104,8 @@ class IdleMode(EpochListener):
         if offsets != self._offsets or self._is_busy():
             self._offsets, self._active_s = {**offsets}, now_s
             self._due_ms = self._others = None
-        self.is_on, self._is_idle = False, now_s - self._active_s > _IDLE_AFTER_S
+        self.is_on = self.has_nothing_due = False
+        self._is_idle = now_s - self._active_s > _IDLE_AFTER_S
         if self._is_idle and (sources := self._watermarks.find_source_topics()):
             tasks = self._watermarks.tasks.values()
             inputs = [e for task in tasks for e in (task.pending or task.watermarks).inputs.items()]
@@ -110,6 +113,11 @@ class IdleMode(EpochListener):
             soon_ms = max([at.watermark_ms or 0 for at in own.values()], default=0) + _LEAD_MS
             self._is_alone = len(offsets) == sum(self._context.topology.partition_counts.values())
             due_ms = self._get_due_ms()
+            self.has_nothing_due = all(
+                at_ms < due_ms
+                for task in tasks
+                for at_ms in (task.pending or task.watermarks).table_watermarks.values()
+            )
             if not self._is_alone:
                 notice_ms = self._choose_notice_ms([at for _, at in inputs], now_s)
                 is_current = now_s - self._metadata_s <= _METADATA_AGE_S_MAX
@@ -126,6 +134,7 @@ class IdleMode(EpochListener):
             or context.is_event_time_frozen
             or context.upgrade.role.stage is not UpgradeStage.ACTIVE
             or not watermarks.propagation_interval_ms
+            or watermarks.recorded is not None
             or not all(task.is_running for task in watermarks.tasks.values())
             or any(inputs[p].progress.has_records_from(at) for p, at in self._offsets.items())
         )

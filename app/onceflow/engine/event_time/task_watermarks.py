@@ -752,6 +752,8 @@ class TaskWatermarks(EpochListener):
         If so, a commit is needed. The check uses the watermarks that this commit would save. It
         ignores uncommitted writes, because they cause a commit anyway.
         """
+        if self.idle.has_nothing_due:
+            return False
         for _, tables in self.iter_table_watermarks(self.tasks_with_pending_watermarks()):
             for table, part, watermark_ms in tables:
                 if not part.has_due_rows(watermark_ms):

@@ -4,7 +4,8 @@ The watermark of such a topic, for example a repartition topic, depends on the w
 upstream topics that feed it. `decisions.event_time.watermark_propagation` has the rules.
 
 About once a second, this module has the `ProgressPoller` read the upstream watermarks. It asks for
-nothing if the worker reads no such topic, and `QuietPartitions` needs nothing.
+nothing if the worker reads no such topic, and `QuietPartitions` needs nothing. `IdleMode` leaves
+out the polls that can bring no news.
 """
 
 from __future__ import annotations

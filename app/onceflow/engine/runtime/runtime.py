@@ -534,7 +534,7 @@ class EngineRuntime(EngineComponents):
         self.context.health.set_outage_reason(self.membership.outage)
         self.topic_watcher.schedule_check_if_due(now_s)  # also while idle: it notices paused agents
         seen = self.inbox.machine.commit_epoch, self.membership.assigned
-        if self.epochs.is_idle() and seen == self._seen and now_s - self._housekeeping_s < _IDLE_S:
+        if seen == self._seen and now_s - self._housekeeping_s < _IDLE_S and self.epochs.is_idle():
             return
         self._seen, self._housekeeping_s = seen, now_s
         self._trim_repartition_topics()
