@@ -23,8 +23,8 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Final, Protocol
 
 from onceflow.decisions.commit.offset_metadata_codec import WATERMARK_MS_MAX, parse_marker
 from onceflow.decisions.commit.state_machine_events import CommitDue, CommitReason
@@ -39,10 +39,12 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import InputWatermark
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
     from onceflow.engine.metadata.store import MetadataRecords
     from onceflow.engine.stores.state_source import StateSource
+    from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.stores.window_expiry import ExpiringPartition
     from onceflow.ids import Offset, Partition
 
@@ -67,6 +69,26 @@ _POLL_INTERVAL_S: Final = 35.0
 _NEVER_MS: Final = WATERMARK_MS_MAX
 
 
+class WatermarkView(Protocol):
+    """What the idle mode needs from `TaskWatermarks`."""
+
+    tasks: OpenTasks
+    progress: ReadProgress
+    upstream: UpstreamWatermarks
+    propagation_interval_ms: int
+
+    @property
+    def recorded(self) -> object: ...
+
+    def find_source_topics(self) -> set[str]: ...
+
+    def tasks_with_watermarks(self) -> list[Task]: ...
+
+    def iter_table_watermarks(
+        self, tasks: Iterable[Task]
+    ) -> Iterator[tuple[Task, list[tuple[StateSource, ExpiringPartition, int | None]]]]: ...
+
+
 class IdleMode(EpochListener):
     """Decides whether this worker is in idle mode, and keeps its notice up to date.
 
@@ -79,7 +101,7 @@ class IdleMode(EpochListener):
     def __init__(
         self,
         context: WorkerContext,
-        watermarks: TaskWatermarks,
+        watermarks: WatermarkView,
         backup: OffsetBackup,
         inbox: CommitEventInbox,
     ) -> None:
