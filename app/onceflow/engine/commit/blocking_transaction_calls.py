@@ -287,7 +287,7 @@ class KafkaTransactionRunner:
         """
         backup, tasks = self.offset_backup, self.membership.tasks
         offsets, committed = {**effect.offsets}, self.inbox.machine.committed_offsets
-        for partition in offsets.keys() & tasks.watermarks.iter_outdated_held_times():
+        for partition in tasks.watermarks.iter_outdated_held_times(effect.offsets.keys()):
             if (at := offsets[partition]).backup is None and at.offset != committed.get(partition):
                 offsets[partition] = structs.replace(
                     at, backup=OffsetBackupState(at.offset, is_last=False)

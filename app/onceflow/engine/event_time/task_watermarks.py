@@ -14,7 +14,7 @@ once for all of them. The result is kept only during one commit, and only for on
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from operator import attrgetter
@@ -441,14 +441,14 @@ class TaskWatermarks(EpochListener):
         at = None if task is None else (task.pending or task.watermarks).inputs.get(partition)
         return at.base_ms if at and (at.base_ms or 0) > (at.watermark_ms or 0) else None
 
-    def iter_outdated_held_times(self) -> Iterator[Partition]:
-        """Yield the partitions whose `get_held_time_ms` must be backed up with this commit.
+    def iter_outdated_held_times(self, sent: KeysView[Partition]) -> Iterator[Partition]:
+        """Yield the ``sent`` partitions whose `get_held_time_ms` must be backed up now.
 
         After a crash, a watermark that was held far back would pass for that of historical input.
         """
         for task in self.tasks_with_pending_watermarks():
-            for partition, at in cast("WatermarkState", task.pending).inputs.items():
-                before_ms = task.watermarks.inputs[partition].highest_ms
+            for partition in (inputs := cast("WatermarkState", task.pending).inputs).keys() & sent:
+                at, before_ms = inputs[partition], task.watermarks.inputs[partition].highest_ms
                 has_risen = at.highest_ms // _HELD_STEP_MS > before_ms // _HELD_STEP_MS
                 if has_risen and at.highest_ms - (at.watermark_ms or 0) > _HELD_STEP_MS:
                     yield partition

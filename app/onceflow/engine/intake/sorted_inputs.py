@@ -219,10 +219,12 @@ class SortedInputs(EpochListener):
         Readers downstream would take a trailing marker for lag. They also need to see how far a
         sorted source has been read, even if it has released nothing.
         """
-        sources, is_needed = self._graph.polled_topics, False
+        sources, inputs, is_needed = self._graph.polled_topics, self._intake.inputs, False
         for partition in [*offsets]:
             offset = offsets[partition]
             if not (partition.topic in sources or partition in self.committed or offset < 0):
+                continue
+            if inputs[partition].progress.fetched_to <= offset and partition not in self.sorters:
                 continue
             end = self.skip_markers(partition, offset)
             if offset < end and self._context.upgrade.can_process(partition, end - 1):
