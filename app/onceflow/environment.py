@@ -26,10 +26,13 @@ import time
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, contextmanager
+from functools import cache
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 from uuid import UUID
+
+from onceflow.cgroups import read_memory_limit
 
 Client = TypeVar("Client")
 
@@ -75,6 +78,8 @@ class Environment:
         sleep: Blocks the calling thread for a number of seconds.
         modified_at: Returns the Unix time at which a file was last modified.
         hostname: Returns the name of this machine.
+        memory_limit: Returns the memory limit of this process's container in bytes, if any.
+        worker_processes: The number of workers that ``onceflow worker`` runs, in such a worker.
         was_restarted: Whether a supervisor started this process to replace an earlier worker. A
             restart after a configuration error does not count.
     """
@@ -85,6 +90,8 @@ class Environment:
         self.sleep: Callable[[float], None] = time.sleep
         self.modified_at: Callable[[Path], float] = os.path.getmtime
         self.hostname: Callable[[], str] = socket.gethostname
+        self.memory_limit: Callable[[], int | None] = cache(read_memory_limit)
+        self.worker_processes: int | None = None
         self.was_restarted = False
 
     def token_bytes(self, count: int) -> bytes:

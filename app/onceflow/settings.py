@@ -5,7 +5,7 @@ A setting takes its value from the first of these sources that has one:
 1. Arguments, including the query string of a broker URL.
 2. The environment (``ONCEFLOW_*``).
 3. The settings file (``onceflow.toml``).
-4. The default.
+4. The default. The defaults of buffer sizes follow the memory budget.
 
 ``Settings.load`` remembers the source of each value. It receives the arguments, the
 environment and the file as parameters, and reads nothing else. The same inputs therefore
@@ -24,6 +24,7 @@ import re
 import tomllib
 import warnings
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
@@ -43,6 +44,12 @@ from pydantic import (
 )
 
 from onceflow.decisions.commit.crash_points import CrashAt, crash_at
+from onceflow.decisions.memory_budget import (
+    DEFAULT_BUDGET_BYTES,
+    BufferSizes,
+    choose_default_budget,
+    divide_budget,
+)
 from onceflow.errors import ConfigError
 from onceflow.ids import GroupProtocol, LogFormat, OnRetriesExhausted
 from onceflow.limits import WORKER_PROCESSES_MAX
@@ -226,7 +233,7 @@ class Settings(BaseModel):
     commit_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(64 * _MIB)
     """Memory limit for one epoch. An epoch that reaches this size commits before the commit
     interval has passed. The size includes input records, output records, sink rows, changed
-    state and async I/O results.
+    state and async I/O results. The default follows memory_budget_bytes.
     """
 
     on_error: OnError = OnError.RETRY
@@ -363,22 +370,29 @@ class Settings(BaseModel):
     that is further ahead still counts in its windows, but does not advance the watermark and so
     closes no window. It applies to tables with a grace period (grace=)."""
 
+    memory_budget_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(DEFAULT_BUDGET_BYTES)
+    """Memory budget of one worker process, without the application's own objects. It determines the
+    defaults of state_memory_bytes, in_flight_records, in_flight_bytes, commit_bytes and the Kafka
+    clients' buffers. Under a container (cgroup) memory limit, the default is 80% of that limit
+    divided by the number of worker processes, but at most 1 GiB."""
+
     state_memory_bytes: Annotated[ByteSize, Field(ge=16 * _MIB)] = ByteSize(256 * _MIB)
     """Memory for the RocksDB block cache and write buffers, shared by all state stores of the
     process. A separate cache holds the table entries that agents have used. It can add up to 50%
-    to this amount.
+    to this amount. The default follows memory_budget_bytes.
     """
 
     in_flight_records: Annotated[int, Field(ge=1)] = 200_000
     """Backpressure limit: the number of records that may be fetched but not yet processed. At this
     limit, the worker pauses partitions. A paused partition resumes as soon as its own records are
     processed, even if the total is still at the limit. So the total can exceed the limit by one
-    poll per partition.
+    poll per partition. The default follows memory_budget_bytes.
     """
 
     in_flight_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(128 * _MIB)
     """Backpressure limit: partitions are paused when this many bytes have been fetched but not yet
-    processed. As with in_flight_records, each partition can exceed the limit by one poll."""
+    processed, counted after decompression. Partitions that are not paused can together add about
+    half as much again. The default follows memory_budget_bytes."""
 
     run_records: Annotated[int, Field(ge=1)] = 2_000
     """Maximum batch size: the number of consecutive records of one partition that are passed to an
@@ -521,6 +535,9 @@ class Settings(BaseModel):
         arguments: Mapping[str, object],
         environ: Mapping[str, str],
         file: Path | None = None,
+        *,
+        container_bytes: int | None = None,
+        processes: int | None = None,
     ) -> Self:
         """Load and validate the settings from arguments, the environment and a file.
 
@@ -531,6 +548,8 @@ class Settings(BaseModel):
                 ``kafka``, or one by one under names such as ``kafka.security.protocol``.
             environ: the process environment; only ``ONCEFLOW_*`` is read.
             file: the TOML file to read, if any.
+            container_bytes: the memory limit of the container, if any.
+            processes: the number of workers that share it; by default, the setting of that name.
         """
         values: dict[str, object] = {}
         options: dict[str, object] = {}
@@ -555,9 +574,38 @@ class Settings(BaseModel):
                     values[name] = value
                     sources[name] = source
         try:
-            return cls.model_validate(values | {"kafka": options}, context=sources)
+            loaded = cls.model_validate(values | {"kafka": options}, context=sources)
         except ValidationError as error:
             raise ConfigError(_explain_errors(error, sources)) from None
+        return cls._apply_memory_budget(loaded, container_bytes, processes or loaded.processes)
+
+    def _apply_memory_budget(self, container_bytes: int | None, processes: int) -> Self:
+        """Return these settings with the budget's sizes in place of the default ones."""
+        budget = self.memory_budget_bytes
+        if not self.is_explicit("memory_budget_bytes"):
+            budget = ByteSize(choose_default_budget(container_bytes, processes))
+        sizes = divide_budget(budget)
+        derived = {
+            "memory_budget_bytes": budget,
+            "state_memory_bytes": ByteSize(sizes.state_memory_bytes),
+            "in_flight_bytes": ByteSize(sizes.in_flight_bytes),
+            "in_flight_records": max(sizes.in_flight_records, self.run_records),
+            "commit_bytes": ByteSize(sizes.commit_bytes),
+        }
+        return self.model_copy(
+            update={name: size for name, size in derived.items() if not self.is_explicit(name)}
+        )
+
+    @property
+    def buffer_sizes(self) -> BufferSizes:
+        """The parts of the memory budget, with explicit settings in place of their defaults."""
+        return replace(
+            divide_budget(self.memory_budget_bytes),
+            state_memory_bytes=self.state_memory_bytes,
+            in_flight_bytes=self.in_flight_bytes,
+            in_flight_records=self.in_flight_records,
+            commit_bytes=self.commit_bytes,
+        )
 
     def model_post_init(self, context: object, /) -> None:
         """Remember where each value came from; pydantic calls it."""

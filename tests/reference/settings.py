@@ -22,7 +22,8 @@ GROUPS = {
     "Standby replicas": "standby_replicas failure_domain warm_up_timeout_s state_cleanup_delay_s",
     "Diagnostics": "strict ignore_diagnostics",
     "Event time": "idle_after_ms clock_ahead_ms",
-    "Memory and backpressure": "state_memory_bytes in_flight_records in_flight_bytes run_records",
+    "Memory and backpressure": "memory_budget_bytes state_memory_bytes in_flight_records "
+    "in_flight_bytes run_records",
     "HTTP server": "http http_tls_cert http_tls_key http_token http_token_file http_exposure "
     "http_state_token_file http_tls_ca http_advertised",
     "Upgrades and state history": (

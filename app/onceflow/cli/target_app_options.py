@@ -20,10 +20,16 @@ def load_effective_settings(**arguments: object) -> Settings:
 
     Arguments that are None are ignored.
     """
+    from onceflow.environment import env
     from onceflow.settings import Settings, settings_file
 
     overrides = {name: value for name, value in arguments.items() if value is not None}
-    return Settings.load(overrides, os.environ, settings_file(os.environ, Path.cwd()))
+    return Settings.load(
+        overrides,
+        os.environ,
+        settings_file(os.environ, Path.cwd()),
+        container_bytes=env.memory_limit(),
+    )
 
 
 _APP_PATH_ARGUMENT = typer.Argument(

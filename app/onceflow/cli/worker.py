@@ -163,8 +163,10 @@ def worker(
     settings = load_effective_settings(processes=processes)
     if settings.processes == 1:
         from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
+        from onceflow.environment import env
         from onceflow.supervisor.embedded_coordinator import run_single_worker
 
+        env.worker_processes = 1
         until = WorkerExitCondition.CLOSED if until_end else WorkerExitCondition.STOPPED
         raise typer.Exit(run_single_worker(app_path, log_level, until))
 

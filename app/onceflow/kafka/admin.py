@@ -97,6 +97,8 @@ class KafkaAdmin:
     def __init__(self, config: ClientConfig, timeout_s: float = limits.ADMIN_S_MAX) -> None:
         self.timeout_s = timeout_s
         self.cache = MetadataCache()
+        self.broker_count = 1
+        """The number of brokers when the cluster id was last fetched."""
         self.client = SharedAdminClient(config, ConnectionMonitor())
         self._unanswered_since_s: float | None = None
         self.counts: Mapping[str, int] = {}
@@ -118,10 +120,11 @@ class KafkaAdmin:
         """Return the cluster id; "" if the brokers have none, as on some managed services."""
         if (cached := self.cache.current_or_empty().cluster_id) is not None:
             return cached
-        return await self.run_request(
-            "cluster id",
-            lambda client, s: client.metadata(CONSUMER_OFFSETS_TOPIC, s).cluster_id or "",
+        cluster = await self.run_request(
+            "cluster id", lambda client, s: client.metadata(CONSUMER_OFFSETS_TOPIC, s)
         )
+        self.broker_count = len(cluster.brokers) or 1
+        return cluster.cluster_id or ""
 
     async def describe_topics(self, names: Iterable[str]) -> dict[str, TopicDescription]:
         """Describe topics; those that do not exist are left out."""

@@ -29,13 +29,16 @@ from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
+from onceflow.kafka.backpressure import InFlightRecordTracker
 from onceflow.kafka.blocking_admin_requests import (
     LogStartAndEndOffsets,
     SharedAdminClient,
     list_watermarks,
 )
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, Isolation, build_reader_config
+from onceflow.kafka.consumer_seeking import resume_and_wake_fetcher, seek_with_retry
 from onceflow.kafka.errors import ConnectionMonitor, classify_error, translate_kafka_errors
+from onceflow.kafka.fetch_rotation import FetchRotation
 from onceflow.kafka.group_membership import can_reach_a_broker
 from onceflow.kafka.records import (
     RecordRun,
@@ -52,6 +55,9 @@ LOG_END = -2
 
 The end is the high watermark, so only new records are read.
 """
+
+_POLL_SHARE = 1 / 4
+"""The most that one poll takes, as a part of the memory budget for prefetching."""
 
 _TOPIC_SCAN_S = 1.0
 """How often a librdkafka client checks for newly used topics and fetches their metadata."""
@@ -224,6 +230,14 @@ class ChangelogReader:
         self._is_reused = self._has_failed = self._is_denied = False
         self._progress_s = self._probed_s = 0.0
         self._assigned_again = 0
+        self.takes_turns = False
+        """Whether to keep the backlogs of some partitions from starving the others.
+
+        Such a reader pauses partitions, so it must not be reassigned, and pools no consumer.
+        """
+        buffers = config.buffers
+        self._polled = InFlightRecordTracker(buffers.prefetch_records, buffers.prefetch_bytes)
+        self._rotation = FetchRotation(self._polled)
 
     def _fetch_watermarks(
         self, partitions: list[Partition]
@@ -305,8 +319,12 @@ class ChangelogReader:
         An error that arrives together with records is raised by the next call.
         """
         self._raise_deferred_error()
+        poll_bytes = self._config.buffers.prefetch_bytes * _POLL_SHARE
+        max_records = min(max_records, self._polled.record_size.count_records_in(poll_bytes))
         with translate_kafka_errors("read changelog"):
             consumer = self._get_usable_consumer()
+            if self.takes_turns:
+                self._rotate_partitions(consumer)
             messages = consumer.consume(max_records, 0.0) or consumer.consume(1, timeout_s)
         if not messages:
             return []
@@ -316,12 +334,21 @@ class ChangelogReader:
         for partition, group in batch.groups.items():
             runs += build_record_runs(partition, group, 0, limits.RUN_RECORDS_MAX)
             self._position[partition] = runs[-1].offsets[-1] + 1
+        for run in runs:
+            self._polled.count_posted_records(run.partition, len(run), run.size_bytes)
+            self._polled.count_finished_records(run.partition, len(run), run.size_bytes)
         for message in batch.errors:
             self._handle_consumer_event(consumer, message)
         # Raising now would lose any polled records, because the client does not deliver them again.
         if not runs:
             self._raise_deferred_error()
         return runs
+
+    def _rotate_partitions(self, consumer: Consumer) -> None:
+        positions = {each: (at, 0) for each, at in self._position.items()}
+        if due := self._rotation.rotate(consumer, positions, frozenset()):
+            seek_with_retry(consumer, {each: self._position[each] for each in due})
+            resume_and_wake_fetcher(consumer, due)
 
     def _raise_deferred_error(self) -> None:
         failure, self._failure = self._failure, None
@@ -393,7 +420,7 @@ class ChangelogReader:
         consumer, self._consumer = self._consumer, None
         if consumer is None:
             return
-        if self._pool is None or self._has_failed or self.count_remaining():
+        if self._pool is None or self._has_failed or self.takes_turns or self.count_remaining():
             consumer.close()
         else:
             consumer.unassign()

@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from confluent_kafka import libversion
 
+from onceflow.decisions.memory_budget import DEFAULT_BUFFER_SIZES, BufferSizes
 from onceflow.errors import ConfigError
 from onceflow.ids import GroupProtocol
 from onceflow.kafka.authentication_state import AuthenticationState, get_authentication_state
@@ -125,8 +126,6 @@ _READING: Settings = {
     # The default of 1,000 stops a partition's fetches for a second whenever the local queue is
     # full; four partitions are then limited to about 267,000 records/s, whatever the CPU.
     "fetch.queue.backoff.ms": 5,
-    "queued.min.messages": 200_000,
-    "queued.max.messages.kbytes": 65_536,
     "enable.auto.commit": False,
     "enable.auto.offset.store": False,
     "auto.offset.reset": "error",
@@ -134,6 +133,18 @@ _READING: Settings = {
     "allow.auto.create.topics": False,
 }
 """The consumer settings for reading records exactly once and with high throughput."""
+
+_FETCH_BYTES_MIN = 1 << 20
+"""One partition's part of a fetch. A broker exceeds any fetch size to return a larger batch."""
+
+_CLIENT_FETCH_BYTES = 1_000_000, 50 << 20
+"""The range within which librdkafka derives ``fetch.max.bytes`` from its queue size."""
+
+_READER_BROKERS = 3
+"""The number of brokers that readers assume. They connect before the real number is known."""
+
+_PRODUCER_QUEUE_KBYTES = 1_000_000
+"""The largest default producer queue. Outside transactions, a full queue can reject a send."""
 
 BACKGROUND_READING = {"fetch.wait.max.ms": "500"}
 """The options of a reader that stays at the end of its partitions. New records end the wait."""
@@ -154,6 +165,7 @@ class ClientConfig:
             consumers use this name too, although they never join the group. librdkafka looks up
             their group coordinator anyway, so a different name would need its own ACL.
         logger: Receives librdkafka's log lines.
+        buffers: The sizes from the memory budget. ``options`` override them.
 
     Raises:
         ConfigError: An option would break exactly-once processing. The message gives the option and
@@ -167,6 +179,7 @@ class ClientConfig:
     logger: logging.Logger = field(
         default_factory=lambda: logging.getLogger("onceflow.librdkafka"), repr=False
     )
+    buffers: BufferSizes = DEFAULT_BUFFER_SIZES
 
     def __post_init__(self) -> None:
         if not self.bootstrap_servers:
@@ -234,6 +247,7 @@ def build_consumer_config(
     protocol: GroupProtocol = GroupProtocol.CLASSIC,
     session_timeout_ms: int = 10_000,
     max_poll_interval_ms: int = 300_000,
+    brokers: int = 1,
     hooks: ClientHooks = NO_HOOKS,
 ) -> Settings:
     """Return the librdkafka settings of the group consumer that reads the input topics.
@@ -248,6 +262,7 @@ def build_consumer_config(
             and uses the broker's setting.
         max_poll_interval_ms: The longest time between two polls. It must be at least the session
             timeout.
+        brokers: The number of brokers. The consumer fetches from all of them at once.
         hooks: The client's callbacks.
     """
     settings: Settings = {
@@ -256,6 +271,7 @@ def build_consumer_config(
         "fetch.wait.max.ms": 200,
         "max.poll.interval.ms": max_poll_interval_ms,
         **_READING,
+        **_size_prefetching(config, brokers, queue_share=1),
         **_build_common_config(config, hooks, _PRODUCER_ONLY),
         "group.id": group,
         "group.protocol": protocol.value,
@@ -280,10 +296,40 @@ def build_reader_config(config: ClientConfig, *, hooks: ClientHooks = NO_HOOKS) 
     return {
         "fetch.wait.max.ms": 20,
         **_READING,
+        **_size_prefetching(config, _READER_BROKERS, queue_share=1 / 2),
         **_build_common_config(config, hooks, _PRODUCER_ONLY),
         "group.id": config.group,
         "enable.partition.eof": True,
     }
+
+
+def _get_number(config: ClientConfig, option: str) -> int:
+    return int(config.options.get(option) or 0)
+
+
+def _size_prefetching(config: ClientConfig, brokers: int, queue_share: float) -> Settings:
+    """Return the defaults that limit a consumer's memory to its queue and one fetch per broker.
+
+    The fetch is never larger than librdkafka would make it, so it passes the client's validation
+    against the user's options whenever those pass by themselves.
+    """
+    buffers, (least, most) = config.buffers, _CLIENT_FETCH_BYTES
+    needs = "max.partition.fetch.bytes", "fetch.message.max.bytes", "fetch.min.bytes"
+    wanted = max(
+        buffers.fetch_bytes // brokers, _FETCH_BYTES_MIN, *(_get_number(config, n) for n in needs)
+    )
+    queue_bytes = _get_number(config, "queued.max.messages.kbytes") * 1024 or most
+    return {
+        "queued.min.messages": int(buffers.prefetch_records * queue_share),
+        "queued.max.messages.kbytes": int(buffers.prefetch_bytes * queue_share) // 1024,
+        "fetch.max.bytes": max(least, min(wanted, queue_bytes, most)),
+    }
+
+
+def _size_transaction_queue_kbytes(config: ClientConfig) -> int:
+    """Return room for two epochs, or two of the largest records. Further sends wait."""
+    size_bytes = 2 * max(config.buffers.commit_bytes, _get_number(config, "message.max.bytes"))
+    return min(_PRODUCER_QUEUE_KBYTES, max(size_bytes, config.buffers.prefetch_bytes) // 1024)
 
 
 def build_offsets_config(
@@ -324,7 +370,11 @@ def build_producer_config(
         "batch.size": BATCH_BYTES,
         "compression.type": "lz4",
         "queue.buffering.max.messages": 2_000_000,
-        "queue.buffering.max.kbytes": 1_000_000,
+        "queue.buffering.max.kbytes": (
+            _PRODUCER_QUEUE_KBYTES
+            if transactional_id is None
+            else _size_transaction_queue_kbytes(config)
+        ),
         **_build_common_config(config, hooks, _CONSUMER_ONLY),
         "enable.idempotence": True,
         # With more than one, rejected records may be reported as delivered. Transactions detect

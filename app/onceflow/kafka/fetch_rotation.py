@@ -8,7 +8,7 @@ A partition is *starved* if it has unread records, but delivered none during a w
 backlogs that have had their turn are then paused. If a starved partition has only a few records,
 all backlogs are paused until they arrive. Pausing discards prefetched records, so turns are long.
 
-Safety: The poll thread resumes a partition by seeking to its position, so a pause neither skips nor
+Safety: The caller resumes a partition by seeking to its position, so a pause neither skips nor
 repeats records. It cannot deadlock either: all pauses end when the starved partitions have
 delivered nothing for ``_PATIENCE_S``.
 """
@@ -47,7 +47,7 @@ _BLOCKED_S: Final = 30.0
 
 
 class FetchRotation:
-    """Pauses partitions in favour of starved ones. Only the poll thread uses it."""
+    """Pauses partitions in favour of starved ones. Only the consumer's thread uses it."""
 
     def __init__(self, flight: InFlightRecordTracker) -> None:
         self._flight = flight

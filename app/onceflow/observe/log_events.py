@@ -226,6 +226,13 @@ class LogEvent(StrEnum):
 
     Action: Raise the limit with ``ulimit -n``, or with ``LimitNOFILE=`` in a systemd unit."""
 
+    MEMORY_BUDGET_LOW = "memory_budget_low"
+    """warning: The memory budget is below what a worker with the smallest buffers can need. The
+    worker runs, but may exceed the budget in a backlog.
+
+    Action: Raise the container's memory limit or ``memory_budget_bytes``, or run fewer processes
+    in the container."""
+
     STATE_MEMORY_LOW = "state_memory_low"
     """warning: RocksDB's indexes and filters fill more than half of the block cache. Lookups become
     much slower once they no longer fit.

@@ -56,6 +56,7 @@ class SimulatedEnvironment(Environment):
         self.sleep = scheduler.sleep
         self.modified_at = _get_fake_modification_time
         self.hostname = lambda: "simulated-host"
+        self.memory_limit = lambda: None
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []
         self.databases: list[LocalDatabase] = []

@@ -28,6 +28,7 @@ from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 class _WorkerArguments(argparse.Namespace):
     app_path: str
     part: int
+    processes: int
     lifeline: int
     drain_bound_s: float
     log_level: str
@@ -42,6 +43,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="onceflow.supervisor.worker_process")
     parser.add_argument("app_path")
     parser.add_argument("--part", type=int, required=True)
+    parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--lifeline", type=int, required=True)
     parser.add_argument("--drain-bound-s", type=float, required=True)
     parser.add_argument("--log-level", required=True)
@@ -51,6 +53,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--restarted", action="store_true")
     arguments = parser.parse_args(argv, _WorkerArguments())
     env.was_restarted = arguments.restarted
+    env.worker_processes = arguments.processes
     terminate_when_supervisor_exits(arguments.lifeline, arguments.drain_bound_s)
     gc.set_threshold(STARTING_OBJECTS_MAX)
     # Imported here, so that the lifeline is watched before the second that Faust's import takes.

@@ -105,6 +105,7 @@ def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> 
         *config.program,
         config.app_path,
         f"--part={part}",
+        f"--processes={config.settings.processes}",
         f"--lifeline={lifeline}",
         f"--drain-bound-s={config.drain_timeout_s}",
         f"--log-level={config.log_level}",

@@ -70,6 +70,7 @@ CAPACITIES = {
     "engine.event_time.idle_mode._NOTICE_AFTER_S": (1, 2),
     # Processing takes no virtual time, so only a negative turn ends within a run.
     "engine.adapter.stream.TURN_S": (-1,),
+    "kafka.backpressure._RECORD_BYTES_MIN": (1_000_000, 8_000_000),
 }
 """The values that a seed may give to each capacity."""
 
@@ -80,6 +81,14 @@ SMALL_COMMAND_CAPACITIES = (
     ("operate.state.scratch_store._MERGED_SPILLS_MAX", 2),
 )
 """These make commands spill a few rows to disk, and write them in several transactions."""
+
+SHORT_TURNS = (
+    ("kafka.fetch_rotation._TURN_MS", 0),
+    ("kafka.fetch_rotation._TURN_VOLUME", 1e-9),
+    ("kafka.fetch_rotation._BACKLOG_BYTES", 0),
+    ("kafka.fetch_rotation._PATIENCE_S", 0.02),
+)
+"""These make partitions take turns after every poll."""
 
 _FEW_RECORDS = [path for path in CAPACITIES if path.endswith(".FEW_RECORDS_MAX")]
 """These modules must agree on when a column is a list instead of an Arrow array."""
@@ -92,6 +101,11 @@ def with_small_capacities(rng: Random, plan: Plan) -> Plan:
     queue = rng.choice((3, 8, 20)) if rng.random() < share / 2 else None
     if plan.restart is Restart.ADD_JOIN:  # Such plans are too rare to leave this to chance.
         drawn.append(("engine.joins.table_join.BACKFILL_ROWS_MAX", 1 + plan.seed % 2))
+    if rng.random() < share / 2:
+        drawn += SHORT_TURNS
+    if rng.random() < share:
+        budget = rng.choice(("64MiB", "300MiB", "512MiB"))
+        plan = replace(plan, settings=plan.settings | {"memory_budget_bytes": budget})
     return replace(plan, capacities=tuple(drawn), producer_queue=queue)
 
 

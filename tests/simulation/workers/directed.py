@@ -20,13 +20,14 @@ from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_si
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable, Unreachable
-from onceflow.ids import BranchId, CommitEpoch, Incarnation
+from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.limits import COMMIT_S_MAX, HOLD_S, TOPICS_CHECK_INTERVAL_S
 from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
 from onceflow.simulation.kafka import Fate, Network
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase, SimulatedTwoPhaseSink
 from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
+from simulation.workers.capacities import SHORT_TURNS, override_capacities
 from simulation.workers.directed_upgrades import (
     cutover_while_copy_is_held_back,
     outer_join_renamed_and_rebuilt,
@@ -531,6 +532,35 @@ def abort_under_backpressure(simulation: Simulation) -> None:
         simulation.report_problem(*problem)
 
 
+def turn_of_a_blocked_partition(simulation: Simulation) -> None:
+    """A backlog gives way to a partition that has lag, but never delivers a record."""
+    kafka, count = simulation.kafka, 40
+
+    def make_app() -> Any:
+        app = onceflow.App(APP_ID, memory_budget_bytes="64MiB")
+        out = app.topic("out", value_serializer="json")
+
+        @app.agent(app.topic("a", "blocked", value_serializer="json"))
+        async def forward(stream):
+            async for number in stream:
+                await out.send(value=number)
+
+        return app
+
+    for topic, records in {"a": count, "blocked": 1, "out": 0}.items():
+        kafka.create_topic(topic, 1)
+        for number in range(records):
+            kafka.append(topic, None, b"%d" % number)
+    kafka.network.stalled_partitions.add(Partition("blocked", 0))
+    with override_capacities([*SHORT_TURNS, ("kafka.backpressure._RECORD_BYTES_MIN", 1 << 30)]):
+        simulation.add_worker(make_app).start()
+        if not simulation.wait_until(lambda: not kafka.lag(APP_ID, ["a"]), PATIENCE_S):
+            simulation.report_problem("stalled", "the backlog still gives way")
+    forwarded = [json.loads(each.value) for each in kafka.records("out")]
+    for problem in compare("send", forwarded, [*range(count)]):
+        simulation.report_problem(*problem)
+
+
 def _make_app_with_unequal_readers() -> Any:
     app = onceflow.App(APP_ID, topic_partitions=1, record_bound_s=2, retries_max=1000)
     source, out = app.topic("a"), app.topic("out")
@@ -629,7 +659,7 @@ SCENARIOS = {
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
-        *(rebuild_past_a_failed_call, abort_under_backpressure),
+        *(rebuild_past_a_failed_call, abort_under_backpressure, turn_of_a_blocked_partition),
         *(takeover_cancelled_while_reading_the_role, slow_reader_next_to_a_failing_record),
     )
 }

@@ -93,6 +93,7 @@ def test_defaults_are_those_of_the_design():
         "http_advertised": None,
         "idle_after_ms": 5_000,
         "clock_ahead_ms": 3_600_000,
+        "memory_budget_bytes": 1024 * 1024 * 1024,
         "state_memory_bytes": 256 * 1024 * 1024,
         "in_flight_records": 200_000,
         "in_flight_bytes": 128 * 1024 * 1024,

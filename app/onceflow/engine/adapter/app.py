@@ -244,6 +244,7 @@ class App(faust.App):
         http_advertised: str | None = None,
         idle_after_ms: int = 5_000,
         clock_ahead_ms: int = 3_600_000,
+        memory_budget_bytes: int | str = "1GiB",
         state_memory_bytes: int | str = "256MiB",
         in_flight_records: int = 200_000,
         in_flight_bytes: int | str = "128MiB",

@@ -27,6 +27,7 @@ from onceflow.engine.clients.producer_cluster import SeparateBrokers
 from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
 from onceflow.engine.runtime.runtime import EngineRuntime
+from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.observe.log_events import LogEvent
@@ -249,7 +250,13 @@ def load_settings(app: AppT, url: list[URL]) -> Settings:
         arguments.update(url_arguments(str(part)))
     arguments.update(app.__dict__.get("onceflow_arguments", {}))
     try:
-        return Settings.load(arguments, os.environ, settings_file(os.environ, Path.cwd()))
+        return Settings.load(
+            arguments,
+            os.environ,
+            settings_file(os.environ, Path.cwd()),
+            container_bytes=env.memory_limit(),
+            processes=env.worker_processes,
+        )
     except ConfigError as error:
         raise ConfigError(f"{error}{format_setting_origins(app, str(error))}") from None
 

@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
+from onceflow.decisions.memory_budget import BUDGET_BYTES_MIN
 from onceflow.engine.clients.client_factories import AdminClientProvider
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.hanging_txn_repair_triggers import HangingTxnRepairer
@@ -141,6 +142,7 @@ class KafkaClients(AdminClientProvider):
             client_id=app.conf.broker_client_id,
             group=app.conf.id,
             logger=get_librdkafka_logger(),
+            buffers=context.settings.buffer_sizes,
         )
         super().__init__(config, context.transient_errors)
         self.features = OptionalBrokerFeatures(self)
@@ -234,6 +236,7 @@ class KafkaClients(AdminClientProvider):
         The transactional producers continue to initialize in the background. Use
         `wait_for_producers` to wait for them.
         """
+        self._apply_memory_budget()
         self.admin.timeout_s = START_S_MAX
         self._readers = self.factories.readers(self.config, self.admin.client)
         self._readers.connect()
@@ -245,6 +248,16 @@ class KafkaClients(AdminClientProvider):
         finally:
             warning.cancel()
         await self.check_single_cluster()
+
+    def _apply_memory_budget(self) -> None:
+        settings = self._context.settings  # A forked worker has loaded them again.
+        self.config = replace(self.config, buffers=settings.buffer_sizes)
+        if settings.memory_budget_bytes < BUDGET_BYTES_MIN:
+            log.warning(
+                LogEvent.MEMORY_BUDGET_LOW,
+                memory_budget_bytes=int(settings.memory_budget_bytes),
+                meaning=f"in a backlog, this worker can need {BUDGET_BYTES_MIN >> 20} MiB",
+            )
 
     async def check_single_cluster(self) -> None:
         """Raise `ConfigError` if the program means to write to another cluster than it reads."""

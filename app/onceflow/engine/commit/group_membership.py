@@ -202,6 +202,7 @@ class GroupMembership:
             protocol=settings.group_protocol,
             session_timeout_ms=settings.session_timeout_ms,
             max_poll_interval_ms=settings.max_poll_interval_ms,
+            brokers=self.clients.admin.broker_count,
             hooks=ClientHooks(
                 on_statistics=self._on_statistics,
                 statistics_interval_ms=statistics_ms,

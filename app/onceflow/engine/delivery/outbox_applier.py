@@ -506,6 +506,7 @@ class OutboxSinkWriter(OutboxState):
             timeout_s=ADMIN_S_MAX * STUCK_FACTOR,
         )
         self._reader = reader
+        reader.takes_turns = True
         for partition, wanted in positions.items():
             if reader.position(partition) != wanted:
                 raise ProgressMoved(

@@ -208,7 +208,6 @@ class EngineRuntime(EngineComponents):
         if not await self.lifespan.start():
             return
         self.branches.start_early_fencing(self.stores.liveness_files.find_dead_workers())
-        self.membership.connect()
         topics = {
             *self.topic_creator.plans,
             self.offset_backup.topic,
@@ -217,6 +216,7 @@ class EngineRuntime(EngineComponents):
         await self.clients.start(
             topics.union(self._leader_topics, self.context.topology.other_names.values())
         )
+        self.membership.connect()  # Its fetch size depends on the number of brokers.
         await check_repartition_names(self.context, self.clients)
         await self._load_rescale_state()
         await self.upgrade_watcher.load_initial_role()

@@ -27,6 +27,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from onceflow.decisions.memory_budget import DEFAULT_BUFFER_SIZES, BufferSizes
 from onceflow.engine.clients.changelog_inspection import fingerprint_record
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import wall_ms
@@ -55,6 +56,9 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
+_CACHE_SHARE = 1 / 16
+"""The size of the entries that a replica may cache, as a part of ``state_memory_bytes``."""
+
 
 class ReplicaSpec(NamedTuple):
     """A global table's name, changelog topic and key layout."""
@@ -71,12 +75,16 @@ class GlobalTableReplica:
     Each partition is stored in a separate RocksDB column family.
     """
 
-    def __init__(self, spec: ReplicaSpec, store: TaskStore) -> None:
+    def __init__(
+        self, spec: ReplicaSpec, store: TaskStore, buffers: BufferSizes = DEFAULT_BUFFER_SIZES
+    ) -> None:
         self.spec = spec
         self.store = store
         self.numbers = range(spec.partition_count)
         self.loaders = {n: RestoreLoader(store, str(n), spec.layout) for n in self.numbers}
         self._read_cache: dict[bytes, tuple[int, bytes] | None] = {}
+        self._cached_bytes = 0
+        self._cached_bytes_max = buffers.state_memory_bytes * _CACHE_SHARE
 
     def log_rebuilt_partitions(self) -> None:
         """Log each partition whose local data was discarded and must be restored, and why."""
@@ -103,8 +111,12 @@ class GlobalTableReplica:
             known = self._read_cache[store_key]
         except KeyError:
             known = self._find_in_store(store_key, skipped)
-            if len(self._read_cache) >= REPLICA_ROWS_CACHED_MAX:
-                self._read_cache.clear()
+            if (
+                len(self._read_cache) >= REPLICA_ROWS_CACHED_MAX
+                or self._cached_bytes > self._cached_bytes_max
+            ):
+                self.clear_read_cache()
+            self._cached_bytes += len(store_key) + (len(known[1]) if known else 0)
             self._read_cache[store_key] = known
         if known is None:
             return None
@@ -179,6 +191,7 @@ class GlobalTableReplica:
         partitions.
         """
         self._read_cache.clear()
+        self._cached_bytes = 0
 
 
 class GlobalReplicaManager:
@@ -225,7 +238,9 @@ class GlobalReplicaManager:
             return
         identity = await self._stores.fetch_cluster_and_topic_ids()
         for spec in specs:
-            replica = GlobalTableReplica(spec, self._open_store(spec, identity))
+            replica = GlobalTableReplica(
+                spec, self._open_store(spec, identity), self._clients.config.buffers
+            )
             self.by_table[spec.name] = self._by_topic[spec.topic] = replica
         tables = {
             each: StoredChangelog(self._by_topic[each.topic].store, str(each.number))

@@ -98,6 +98,12 @@ _TRANSACTIONS = (
         Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
     ),
     Mutation(
+        "turn-without-end",
+        "Backlogs stay paused for a starved partition that cannot be read.",
+        Edit("kafka.fetch_rotation", "now_s - self._progress_s > _PATIENCE_S", "False"),
+        scenario="turn_of_a_blocked_partition",
+    ),
+    Mutation(
         "no-offsets",
         "A transaction carries no offsets.",
         Edit(JOBS, _OFFSETS, "[]"),

@@ -86,7 +86,7 @@ def test_the_response_of_a_former_leader_is_ignored(change):
 
 async def test_a_cluster_may_have_no_id(monkeypatch):
     admin = KafkaAdmin(ClientConfig("localhost:1"))
-    found = SimpleNamespace(cluster_id=None)
+    found = SimpleNamespace(cluster_id=None, brokers={})
     monkeypatch.setattr(
         blocking_admin_requests.InterruptibleAdminClient, "metadata", lambda *_: found
     )

@@ -24,6 +24,7 @@ def test_a_worker_is_passed_its_number_lifeline_and_drain_timeout():
     assert child.command[len(WORKER_PROGRAM) :] == (
         "shop:app",
         "--part=2",
+        "--processes=1",
         "--lifeline=7",
         "--drain-bound-s=40.0",
         "--log-level=info",
