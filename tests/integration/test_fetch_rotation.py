@@ -20,9 +20,8 @@ pytestmark = pytest.mark.kafka
 COUNTS = 400, 400, 400, 1
 
 
-def test_all_partitions_are_read_before_a_backlog_ends(kafka, unique, monkeypatch):
-    monkeypatch.setattr(fetch_rotation, "_TURN_MS", 0)
-    monkeypatch.setattr(fetch_rotation, "_PATIENCE_S", 600)
+@pytest.fixture
+def reader(kafka, unique):
     topic = unique("turns")
     make_topics(kafka.bootstrap, [topic], len(COUNTS))
     producer = Producer({"bootstrap.servers": kafka.bootstrap, "batch.size": 200_000})
@@ -31,14 +30,30 @@ def test_all_partitions_are_read_before_a_backlog_ends(kafka, unique, monkeypatc
             producer.produce(topic, bytes(50_000), partition=number)
     producer.flush()
     buffers = replace(DEFAULT_BUFFER_SIZES, fetch_bytes=1 << 20, prefetch_bytes=1 << 20)
-    read = {Partition(topic, number): [] for number in range(len(COUNTS))}
-    config = ClientConfig(kafka.bootstrap, buffers=buffers)
-    with closing(ChangelogReader(config, dict.fromkeys(read, 0))) as reader:
-        reader.takes_turns = True
-        while reader.count_remaining():
-            for run in reader.poll(100, 0.1):
-                read[run.partition] += run.offsets
-                assert all(read.values()) or len(read[run.partition]) < max(COUNTS)
-            time.sleep(0.01)  # The queue fills up.
+    starts = {Partition(topic, number): 0 for number in range(len(COUNTS))}
+    with closing(ChangelogReader(ClientConfig(kafka.bootstrap, buffers=buffers), starts)) as opened:
+        yield opened
     drop_topics(kafka.bootstrap, topic)
-    assert [*read.values()] == [[*range(count)] for count in COUNTS]
+
+
+def read_slowly(reader, is_done):
+    read = {each: [] for each in reader.high_watermarks}
+    while not is_done(read.values()):
+        for run in reader.poll(100, 0.1):
+            read[run.partition] += run.offsets
+            assert all(read.values()) or len(read[run.partition]) < max(COUNTS)
+        time.sleep(0.01)  # The queue fills up.
+    return [*read.values()]
+
+
+def test_all_partitions_are_read_before_a_backlog_ends(reader, monkeypatch):
+    monkeypatch.setattr(fetch_rotation, "_TURN_MS", 0)
+    monkeypatch.setattr(fetch_rotation, "_PATIENCE_S", 600)
+    reader.takes_turns = True
+    read = read_slowly(reader, lambda _: not reader.count_remaining())
+    assert read == [[*range(count)] for count in COUNTS]
+
+
+def test_a_read_of_short_ranges_skips_the_backlogs_behind_them(reader):
+    reader.stops = dict.fromkeys(reader.high_watermarks, 1)
+    assert [offsets[0] for offsets in read_slowly(reader, all)] == [0] * len(COUNTS)

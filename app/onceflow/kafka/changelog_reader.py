@@ -235,6 +235,9 @@ class ChangelogReader:
 
         Such a reader pauses partitions, so it must not be reassigned, and pools no consumer.
         """
+        self.stops: Mapping[Partition, int] = {}
+        """The offsets from which the caller needs no records, although it may still get some."""
+        self._has_paused = False
         buffers = config.buffers
         self._polled = InFlightRecordTracker(buffers.prefetch_records, buffers.prefetch_bytes)
         self._rotation = FetchRotation(self._polled)
@@ -337,12 +340,22 @@ class ChangelogReader:
         for run in runs:
             self._polled.count_posted_records(run.partition, len(run), run.size_bytes)
             self._polled.count_finished_records(run.partition, len(run), run.size_bytes)
+        self._pause_stopped_partitions(consumer, batch.groups)
         for message in batch.errors:
             self._handle_consumer_event(consumer, message)
         # Raising now would lose any polled records, because the client does not deliver them again.
         if not runs:
             self._raise_deferred_error()
         return runs
+
+    def _pause_stopped_partitions(self, consumer: Consumer, polled: Iterable[Partition]) -> None:
+        """Keep unwanted records from filling the fetches that other partitions wait for."""
+        if not self.stops or self._polled.posted[1] < self._config.buffers.fetch_bytes:
+            return  # A short read keeps its consumer fit for the pool.
+        if done := [p for p in polled if p in self.stops and self._position[p] > self.stops[p]]:
+            self._has_paused = True
+            with suppress(KafkaException):  # The next read reports any error.
+                consumer.pause([TopicPartition(*each) for each in done])
 
     def _rotate_partitions(self, consumer: Consumer) -> None:
         positions = {each: (at, 0) for each, at in self._position.items()}
@@ -420,7 +433,8 @@ class ChangelogReader:
         consumer, self._consumer = self._consumer, None
         if consumer is None:
             return
-        if self._pool is None or self._has_failed or self.takes_turns or self.count_remaining():
+        is_spent = self._has_failed or self._has_paused or self.takes_turns
+        if self._pool is None or is_spent or self.count_remaining():
             consumer.close()
         else:
             consumer.unassign()

@@ -156,6 +156,7 @@ class ChangelogInspector:
         starts = {partition: start for partition, (start, _) in ranges.items()}
         marks = {partition: LogStartAndEndOffsets(*each) for partition, each in ranges.items()}
         with closing(self.clients.open_reader(starts, watermarks=marks)) as reader:
+            reader.stops = {partition: stop for partition, (_, stop) in ranges.items()}
             yield from chain.from_iterable(poll_until_end(reader))
 
     def _read_at(self, offsets: Mapping[Partition, int]) -> dict[Partition, RecordFingerprint]:

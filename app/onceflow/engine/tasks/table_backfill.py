@@ -155,6 +155,7 @@ class TableBackfill(EpochListener):
         stopping: Event,
     ) -> None:
         reader = self._open_reader({partition: each.start for partition, each in ranges.items()})
+        reader.stops = {partition: each.stop for partition, each in ranges.items()}
         try:
             while not stopping.is_set() and any(
                 reader.position(partition) < each.stop for partition, each in ranges.items()
