@@ -145,6 +145,7 @@ class SessionTablePartition(TimerOrSessionPartition):
     """
 
     __slots__ = (
+        "_closed_as_of",
         "checked_batch",
         "close_delay_ms",
         "closed_until_ms",
@@ -171,15 +172,20 @@ class SessionTablePartition(TimerOrSessionPartition):
         self.merge = merge
         self.close_delay_ms = self.reach_ms = windows.close_delay_ms
         self.closed_until_ms = windows.closed_until_ms(None)
+        self._closed_as_of: tuple[int | None, int | None] | None = None
+        """The watermark and the stored close time from which ``closed_until_ms`` was computed."""
         self.checked_batch: InFlightBatch | None = None
         self.late_records: set[tuple[InFlightBatch, int]] = set()
         self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, windows.grace_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:
-        super().set_watermark(watermark_ms)
-        self.closed_until_ms = self.windows.closed_until_ms(
-            self.lateness_watermark_ms(watermark_ms)
-        )
+        self.watermark_ms = watermark_ms
+        as_of = watermark_ms, None if self.closed is None else self.closed.closed_before_ms
+        if as_of != self._closed_as_of:
+            self._closed_as_of = as_of
+            self.closed_until_ms = self.windows.closed_until_ms(
+                self.lateness_watermark_ms(watermark_ms)
+            )
 
     def clear_epoch_state(self) -> None:
         super().clear_epoch_state()
