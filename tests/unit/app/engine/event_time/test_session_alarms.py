@@ -131,13 +131,15 @@ async def test_a_run_of_callbacks_may_begin_to_use_a_table(tmp_path):
     app, closed, channels = onceflow.App("site", topic_partitions=1), [], []
 
     async def emit(key, count):
-        closed.append((key[0], count))
+        closed.append(key[0])
         channels.append(faust.current_event().channel)
         if key[0] in "bc":
-            visits[key[0].upper()] += count
+            echoes[key[0].upper()] += count
 
     visits = app.Table("visits", default=int, on_window_close=emit)
     visits = visits.session(10, grace=5, merge=operator.add)
+    echoes = app.Table("echoes", default=int, on_window_close=lambda key, _: closed.append(key[0]))
+    echoes = echoes.session(10, grace=5, merge=operator.add)
 
     @app.agent(app.topic("clicks", key_type=str, value_serializer="json"))
     async def follow(stream):
@@ -149,5 +151,5 @@ async def test_a_run_of_callbacks_may_begin_to_use_a_table(tmp_path):
             await click(driver, [at], "a" + user)
             await click(driver, [at + 5, at + 12], "z")
             await driver.advance(100)
-    assert "".join(user for user, _ in closed) == "abBzacCz"
+    assert "".join(closed) == "abBzacCz"
     assert all(each is channels[0] for each in channels)
