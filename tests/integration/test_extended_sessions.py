@@ -138,7 +138,7 @@ def test_a_savepoint_and_a_rescale_keep_all_sessions(site):
     site.run_command("savepoint restore program:app saved --into _copy --execute")
     site.run_command("worker program:app --into _copy --until-end")
     assert sorted(site.read_results() + site.read_results("_copy")) == list_expected()
-    count = f"{site.app_id}-clicks=2"
-    site.run_command(f"rescale program:app {count} --record-key visits=same --execute")
+    options = f"{site.app_id}-clicks=2 --producers-stopped"
+    site.run_command(f"rescale program:app {options} --record-key visits=same --execute")
     assert site.run("last").wait() == 0, site.tails()
     assert site.read_results() == list_expected()
