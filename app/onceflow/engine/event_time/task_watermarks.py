@@ -7,9 +7,6 @@ only if the application uses event time, for example for windows with ``grace`` 
 The watermarks of the previous transaction decide which records are late. The new watermarks decide
 which windows close. Each table uses the watermark of the topics that feed it, according to
 `topology.dataflow_graph`.
-
-Tasks with the same input topics have the same tables, fed by the same topics. That is looked up
-once for all of them. The result is kept only during one commit, and only for one dataflow graph.
 """
 
 from __future__ import annotations
@@ -17,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from msgspec import structs
@@ -36,6 +32,7 @@ from onceflow.decisions.event_time.watermarks import (
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.event_time.fed_tables import FedTable, FedTableCache
 from onceflow.engine.event_time.history_readers import iter_reader_times_ms
 from onceflow.engine.event_time.idle_mode import IDLE_PROPAGATION_MS, IdleMode
 from onceflow.engine.event_time.idle_timeout import get_idle_timeout
@@ -53,7 +50,6 @@ from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
-    from onceflow.decisions.dataflow import Dataflow
     from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
@@ -69,8 +65,6 @@ _TableWatermarks = Mapping[FeedingTopics, int]
 
 TableAtWatermark = tuple[StateSource, "ExpiringPartition", int | None]
 """An event-time table, its partition in a task, and the table's watermark there."""
-
-_get_topic = attrgetter("topic")
 
 _IDLE_COMMIT_INTERVAL_MS = 60_000
 """How often the watermarks of idle partitions are committed while windows are open.
@@ -100,14 +94,6 @@ class WatermarkStatus(NamedTuple):
     partition: Partition
     watermark_s: float | None
     waits_for: str
-
-
-class _FedTable(NamedTuple):
-    """An event-time table and its feeding topics. ``is_capped`` if more limits its watermark."""
-
-    table: StateSource
-    feeds: FeedingTopics
-    is_capped: bool
 
 
 @dataclass(slots=True)
@@ -163,8 +149,7 @@ class TaskWatermarks(EpochListener):
         self._lag_warner = WatermarkLagWarner(context)
         self._is_pending = self._is_due = False
         self._held: set[TaskId] = set()
-        self._fed_tables: dict[tuple[int, frozenset[str], bool], list[_FedTable]] = {}
-        self._fed_tables_flow: Dataflow | None = None
+        self._fed_tables = FedTableCache(state, graph, self.feeding_topics)
         self._has_moved = False
         """Whether a watermark that others wait for has advanced since the last commit."""
         self._committed_ms = 0
@@ -207,31 +192,13 @@ class TaskWatermarks(EpochListener):
 
         The tables are in the order in which their callbacks run. Windowed aggregates come last.
         """
-        number, tables = task.id.number, self._list_tables(task.id.partition_count)
+        number, tables = task.id.number, self._fed_tables.list_tables(task.id.partition_count)
         return [(table, table.parts[number]) for table in tables if number in table.parts]
 
-    def _list_tables(self, partition_count: int) -> list[StateSource]:
-        tables = sorted(self._state.list_tables(), key=attrgetter("firing_rank"))
-        sources: list[StateSource] = [*tables, *self._state.aggregates]
-        return [e for e in sources if e.follows_clock and e.partition_count == partition_count]
-
-    def _map_fed_tables(self, tasks: Iterable[Task]) -> dict[Task, list[_FedTable]]:
-        """Return each task's `event_time_tables`, including any that are not yet open there."""
-        flow, is_shadow = self._graph.flow, self._context.upgrade.policy.is_shadow
-        if not self._is_pending or flow is not self._fed_tables_flow:
-            self._fed_tables, self._fed_tables_flow = {}, flow
-        shared, read = self._fed_tables, flow.history_readers
-        found: dict[Task, list[_FedTable]] = {}
-        for task in tasks:
-            topics = frozenset(map(_get_topic, task.watermarks.inputs))
-            key = task.id.partition_count, topics, is_shadow
-            if key not in shared:
-                shared[key] = [
-                    _FedTable(each, self.feeding_topics(each, task), is_shadow or each.name in read)
-                    for each in self._list_tables(task.id.partition_count)
-                ]
-            found[task] = shared[key]
-        return found
+    def _map_fed_tables(self, tasks: Iterable[Task]) -> dict[Task, list[FedTable]]:
+        if not self._is_pending:  # Agents may have started since the last commit.
+            self._fed_tables.clear()
+        return self._fed_tables.map_tasks(tasks)
 
     def iter_table_watermarks(
         self, tasks: Iterable[Task]
@@ -240,13 +207,14 @@ class TaskWatermarks(EpochListener):
 
         The watermarks are the pending ones, if there are any. Do not await while iterating.
         """
+        is_shadow = self._context.upgrade.policy.is_shadow
         for task, tables in self._map_fed_tables(tasks).items():
             watermarks = task.pending or task.watermarks
             found: list[TableAtWatermark] = []
-            for table, feeds, is_capped in tables:
+            for table, feeds, has_history_readers in tables:
                 if (part := table.parts.get(task.id.number)) is None:
                     continue
-                if is_capped:
+                if is_shadow or has_history_readers:
                     at_ms = self.compute_table_watermark_ms(table, task, watermarks)
                 elif (at_ms := watermarks.table_watermarks.get(feeds)) is None:
                     at_ms = watermarks.table_watermark_ms(feeds)
@@ -259,7 +227,7 @@ class TaskWatermarks(EpochListener):
         If no such topic is known, return all input topics of the task. If a repartition topic has
         yet to join the task, return none, so that the table has no watermark until then.
         """
-        topics = frozenset(map(_get_topic, task.watermarks.inputs))
+        topics = frozenset([partition.topic for partition in task.watermarks.inputs])
         if self._graph.awaits_repartition(table, topics):
             return frozenset()
         return self._graph.get_topics_that_update_table(table) & topics or topics
@@ -532,7 +500,8 @@ class TaskWatermarks(EpochListener):
         self._late_warner.warn_if_late_due_to_idleness(
             [task.watermarks for task in timed], self._graph.get_topics_that_update_table
         )
-        self._is_pending, self._fed_tables = True, {}
+        self._is_pending = True
+        self._fed_tables.clear()
         get_timeout, merges = cache(self._get_idle_timeout), self._graph.order.merges
         for task, tables in self._map_fed_tables(timed).items():
             task.has_due_left, watermarks = False, task.watermarks
