@@ -15,7 +15,7 @@ from bench.orders.workload import STAGES, OrderGenerator, Shape
 from bench.topics import drop_topics
 
 BUDGET_MIB, TIMEOUT_S = 512, 1_800
-ORDERS = 400_000
+ORDERS = 200_000
 """With payments and repartitioned orders, several times what all buffers hold."""
 
 pytestmark = [

@@ -90,11 +90,10 @@ Each plan covers one time range, and records usually fall into only a few time r
 """
 
 _BLOOM_BYTES: Final = 1 << 18
-_BLOOM_MASK: Final = _BLOOM_BYTES * 8 - 1
-"""The mask that reduces a key's hash to a bit index in the join buffer's Bloom filter.
+"""The largest Bloom filter of a segment. At this size, 200,000 keys give 10 % false positives."""
 
-At this filter size, 200,000 keys give about 10 % false positives.
-"""
+_BLOOM_BYTES_PER_KEY: Final = 8
+"""Filters grow with their keys, because a worker with many partitions has thousands of them."""
 
 _AFTER: Final = b"\xff"
 """A byte that is appended to a key prefix to form the upper bound of a prefix scan.
@@ -138,7 +137,7 @@ class JoinBufferTimeSegment:
         changed: the keys of the rows that the current transaction changed.
     """
 
-    __slots__ = ("_bloom", "_last_row_numbers", "changed", "prefix", "rows")
+    __slots__ = ("_bloom", "_evicted_rows", "_last_row_numbers", "changed", "prefix", "rows")
 
     def __init__(self, prefix: bytes, *, is_new: bool) -> None:
         self.prefix = prefix
@@ -146,6 +145,7 @@ class JoinBufferTimeSegment:
         self.changed: dict[bytes, None] = {}
         self._last_row_numbers: dict[bytes, int] = {}
         """For each key with several rows, the highest row number known so far."""
+        self._evicted_rows = 0
         self._bloom: bytearray | None = bytearray() if is_new else None
         """A Bloom filter of the keys that were evicted from the cache and may be in the store.
 
@@ -162,11 +162,8 @@ class JoinBufferTimeSegment:
             return list(unread)
         if not bloom:
             return []
-        return [
-            text
-            for text in unread
-            if bloom[(bit := hash(text) & _BLOOM_MASK) >> 3] >> (bit & 7) & 1
-        ]
+        mask = len(bloom) * 8 - 1
+        return [text for text in unread if bloom[(bit := hash(text) & mask) >> 3] >> (bit & 7) & 1]
 
     def get_rows(self, text: bytes) -> list[BufferedRecordBlock]:
         block = self.rows.get(text)
@@ -226,9 +223,13 @@ class JoinBufferTimeSegment:
         skip the store for all other keys. So this method adds the evicted keys to the filter.
         """
         if self._bloom is not None and self.rows:
-            bloom = self._bloom = self._bloom or bytearray(_BLOOM_BYTES)
+            bloom = self._bloom = self._bloom or bytearray(1)
+            self._evicted_rows += len(self.rows)
+            while len(bloom) < min(_BLOOM_BYTES, self._evicted_rows * _BLOOM_BYTES_PER_KEY):
+                bloom *= 2  # With one more bit of its hash, an earlier key is in either half.
+            mask = len(bloom) * 8 - 1
             for text in self.rows:
-                bit = hash(text) & _BLOOM_MASK
+                bit = hash(text) & mask
                 bloom[bit >> 3] |= 1 << (bit & 7)
         self.rows.clear()
         self.changed.clear()
