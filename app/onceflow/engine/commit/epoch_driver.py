@@ -370,7 +370,8 @@ class EpochDriver:
             if wait_s > 0 and not (early_s <= 0 and self._is_ready_for_early_commit()):
                 await self._wait_for_reader_progress(wait_s)
                 continue
-            if now_s - self.closed_s < _IDLE_S and self.is_idle():
+            can_prolong = self.work.tasks.watermarks.idle.can_prolong_empty_epoch
+            if (now_s - self.closed_s < _IDLE_S or can_prolong()) and self.is_idle():
                 await self._wait_for_reader_progress(_IDLE_S)
                 continue
             self.context.health.record_heartbeat(HeartbeatSource.LOOP)

@@ -15,8 +15,8 @@ commit at once. The owner of every partition must have a notice; the offset back
 because every claim writes it. So a worker of 0.3.0, a takeover and an overdue role poll all end the
 idle mode.
 
-Watermarks still advance in memory once a second. Those behind a repartition follow only at commits,
-so they may admit a record that would have been late. None of its windows can have been emitted.
+Watermarks still advance in memory, at each empty epoch. Those behind a repartition follow only at
+commits, so they may admit a record that would have been late. None of its windows has been emitted.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from onceflow.decisions.commit.offset_metadata_codec import WATERMARK_MS_MAX, parse_marker
 from onceflow.decisions.commit.state_machine_events import CommitDue, CommitReason
 from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import IdleNotice
@@ -38,7 +39,6 @@ from onceflow.environment import env
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import InputWatermark
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
@@ -65,6 +65,9 @@ _METADATA_AGE_S_MAX: Final = 2.0
 
 _POLL_INTERVAL_S: Final = 35.0
 """How often unchanged sources are polled in idle mode, so that idle times keep counting."""
+
+_LONG_EPOCH_S: Final = 3.0
+"""How long an empty epoch may last in idle mode, while the first due time is far away."""
 
 _NEVER_MS: Final = WATERMARK_MS_MAX
 
@@ -118,7 +121,7 @@ class IdleMode(EpochListener):
         """The key and the value of the notice that may be stored."""
         self._is_deleting = self._is_notice_in_doubt = False
         self._others: tuple[MetadataRecords, int] | None = None
-        self._metadata_s = self._polled_s = -math.inf
+        self._metadata_s = self._polled_s = self._epoch_end_s = -math.inf
 
     def update(self, offsets: Mapping[Partition, Offset]) -> None:
         """Decide for the epoch that ends at ``offsets``, once its watermarks are computed."""
@@ -127,6 +130,7 @@ class IdleMode(EpochListener):
             self._offsets, self._active_s = {**offsets}, now_s
             self._due_ms = self._others = None
         self.is_on = self.has_nothing_due = False
+        self._epoch_end_s = -math.inf
         self._is_idle = now_s - self._active_s > _IDLE_AFTER_S
         if self._is_idle and (sources := self._watermarks.find_source_topics()):
             tasks = self._watermarks.tasks.values()
@@ -146,7 +150,28 @@ class IdleMode(EpochListener):
                 due_ms = min(notice_ms, self._get_others_due_ms()) if is_current else 0
             self._until_ms = due_ms
             self.is_on = soon_ms < due_ms and _can_restart_behind(own, due_ms)
+            if self.is_on and now_s - self._active_s >= _NOTICE_AFTER_S:
+                self._plan_long_epoch([at for _, at in inputs], now_s)
         self._write_notice(notice_ms)
+
+    def _plan_long_epoch(self, inputs: list[InputWatermark], now_s: float) -> None:
+        # With these rules, a late record would lose the idle time since the last epoch.
+        if self._context.topology.idle_timeouts or any(at.is_per_partition for at in inputs):
+            return
+        # A watermark can jump to the wall clock, but gains no further on it.
+        reached_ms = max([wall_ms(), *[at.highest_ms for at in inputs]])
+        if reached_ms + 2_000 * _LONG_EPOCH_S < self._until_ms:
+            self._epoch_end_s = now_s + _LONG_EPOCH_S
+
+    def can_prolong_empty_epoch(self) -> bool:
+        """Return whether nothing needs the watermarks to be computed yet."""
+        now_s = env.monotonic()
+        return (
+            now_s < self._epoch_end_s
+            and (self._is_alone or now_s - self._metadata_s <= _METADATA_AGE_S_MAX)
+            and self._inbox.machine.committed_offsets == self._offsets
+            and not self._backup.is_offset_recommit_due()
+        )
 
     def _is_busy(self) -> bool:
         context, watermarks = self._context, self._watermarks
@@ -224,7 +249,8 @@ class IdleMode(EpochListener):
 
     def on_commit(self, ended: EpochEnded) -> None:
         del ended
-        self._due_ms, self._polled_s = None, -math.inf
+        self._due_ms = None
+        self._polled_s = self._epoch_end_s = -math.inf
         if self.requires_commit:
             self.requires_commit = self._is_notice_in_doubt = False
             self._notice = None if self._is_deleting else self._notice
