@@ -178,7 +178,7 @@ class TaskStore(StoreReader):
 
         The new store inherits nothing that this one has cached, and this one counts as closed.
         """
-        if self.is_damaged or self._directory.find_rebuild_reason() or {*tables} != self._tables:
+        if self.is_damaged or self._directory.find_rebuild_reason() or self._tables ^ {*tables}:
             return None
         metadata = decode_metadata(self._database.read_metadata_rows())
         reasons = find_rebuild_reasons(

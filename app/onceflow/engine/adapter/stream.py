@@ -286,8 +286,7 @@ class Stream(faust.Stream[V_co]):
         decode, values_of = channel.reading()
         processors, set_current, new = self._processors, current_event_ref.set, object.__new__
         event: RecordEvent | None = None
-        hooks = SensorHooks.for_stream(app, self)
-        punctuator, task = get_punctuator(app), asyncio.current_task()
+        hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         started_here = await self._start_reading(is_ordered=self.enable_acks, is_single=True)
         try:
             while not self.should_stop:
@@ -295,7 +294,7 @@ class Stream(faust.Stream[V_co]):
                 repartitioner = self._repartitioner
                 if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
                     continue
-                values = values_of(batch.run)
+                values, punctuator = values_of(batch.run), get_punctuator(app)
                 count, merge = len(values), cursor.merge
                 while cursor.batch is batch:
                     if gate.closed and not await gate.wait_until_record_allowed(cursor, batch):
@@ -335,7 +334,7 @@ class Stream(faust.Stream[V_co]):
                         await self._halt_after_abort()
                     elif not self.enable_acks and value is not FILTERED:
                         track_unacknowledged(event)
-                    elif event.live is False or gate.oversized:
+                    elif event.live is False or gate.oversized:  # pyright: ignore[reportUnnecessaryComparison]
                         event.ack()  # Checks the entries, unless the agent has called it already.
                     else:
                         event.live = False

@@ -66,7 +66,6 @@ class TakeBuffer:
         - `defer_acks`, if the agent acknowledges its events manually.
         - `ack_events` otherwise.
         """
-        punctuator = get_punctuator(self.stream.app)
         while not self.stream.should_stop:
             if self.attempt_id is not self.gate.attempt_id or not all(
                 each.records for each in self.held.values()
@@ -79,6 +78,7 @@ class TakeBuffer:
                 except StopAsyncIteration:
                     return  # the subscription ended
                 continue
+            punctuator = get_punctuator(self.stream.app)
             if punctuator and punctuator.must_pause(self.cursor, *self.held[partition].records[0]):
                 await punctuator.fire_callbacks_or_wait(partition)
                 continue

@@ -68,7 +68,7 @@ class MsgspecReader:
         except msgspec.DecodeError as error:
             return self.read_rejected(text, error)
 
-    def read_rejected(self, text: bytes, error: ValueError) -> Any:
+    def read_rejected(self, text: bytes, error: Exception) -> Any:
         """Decode text for which `parse` has raised ``error``, or raise that again."""
         if isinstance(error, msgspec.ValidationError) or not isinstance(error, msgspec.DecodeError):
             raise error
