@@ -34,10 +34,16 @@ _BYTES_MAX: Final = 1 << 20
 """An epoch with more input has long runs anyway, and gathering could fill the consumer's queue."""
 
 _LEAD_SHARE_MAX: Final = 0.6
-"""The longest lead at which a worker still gathers, as a fraction of the gathering time."""
+"""The longest lead at which a worker still gathers, as a fraction of the *period*.
+
+That is the longest gathering, or the duration of the last commit if it took longer.
+"""
 
 _DELAY_SHARE: Final = 0.3
 """How long gathered records may delay a commit or later records, as the same fraction."""
+
+_PERIOD_S_MAX: Final = 0.5
+"""The limit for gathering during a slow commit. Rebalances are noticed only in a poll."""
 
 _SMOOTHING: Final = 0.2
 """The weight of the latest duration in the lead."""
@@ -54,7 +60,7 @@ class RecordGatherer:
     def __post_init__(self) -> None:
         settings = self.intake.context.settings
         self._longest_s = min(settings.gather_ms, settings.commit_interval_ms) / 1000
-        self._lead_s = 0.0
+        self._period_s, self._lead_s = self._longest_s, 0.0
 
     def try_begin(self) -> bool:
         """Begin to gather as an epoch ends, if that is worthwhile. `finish` must then follow."""
@@ -67,15 +73,16 @@ class RecordGatherer:
             or self.sender.unacknowledged.was_used
         ):
             return False
-        if self._lead_s >= self._longest_s * _LEAD_SHARE_MAX:
+        if self._lead_s >= self._period_s * _LEAD_SHARE_MAX:
             if not poll.flight.records:
                 self._adjust_lead(0.0)
             return False
-        poll.gather(Gathering(env.monotonic() + self._longest_s))
+        poll.gather(Gathering(env.monotonic() + self._period_s))
         return True
 
     async def finish(self, began_s: float, commit_s: float) -> None:
         """Deliver the records in time for a commit at ``commit_s``, and wait for their agents."""
+        self._period_s = max(self._longest_s, min(env.monotonic() - began_s, _PERIOD_S_MAX))
         while (poll := self.intake.poll) is not None:
             last_s = commit_s - self._lead_s
             began_s = max(env.monotonic(), min(last_s, began_s + self._longest_s))
@@ -84,7 +91,7 @@ class RecordGatherer:
 
     async def _deliver_at(self, poll: PollThreadProtocol, at_s: float) -> bool:
         """Return whether there were records, and they were finished in time."""
-        delay_s = self._longest_s * _DELAY_SHARE
+        delay_s = self._period_s * _DELAY_SHARE
         deadline_s = at_s + self._lead_s + delay_s
         ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         poll.gather(Gathering(at_s, delay_s, ended.set_result))
