@@ -270,3 +270,14 @@ def test_a_decoder_pauses_after_repeated_misses_but_not_after_rare_ones():
         assert all(decode(usual) for _ in range(20))
     assert not any(decode(each) for each in [wider] * 10 + [usual] * 900)
     assert [decode(usual) for _ in range(200)][-1] == Order("a", 1)
+
+
+def test_hooks_that_are_added_after_code_generation_still_run():
+    class Payment(faust.Record):
+        cents: int
+
+    app = onceflow.App("shop")
+    assert app.topic("a", value_type=Payment).codecs.decode_value(b'{"cents":"1"}').cents == "1"
+    Payment.__setattr__ = lambda self, name, value: vars(self).update({name: value and int(value)})
+    assert Payment("1").cents == 1
+    assert app.topic("b", value_type=Payment).codecs.decode_value(b'{"cents":"1"}').cents == 1

@@ -56,7 +56,7 @@ _ENCODING_ATTRIBUTES = (
 
 _CONSTRUCTOR = """
 def generated(self, {parameters} *, __strict__=True, __faust=None, **kwargs):
-    if kwargs or self.__class__ is not __model:
+    if kwargs or self.__class__ is not __model or __model.__setattr__ is not __set:
         return __general(self, {arguments} __strict__=__strict__, **kwargs)
     __members = self.__dict__
     __members["__evaluated_fields__"] = set()
@@ -105,7 +105,6 @@ def list_plain_record_fields(model: Any) -> list[str]:
     return (is_plain and get_unconverted_field_names(model)) or []
 
 
-@lru_cache(CLASSES_CACHED_MAX)
 def get_record_specializer(
     model: type[Any], *, is_stored: bool
 ) -> Callable[[Decoder], Decoder] | None:
@@ -114,9 +113,15 @@ def get_record_specializer(
     In a table (``is_stored``), only what a `FlatRecordEncoder` writes is sped up: whitespace after
     the JSON is an annotation, and a nested object may name a class.
     """
-    names, options = list_plain_record_fields(model), get_faust_model_options(model)
-    if not names or (is_stored and not writes_fields_unchanged(model)):
+    # The answer is not cached, because a program can patch its class.
+    if not list_plain_record_fields(model) or (is_stored and not writes_fields_unchanged(model)):
         return None
+    return _generate_specializer(model, is_stored=is_stored)
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _generate_specializer(model: type[Any], *, is_stored: bool) -> Callable[[Decoder], Decoder]:
+    names, options = list_plain_record_fields(model), get_faust_model_options(model)
     share_evaluated_fields(model)
     _replace_constructor(model)
     kinds: dict[str, Any] = dict.fromkeys(
@@ -156,7 +161,8 @@ def _replace_constructor(model: Any) -> None:
         ),
     )
     scope = {variable: options.defaults[name] for name, variable in defaults.items()}
-    made = compile_function(source, "constructor", scope | {"__model": model, "__general": general})
+    scope |= {"__model": model, "__general": general, "__set": object.__setattr__}
+    made = compile_function(source, "constructor", scope)
     model.__init__ = update_wrapper(made, general, ("__name__", "__qualname__"))
 
 
