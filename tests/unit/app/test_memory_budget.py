@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from confluent_kafka import Consumer
 
@@ -9,7 +11,9 @@ import onceflow
 from onceflow.cgroups import read_memory_limit
 from onceflow.engine.adapter.worker import reinitialize_after_fork
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores import changelog_flush
 from onceflow.environment import env
+from onceflow.errors import TransactionAborted
 from onceflow.kafka.configuration import (
     ClientConfig,
     build_consumer_config,
@@ -103,3 +107,19 @@ def test_a_small_budget_rejects_no_send():
     _, config = configure("1MiB", {"message.max.bytes": 100 * MIB})
     assert build_producer_config(config, "a")["queue.buffering.max.kbytes"] > 100 * 1024
     assert build_producer_config(config, None)["queue.buffering.max.kbytes"] == 1_000_000
+
+
+async def test_a_changelog_larger_than_the_queue_aborts_only_without_progress(monkeypatch):
+    monkeypatch.setattr(changelog_flush, "_QUEUE_RETRY_S", 0)
+    keys, taken, room = [b"%d" % n for n in range(1_500)], [], 1
+
+    def produce_many(_topic, _number, offered, *_):
+        taken.extend(offered[:room])
+        return room
+
+    producer = SimpleNamespace(produce_many=produce_many, poll=lambda: 0)
+    await changelog_flush.produce_records_with_retry(producer, "log", 0, keys, keys)
+    assert taken == keys
+    room = 0
+    with pytest.raises(TransactionAborted):
+        await changelog_flush.produce_records_with_retry(producer, "log", 0, keys, keys)

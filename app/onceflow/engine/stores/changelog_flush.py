@@ -218,10 +218,12 @@ async def produce_records_with_retry(
     Raises:
         TransactionAborted: the queue did not drain in time, because the broker is unavailable.
     """
-    done = 0
-    for _ in range(_QUEUE_RETRIES):
+    done = retries = 0
+    while retries < _QUEUE_RETRIES:
         times_ms = None if timestamps_ms is None else timestamps_ms[done:]
-        done += transaction.produce_many(topic, number, keys[done:], values[done:], times_ms)
+        added = transaction.produce_many(topic, number, keys[done:], values[done:], times_ms)
+        done += added
+        retries = 0 if added else retries + 1
         if done == len(keys):
             return
         transaction.poll()
