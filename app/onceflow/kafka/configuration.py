@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
+from sys import maxsize
 from typing import Any, Literal
 
 from confluent_kafka import libversion
@@ -202,6 +203,10 @@ class ClientConfig:
     def authentication(self) -> AuthenticationState:
         """The login state and OAuth token cache that clients with these credentials share."""
         return get_authentication_state(self.bootstrap_servers, self.options)
+
+    def with_full_fetches(self) -> ClientConfig:
+        """Return a copy whose fetches have librdkafka's size, whatever the memory budget is."""
+        return replace(self, buffers=replace(self.buffers, fetch_bytes=maxsize))
 
     def __repr__(self) -> str:
         named = ", ".join(sorted(self.options))

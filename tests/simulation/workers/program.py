@@ -133,6 +133,7 @@ def source_of(plan: Plan, version: Version) -> str:
         "version": version.number,
         "topic_partitions": plan.partitions,
         "retries_max": ENGINE_RETRIES_MAX,
+        "memory_budget_bytes": "1GiB",  # Simulated fetches have no total size to choose.
         **({} if plan.idle_after_s else {"idle_after_ms": 3_600_000}),
         **plan.settings,
     }

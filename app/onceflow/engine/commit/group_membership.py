@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
 
@@ -128,6 +129,7 @@ class GroupMembership:
     intake: RecordIntake
     failures: FailureHandler
     tasks: TaskManager
+    graph: DataflowGraph
 
     def __post_init__(self) -> None:
         self.hooks: FaustRebalanceCallbacks
@@ -136,7 +138,7 @@ class GroupMembership:
         self.is_member = self.has_new_counts = self._is_suspended = False
         self.explain_assignment: Callable[[], Coroutine[None, None, bool]]
         self._last_number = 0
-        self._has_lost_session = False
+        self._has_lost_session = self._has_full_fetches = False
         self._rejections = 0
         self._subscribed: set[str] = set()
         self._connected: PollThread | None = None
@@ -152,6 +154,7 @@ class GroupMembership:
         The consumer can then find the group coordinator while the worker is still starting.
         """
         if self.intake.poll is None:
+            self._choose_fetch_size(inspects_code=False)
             self._connected = self._start_polling(_STATISTICS_MS)
 
     async def subscribe(self, topics: list[str]) -> None:
@@ -167,13 +170,16 @@ class GroupMembership:
         )
         if intake.poll is None:
             connected, self._connected = self._connected, None
-            if (
-                sum(self._get_partition_counts(topics).values()) > _PARTITIONS_MANY
-                or connected is None
-            ):
+            is_large = sum(self._get_partition_counts(topics).values()) > _PARTITIONS_MANY
+            # By now, the agents have opened their streams, and the kept behaviours are known.
+            is_resized = self._choose_fetch_size(inspects_code=True)
+            if is_large or is_resized or connected is None:
+                is_seldom = is_large or connected is None
                 if connected is not None:
                     await connected.stop()
-                connected = self._start_polling(_STATISTICS_SELDOM_MS)
+                connected = self._start_polling(
+                    _STATISTICS_SELDOM_MS if is_seldom else _STATISTICS_MS
+                )
             intake.poll = connected
             connected.backlog = BacklogReader(self.clients.config, self.context.backlogs)
             common = self._get_common_topic_counts()
@@ -193,10 +199,23 @@ class GroupMembership:
         self._subscribed = {*topics}
         await intake.poll.subscribe(topics)
 
+    def _choose_fetch_size(self, *, inspects_code: bool) -> bool:
+        """Decide whether fetches ignore the memory budget, and return whether that has changed.
+
+        A full fetch has room for every partition, so backlogs advance together. Small ones serve a
+        few at a time. Only a budget that the user has set may change results in that way.
+        """
+        before = self._has_full_fetches
+        if not self.context.settings.is_explicit("memory_budget_bytes"):
+            self._has_full_fetches = self.graph.depends_on_arrival_order(
+                inspects_code=inspects_code
+            )
+        return self._has_full_fetches != before
+
     def _start_polling(self, statistics_ms: int) -> PollThread:
-        intake, settings = self.intake, self.context.settings
+        intake, settings, shared = self.intake, self.context.settings, self.clients.config
         config = build_consumer_config(
-            self.clients.config,
+            shared.with_full_fetches() if self._has_full_fetches else shared,
             self.context.app.conf.id,
             worker_id=self._static_member_id,
             protocol=settings.group_protocol,

@@ -354,6 +354,7 @@ class EngineComponents:
             intake=self.intake,
             failures=self.failures,
             tasks=self.tasks,
+            graph=self.graph,
         )
         self.replay_checkpointer = ReplayCheckpointer(
             context=context,

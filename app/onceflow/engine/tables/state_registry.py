@@ -57,6 +57,13 @@ class StatefulOperatorRegistry:
         """The topics from which tables are materialized."""
         return frozenset[str]().union(*(each.materialized_topics for each in self.list_tables()))
 
+    @property
+    def has_expiring_windows(self) -> bool:
+        """Whether any windows have ``expires=``, which follows the newest record of any input."""
+        return any(each.spec.expires_ms is not None for each in self.aggregates) or any(
+            each.kind.time_source is ExpiryTimeSource.PARTITION for each in self.list_tables()
+        )
+
     def list_state_with_pending_work(self, excluded: Container[str]) -> list[str]:
         """Return the names of the tables and joins that have work left even without new input.
 

@@ -28,6 +28,7 @@ from onceflow.decisions.dataflow import (
     find_transitive_closure,
 )
 from onceflow.decisions.event_time.versioned_values import HistoryRetention
+from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -58,6 +59,11 @@ class TableAndAggregateProvider(Protocol):
     @property
     def aggregates(self) -> Sequence[AggregateDeclaration]:
         """The application's aggregates, which process records in columnar batches."""
+        ...
+
+    @property
+    def has_expiring_windows(self) -> bool:
+        """Whether any table or aggregate has ``expires=``."""
         ...
 
     def list_tables(self) -> Sequence[Any]:
@@ -200,6 +206,21 @@ class DataflowGraph:
             if topics and not any(map(self.may_repartition, agents)):
                 found[name] = topics
         return found
+
+    def depends_on_arrival_order(self, *, inspects_code: bool) -> bool:
+        """Return whether results can change if some partitions are read far ahead of others."""
+        has_tables = bool(self._state.list_tables())
+        if self._state.has_expiring_windows:
+            return True
+        if not self._planner.is_ordered_by_default():
+            return has_tables or len(self._agents) > 1  # Agents also share plain Python objects.
+        if not (has_tables and inspects_code):
+            return False
+        is_early, plan = self._expected is None, self.order
+        if is_early:
+            self._invalidate()  # Starting agents may yet create the objects that their code names.
+        merged = {each.agent for topic in plan.merged_topics for each in plan.merges[topic]}
+        return not merged.isdisjoint(plan.unmerged_agents) or bool(list_order_gaps(plan))
 
     def find_possible_readers(self, topic: str) -> set[str]:
         """Return the agents that are known to read a topic, or that may be about to open it."""

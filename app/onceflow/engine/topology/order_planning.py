@@ -94,7 +94,7 @@ class OrderPlanner:
                 for topic in each.topics
             },
             unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
-            is_ordered_by_default=self._is_ordered_by_default(),
+            is_ordered_by_default=self.is_ordered_by_default(),
         )
 
     def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:
@@ -129,7 +129,7 @@ class OrderPlanner:
                     found[topic] |= table.materialized_topics
         return {**found}
 
-    def _is_ordered_by_default(self) -> bool:
+    def is_ordered_by_default(self) -> bool:
         """Programs for Faust, like those for early releases, may need independent agents."""
         kept = self.context.compatibility.kept
         is_plain_faust = "onceflow_arguments" not in vars(self.context.app) and not any(
