@@ -30,10 +30,14 @@ class Shop:
             self.kafka.create_topic(topic, 2)
         self.kafka.on_commit.append(self._on_commit)
         self.kafka.network.on_request.append(lambda _, name: self.requests.update([name]))
-        self.workers = [simulation.add_worker(self._make_app) for _ in range(workers)]
-        for each in self.workers:
-            each.start()
+        self.workers = []
+        for _ in range(workers):
+            self.add_worker()
         simulation.sleep(8)
+
+    def add_worker(self):
+        self.workers.append(self.simulation.add_worker(self._make_app))
+        self.workers[-1].start()
 
     def _make_app(self):
         app = onceflow.App("shop", topic_partitions=2, web_enabled=False)
@@ -127,13 +131,79 @@ def worker_without_notices(shop):
         del idle._is_busy
 
 
+class Branches(Shop):
+    """Payments open windows too, either in the table of the sales or directly in their own."""
+
+    def __init__(self, simulation, *, is_shared, backlog):
+        self.is_shared = is_shared
+        super().__init__(simulation, 0)
+        for partition, age_s in backlog.items():
+            self.pay(partition, age_s)
+        self.add_worker()
+        simulation.sleep(8)
+
+    def _make_app(self):
+        app = onceflow.App("shop", topic_partitions=2, web_enabled=False)
+        sales, payments, results = (
+            app.topic(name, key_type=str, value_serializer="json")
+            for name in ("sales", "payments", "results")
+        )
+
+        async def on_close(key, _):
+            await results.send(value=key[1][0] + 1 + 20)
+
+        def declare(name):
+            return app.Table(name, default=int, on_window_close=on_close).tumbling(1, grace=20)
+
+        sold = declare("sold")
+        paid = sold if self.is_shared else declare("paid")
+
+        @app.agent(app.group_by(sales, "product", name="sold"))
+        async def count_sales(stream):
+            async for each in stream:
+                sold[each["product"]] += 1
+
+        @app.agent(app.group_by(payments, "product", name="paid") if self.is_shared else payments)
+        async def count_payments(stream):
+            async for each in stream:
+                paid[each["product"]] += 1
+
+        return app
+
+    def pay(self, partition, age_s):
+        at_ms, value = int((time.time() - age_s) * 1000), b'{"product": "tea"}'
+        self.kafka.append("payments", b"k", value, partition=partition, timestamp_ms=at_ms)
+
+
+def restart_with_an_unmeasured_topic(simulation):
+    """The payments had only a backlog, so the age of their watermarks passes for their delay."""
+    shop = Branches(simulation, is_shared=True, backlog={0: 0, 1: 0})
+    assert simulation.wait_until(lambda: shop.late_s, 60)
+    simulation.sleep(27)
+    shop.workers[0].kill()
+    shop.workers[0].start()
+    simulation.sleep(15)
+    shop.sell(0)
+    assert simulation.wait_until(lambda: len(shop.late_s) == 2, 21 + 20), shop.late_s
+
+
+def quiet_partition_beside_an_unused_source(simulation):
+    """A partition follows its sibling, which begins to advance after twice its delay of 16 s."""
+    shop = Branches(simulation, is_shared=False, backlog={1: 600})
+    shop.pay(0, 16)
+    assert simulation.wait_until(lambda: shop.late_s, 2 * 16 + LATE_S_MAX)
+
+
 def play(request: str) -> str:
-    """Run "SCENARIO WORKERS", and return its failure and any unexpected exits."""
-    name, workers = request.split()
+    """Run "SCENARIO [WORKERS]", and return its failure and any unexpected exits."""
+    name, _, workers = request.partition(" ")
+    scenario = globals()[name]
     with temporary_run_directory() as directory:
         simulation = Simulation(0, directory)
         try:
-            simulation.run(lambda: globals()[name](Shop(simulation, int(workers))))
+            simulation.run(
+                lambda: scenario(Shop(simulation, int(workers)) if workers else simulation)
+            )
         except AssertionError:
             return traceback.format_exc(limit=-2)
         return " ".join(map(str, simulation.problems))

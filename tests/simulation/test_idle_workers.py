@@ -6,7 +6,12 @@ import pytest
 
 from onceflow.simulation.runner import run_in_subprocesses
 
-REGULAR = ("window_then_timer 1", "window_then_timer 2")
+REGULAR = (
+    "window_then_timer 1",
+    "window_then_timer 2",
+    "restart_with_an_unmeasured_topic",
+    "quiet_partition_beside_an_unused_source",
+)
 OTHERS = ("takeover 2", "worker_without_notices 2")
 
 

@@ -35,6 +35,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import IdleNotice
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
+from onceflow.ids import LEADER_SUFFIX
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import InputWatermark
@@ -136,7 +137,8 @@ class IdleMode(EpochListener):
             tasks = self._watermarks.tasks.values()
             inputs = [e for task in tasks for e in (task.pending or task.watermarks).inputs.items()]
             own = {partition: at for partition, at in inputs if partition.topic in sources}
-            soon_ms = max([at.watermark_ms or 0 for at in own.values()], default=0) + _LEAD_MS
+            # All inputs count, because a quiet partition needs polls to follow its siblings.
+            soon_ms = max([at.watermark_ms or 0 for _, at in inputs], default=0) + _LEAD_MS
             self._is_alone = len(offsets) == sum(self._context.topology.partition_counts.values())
             due_ms = self._get_due_ms()
             self.has_nothing_due = all(
@@ -149,10 +151,29 @@ class IdleMode(EpochListener):
                 is_current = now_s - self._metadata_s <= _METADATA_AGE_S_MAX
                 due_ms = min(notice_ms, self._get_others_due_ms()) if is_current else 0
             self._until_ms = due_ms
-            self.is_on = soon_ms < due_ms and _can_restart_behind(own, due_ms)
+            self.is_on = soon_ms < due_ms and self._can_restart_behind(own, due_ms)
             if self.is_on and now_s - self._active_s >= _NOTICE_AFTER_S:
                 self._plan_long_epoch([at for _, at in inputs], now_s)
         self._write_notice(notice_ms)
+
+    def _can_restart_behind(self, sources: Mapping[Partition, InputWatermark], due_ms: int) -> bool:
+        """Return whether a restart from older watermarks of these sources would delay no result.
+
+        Without a measured delay, the next owner takes the age of a watermark for the delay. That
+        does no harm if the partition can follow a sibling: one with a measured delay, or with a new
+        record. A new record is sure to be a sibling's only if there is no other input topic.
+        """
+        topology = self._context.topology
+        topics = topology.partition_counts.keys() - topology.repartition_topics
+        is_only_topic = sum(not each.endswith(LEADER_SUFFIX) for each in topics) == 1
+        awaits_sibling = is_only_topic and due_ms == _NEVER_MS
+        advancing = [(p.topic, at) for p, at in sources.items() if at.has_advanced_while_idle]
+        measured = {topic for topic, at in advancing if at.ages_ms}
+        return all(
+            not at.is_per_partition and (topic in measured or awaits_sibling)
+            for topic, at in advancing
+            if not (at.ages_ms or at.follows_upstream)
+        )
 
     def _plan_long_epoch(self, inputs: list[InputWatermark], now_s: float) -> None:
         # With these rules, a late record would lose the idle time since the last epoch.
@@ -271,21 +292,6 @@ class IdleMode(EpochListener):
             return False
         self._polled_s = now_s
         return True
-
-
-def _can_restart_behind(sources: Mapping[Partition, InputWatermark], due_ms: int) -> bool:
-    """Return whether a restart from older watermarks of these sources would delay no result.
-
-    Without a measured delay, the next owner takes the age of a watermark for the delay. That does
-    no harm if the partition can follow a sibling: one with a measured delay, or with a new record.
-    """
-    advancing = [(p.topic, at) for p, at in sources.items() if at.has_advanced_while_idle]
-    measured = {topic for topic, at in advancing if at.ages_ms}
-    return all(
-        not at.is_per_partition and (topic in measured or due_ms == _NEVER_MS)
-        for topic, at in advancing
-        if not (at.ages_ms or at.follows_upstream)
-    )
 
 
 def _find_time_before_due(part: ExpiringPartition, limit_ms: int) -> int:
