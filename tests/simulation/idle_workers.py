@@ -120,6 +120,21 @@ def takeover(shop):
     shop.expect_results(2)
 
 
+def partitions_return(shop):
+    """Other workers replace the notices, and then give the partitions back at the same offsets."""
+    shop.sell(0, after_s=1000)
+    shop.sell(1, after_s=1000)
+    shop.simulation.sleep(25)
+    for _ in range(3):
+        shop.add_worker()
+    shop.simulation.sleep(25)
+    assert not all(each.runtime.tasks.open for each in shop.workers[:2])
+    while len(shop.workers) > 2:
+        shop.workers.pop().shut_down()
+    shop.simulation.sleep(70)
+    shop.expect_quiet(15)
+
+
 def worker_without_notices(shop):
     """Like one of 0.3.0, each worker in turn says nothing about its timer."""
     for number, worker in enumerate(shop.workers):

@@ -12,7 +12,7 @@ REGULAR = (
     "restart_with_an_unmeasured_topic",
     "quiet_partition_beside_an_unused_source",
 )
-OTHERS = ("takeover 2", "worker_without_notices 2")
+OTHERS = ("takeover 2", "partitions_return 2", "worker_without_notices 2")
 
 
 @pytest.mark.parametrize(

@@ -114,6 +114,7 @@ class IdleMode(EpochListener):
         self.is_on = self.has_nothing_due = self.requires_commit = False
         self._is_idle = self._is_alone = False
         self._offsets: Mapping[Partition, Offset] = {}
+        self._taken_over_ms = 0
         self._active_s = env.monotonic()
         self._due_ms: int | None = None
         self._until_ms = 0
@@ -127,14 +128,16 @@ class IdleMode(EpochListener):
     def update(self, offsets: Mapping[Partition, Offset]) -> None:
         """Decide for the epoch that ends at ``offsets``, once its watermarks are computed."""
         now_s, notice_ms = env.monotonic(), 0
-        if offsets != self._offsets or self._is_busy():
-            self._offsets, self._active_s = {**offsets}, now_s
+        tasks = self._watermarks.tasks.values()
+        # A task may return at the same offsets, after another owner has replaced the notice.
+        taken_over_ms = max([task.taken_over_ms for task in tasks], default=0)
+        if offsets != self._offsets or taken_over_ms != self._taken_over_ms or self._is_busy():
+            self._offsets, self._taken_over_ms, self._active_s = {**offsets}, taken_over_ms, now_s
             self._due_ms = self._others = None
         self.is_on = self.has_nothing_due = False
         self._epoch_end_s = -math.inf
         self._is_idle = now_s - self._active_s > _IDLE_AFTER_S
         if self._is_idle and (sources := self._watermarks.find_source_topics()):
-            tasks = self._watermarks.tasks.values()
             inputs = [e for task in tasks for e in (task.pending or task.watermarks).inputs.items()]
             own = {partition: at for partition, at in inputs if partition.topic in sources}
             # All inputs count, because a quiet partition needs polls to follow its siblings.
