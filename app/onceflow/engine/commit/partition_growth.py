@@ -128,9 +128,16 @@ class PartitionGrowthGuard:
 
     @property
     def guards_commits(self) -> bool:
-        """Whether a growth could make a commit wrong: the worker has state, or sorts records."""
+        """Whether a growth could make a commit wrong: the worker has state, sorts or forwards."""
         dependence = self.dependence
-        return bool(dependence.state.list_state_sources() or dependence.graph.polled_topics)
+        return self._has_forwarded or bool(
+            dependence.state.list_state_sources() or dependence.graph.polled_topics
+        )
+
+    @property
+    def _has_forwarded(self) -> bool:
+        """A record that was placed for a new count looks misrouted under the known one."""
+        return self.membership.intake.misrouted.has_forwarded
 
     @property
     def _waits_for_all_partitions(self) -> bool:
@@ -149,7 +156,8 @@ class PartitionGrowthGuard:
             epoch = self.membership.inbox.machine.commit_epoch
             log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=epoch, error=str(failure))
             return False
-        return self._exit is None and not (self._grown and self._waits_for_all_partitions)
+        needs_counts = self._waits_for_all_partitions or self._has_forwarded
+        return self._exit is None and not (self._grown and needs_counts)
 
     async def check_counts(self) -> None:
         """Ask Kafka for the partition counts of the inputs, and react to a growth."""

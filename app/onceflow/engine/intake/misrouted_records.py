@@ -58,7 +58,13 @@ class MisroutedRecordHandler:
 
     def __post_init__(self) -> None:
         self._has_warned = False
+        self._forwarding_epoch: int | None = None
         self._app_id = str(self.context.app.conf.id)
+
+    @property
+    def has_forwarded(self) -> bool:
+        """Whether the open transaction contains a forwarded record."""
+        return self._forwarding_epoch == self.inbox.machine.commit_epoch
 
     def split_out_special_records(self, run: RecordRun) -> Iterator[RecordRun]:
         """Split ``run`` into shorter runs, so that each special record is in a run of its own.
@@ -128,6 +134,7 @@ class MisroutedRecordHandler:
         transaction, at = self.dead_letters.clients.transaction, (number, timestamp_ms)
         if not sender.produce(transaction, run.topic, value, key, headers, at=at):
             return  # The attempt is aborted, and the next one passes the record on.
+        self._forwarding_epoch = self.inbox.machine.commit_epoch
         sender.count_engine_send(run.topic, len(key or b"") + len(value or b""))
         if not self._has_warned:
             self._has_warned = True
