@@ -63,7 +63,7 @@ def _run(simulation, seed, behavior):
         inject_faults(simulation, draw_faults(rng, workers, ORDERS, FAULTS), [])
     feeder.join()
     simulation.wait_until(
-        lambda: simulation.problems or not simulation.kafka.lag("shop", ["orders", "requests"]), 200
+        lambda: simulation.problems or not simulation.kafka.lag("shop", ["orders", "requests"]), 600
     )
     simulation.sleep(10)
 

@@ -1,5 +1,7 @@
 """A callback may ask an agent of its own application, which must only read."""
 
+import re
+
 import pytest
 
 from onceflow.simulation.runner import run_in_subprocesses
@@ -15,8 +17,12 @@ def test_every_timer_gets_its_reply_and_counts_once(seeds):
 
 
 def test_an_answering_agent_that_writes_or_hangs_stops_the_worker_with_the_cause():
-    causes = {"writes": "A write to table counts happened while", "hangs": "callback"}
+    # After an abort, the request may hang as an ordinary record before the callback runs again.
+    causes = {
+        "writes": "A write to table counts happened while",
+        "hangs": "callback|record_timeout_s",
+    }
     requests = [(seed, behavior) for seed in range(2) for behavior in causes]
     for request, found in run_in_subprocesses(TARGET, requests):
         assert found["results"] == [], request
-        assert causes[request[1]] in found["problems"][0], request
+        assert re.search(causes[request[1]], found["problems"][0]), request

@@ -39,18 +39,6 @@ SMALL_WARM_UP_EPOCHS = 3
 TIMEOUT_S = 600.0
 
 
-class SparseOrderGenerator(OrderGenerator):
-    """Draws one order per `Case.order_interval_ms`, instead of one per millisecond."""
-
-    def __init__(self, case: Case) -> None:
-        super().__init__(Shape(customers=2_000, products=100, partitions=case.partitions))
-        self._interval_ms = case.order_interval_ms
-
-    def _add_order(self, portion: Portion) -> None:
-        if not self._now_ms % self._interval_ms:
-            super()._add_order(portion)
-
-
 class CountingDriver(TopologyDriver):
     """Processes each portion in exactly one epoch."""
 
@@ -144,7 +132,8 @@ async def count_work(case: Case, directory: Path, meter: Meter) -> dict[str, flo
         BENCH_STAGES=",".join(case.stages),
         BENCH_PARTITIONS=str(case.partitions),
     )
-    app, generator = importlib.import_module("bench.apps.orders").app, SparseOrderGenerator(case)
+    shape = Shape(2_000, 100, case.partitions, order_interval_ms=case.order_interval_ms)
+    app, generator = importlib.import_module("bench.apps.orders").app, OrderGenerator(shape)
     async with CountingDriver(app, directory / "state", [*case.stages]) as driver:
         env.monotonic = repeat(env.monotonic()).__next__
         warm_up_ms = max(WARM_UP_MS.get(stage, WINDOW_MS) for stage in case.stages)

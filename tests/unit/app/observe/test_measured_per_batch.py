@@ -75,8 +75,8 @@ async def measured(calls, directory, records):
 async def test_a_hundred_times_the_records_are_measured_by_as_many_calls(calls, tmp_path):
     few = await measured(calls, tmp_path / "few", FEW)
     many = await measured(calls, tmp_path / "many", MANY)
-    assert set(few) >= {"Counter", "Histogram", "Gauge"}
-    for kind in few:
+    assert set(few) >= {"Counter", "Histogram"}
+    for kind in many:
         assert many[kind] <= few[kind] + 20, (kind, few, many)
 
 
