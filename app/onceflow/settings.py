@@ -24,7 +24,7 @@ import re
 import tomllib
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
@@ -45,6 +45,7 @@ from pydantic import (
 
 from onceflow.decisions.commit.crash_points import CrashAt, crash_at
 from onceflow.decisions.memory_budget import (
+    CLIENT_FETCH_BYTES_MIN,
     DEFAULT_BUDGET_BYTES,
     BufferSizes,
     choose_default_budget,
@@ -628,6 +629,17 @@ class Settings(BaseModel):
             for name, each in value.items()
         }
 
+    @field_validator(
+        "memory_budget_bytes",
+        "state_memory_bytes",
+        "in_flight_bytes",
+        "commit_bytes",
+        mode="before",
+    )
+    @classmethod
+    def _read_size(cls, value: object) -> object:
+        return _normalize_size(value) if isinstance(value, str) else value
+
     @field_validator("rebuild", "ignore_diagnostics", mode="before")
     @classmethod
     def _split_names(cls, value: object) -> object:
@@ -737,11 +749,14 @@ class Settings(BaseModel):
         docs = _read_field_docstrings()
         for name in docs.keys() & PREFERRED_NAMES.keys():
             docs[name] += f" The preferred name of this setting is {PREFERRED_NAMES[name]}."
+        derived = {each.name for each in fields(BufferSizes)}
+        if self.memory_budget_bytes != DEFAULT_BUDGET_BYTES:
+            derived.add("memory_budget_bytes")  # It follows the container's limit.
         rows = [
             Explained(
                 name,
                 _format_value(name, self.__dict__[name]),
-                self.source(name),
+                self._sources.get(name, Source.DERIVED if name in derived else Source.DEFAULT),
                 docs.get(name, ""),
             )
             for name in type(self).model_fields
@@ -908,18 +923,31 @@ def _flatten_options(value: object, source: Source) -> dict[str, object]:
     return flat
 
 
+def _normalize_size(text: str) -> str:
+    """Rewrite the Kubernetes quantities that pydantic does not know, such as 512Mi and 129e6."""
+    text = text.strip()
+    if re.fullmatch(r"\d{1,3}(\.\d+)?\s*%", text):
+        raise ValueError("must be a size such as 512MiB, not a percentage")
+    if re.fullmatch(r"\d*\.?\d+[eE]\d\d?", text):
+        return str(int(float(text)))
+    return f"{text}B" if re.fullmatch(r"(?i)[\d.]+\s*[kmgtpe]i", text) else text
+
+
 def _parse_kafka_number(name: str, value: object) -> object:
     """Validate a numeric option and convert it for librdkafka. Sizes may have units (64MiB)."""
     text = str(value).strip()
     try:
         if _SIZE_OPTION.search(name) and text[-1:].isalpha():
-            number = _BYTES.validate_python(text) / (1024 if name.endswith("kbytes") else 1)
+            size = _BYTES.validate_python(_normalize_size(text))
+            number = size / (1024 if name.endswith("kbytes") else 1)
         else:
             number = float(text)
     except ValueError:
         raise ValueError(f"{name} = {value!r}: must be a number") from None
     if not -_NUMBER_MAX <= number <= _NUMBER_MAX:
         raise ValueError(f"{name} = {value}: must be at most {_NUMBER_MAX}")
+    if name == "fetch.max.bytes" and number < CLIENT_FETCH_BYTES_MIN:
+        raise ValueError(f"{name} = {value}: must be at least {CLIENT_FETCH_BYTES_MIN}")
     if isinstance(value, int):
         return value
     if number.is_integer():

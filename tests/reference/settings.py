@@ -58,8 +58,8 @@ A setting takes its value from the first of these sources that has one:
 5. The file `onceflow.toml` in the working directory, or the file that `ONCEFLOW_FILE` specifies.
 6. The default.
 
-Sizes in bytes accept a unit, as in `256MiB`. `onceflow config shop:app --explain` shows the
-effective value of each setting and its source.
+Sizes in bytes accept a unit, as in `256MiB` or `256Mi`. `onceflow config shop:app --explain`
+shows the effective value of each setting and its source.
 """
 
 OTHER_VARIABLES = """

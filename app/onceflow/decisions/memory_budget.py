@@ -7,7 +7,7 @@ budget: a two-phase sink limits the rows of a transaction.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 _MIB: Final = 1 << 20
@@ -23,6 +23,9 @@ _RUNTIME_BYTES: Final = 200 * _MIB
 
 BUDGET_BYTES_MIN: Final = 300 * _MIB
 """Buffers stop shrinking at this budget, because the runtime takes most of it."""
+
+CLIENT_FETCH_BYTES_MIN: Final = 1_000_000
+"""librdkafka rejects a smaller fetch, because this is a consumer's ``message.max.bytes``."""
 
 _EXPANSION: Final = 24
 """The assumed memory per fetched byte. librdkafka decompresses a whole fetch at once, whatever its
@@ -54,6 +57,17 @@ class BufferSizes:
     prefetch_bytes: int
     prefetch_records: int
     fetch_bytes: int
+
+    @property
+    def total_bytes(self) -> int:
+        """The memory of a worker whose buffers are all full."""
+        cached = (self.state_memory_bytes + self.in_flight_bytes) * 3 // 2
+        fetched = self.prefetch_bytes + self.fetch_bytes * _EXPANSION
+        return _RUNTIME_BYTES + cached + fetched + self.commit_bytes
+
+    def with_full_fetches(self) -> BufferSizes:
+        """Return a copy that does not limit fetches."""
+        return replace(self, fetch_bytes=1 << 62)
 
 
 def divide_budget(budget_bytes: int) -> BufferSizes:

@@ -12,12 +12,15 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
-from sys import maxsize
 from typing import Any, Literal
 
 from confluent_kafka import libversion
 
-from onceflow.decisions.memory_budget import DEFAULT_BUFFER_SIZES, BufferSizes
+from onceflow.decisions.memory_budget import (
+    CLIENT_FETCH_BYTES_MIN,
+    DEFAULT_BUFFER_SIZES,
+    BufferSizes,
+)
 from onceflow.errors import ConfigError
 from onceflow.ids import GroupProtocol
 from onceflow.kafka.authentication_state import AuthenticationState, get_authentication_state
@@ -138,7 +141,7 @@ _READING: Settings = {
 _FETCH_BYTES_MIN = 1 << 20
 """One partition's part of a fetch. A broker exceeds any fetch size to return a larger batch."""
 
-_CLIENT_FETCH_BYTES = 1_000_000, 50 << 20
+_CLIENT_FETCH_BYTES = CLIENT_FETCH_BYTES_MIN, 50 << 20
 """The range within which librdkafka derives ``fetch.max.bytes`` from its queue size."""
 
 _READER_BROKERS = 3
@@ -206,7 +209,7 @@ class ClientConfig:
 
     def with_full_fetches(self) -> ClientConfig:
         """Return a copy whose fetches have librdkafka's size, whatever the memory budget is."""
-        return replace(self, buffers=replace(self.buffers, fetch_bytes=maxsize))
+        return replace(self, buffers=self.buffers.with_full_fetches())
 
     def __repr__(self) -> str:
         named = ", ".join(sorted(self.options))
@@ -276,7 +279,7 @@ def build_consumer_config(
         "fetch.wait.max.ms": 200,
         "max.poll.interval.ms": max_poll_interval_ms,
         **_READING,
-        **_size_prefetching(config, brokers, queue_share=1),
+        **size_prefetching(config.options, config.buffers, brokers),
         **_build_common_config(config, hooks, _PRODUCER_ONLY),
         "group.id": group,
         "group.protocol": protocol.value,
@@ -301,29 +304,31 @@ def build_reader_config(config: ClientConfig, *, hooks: ClientHooks = NO_HOOKS) 
     return {
         "fetch.wait.max.ms": 20,
         **_READING,
-        **_size_prefetching(config, _READER_BROKERS, queue_share=1 / 2),
+        **size_prefetching(config.options, config.buffers, _READER_BROKERS, queue_share=1 / 2),
         **_build_common_config(config, hooks, _PRODUCER_ONLY),
         "group.id": config.group,
         "enable.partition.eof": True,
     }
 
 
-def _get_number(config: ClientConfig, option: str) -> int:
-    return int(config.options.get(option) or 0)
+def _get_number(options: Mapping[str, object], option: str) -> int:
+    return int(str(options.get(option) or 0))
 
 
-def _size_prefetching(config: ClientConfig, brokers: int, queue_share: float) -> Settings:
+def size_prefetching(
+    options: Mapping[str, object], buffers: BufferSizes, brokers: int, queue_share: float = 1
+) -> Settings:
     """Return the defaults that limit a consumer's memory to its queue and one fetch per broker.
 
     The fetch is never larger than librdkafka would make it, so it passes the client's validation
     against the user's options whenever those pass by themselves.
     """
-    buffers, (least, most) = config.buffers, _CLIENT_FETCH_BYTES
+    least, most = _CLIENT_FETCH_BYTES
     needs = "max.partition.fetch.bytes", "fetch.message.max.bytes", "fetch.min.bytes"
     wanted = max(
-        buffers.fetch_bytes // brokers, _FETCH_BYTES_MIN, *(_get_number(config, n) for n in needs)
+        buffers.fetch_bytes // brokers, _FETCH_BYTES_MIN, *(_get_number(options, n) for n in needs)
     )
-    queue_bytes = _get_number(config, "queued.max.messages.kbytes") * 1024 or most
+    queue_bytes = _get_number(options, "queued.max.messages.kbytes") * 1024 or most
     return {
         "queued.min.messages": int(buffers.prefetch_records * queue_share),
         "queued.max.messages.kbytes": int(buffers.prefetch_bytes * queue_share) // 1024,
@@ -333,7 +338,9 @@ def _size_prefetching(config: ClientConfig, brokers: int, queue_share: float) ->
 
 def _size_transaction_queue_kbytes(config: ClientConfig) -> int:
     """Return room for two epochs, or two of the largest records. Further sends wait."""
-    size_bytes = 2 * max(config.buffers.commit_bytes, _get_number(config, "message.max.bytes"))
+    size_bytes = 2 * max(
+        config.buffers.commit_bytes, _get_number(config.options, "message.max.bytes")
+    )
     return min(_PRODUCER_QUEUE_KBYTES, max(size_bytes, config.buffers.prefetch_bytes) // 1024)
 
 

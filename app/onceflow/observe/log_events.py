@@ -227,11 +227,18 @@ class LogEvent(StrEnum):
     Action: Raise the limit with ``ulimit -n``, or with ``LimitNOFILE=`` in a systemd unit."""
 
     MEMORY_BUDGET_LOW = "memory_budget_low"
-    """warning: The memory budget is below what a worker with the smallest buffers can need. The
-    worker runs, but may exceed the budget in a backlog.
+    """warning: The memory budget is below 300 MiB, or too small for the sizes that are set
+    explicitly. The worker runs, but may exceed the budget in a backlog or with large state.
 
-    Action: Raise the container's memory limit or ``memory_budget_bytes``, or run fewer processes
-    in the container."""
+    Action: Raise the container's memory limit or ``memory_budget_bytes``, run fewer processes in
+    the container, or lower the settings that ``action`` names."""
+
+    MEMORY_BUDGET_SHRINKS_FETCHES = "memory_budget_shrinks_fetches"
+    """warning: An explicit memory budget makes fetches smaller, and the application depends on
+    arrival order. In a backlog, some partitions run far ahead, which can change its results.
+
+    Action: Set ``kafka.fetch.max.bytes`` to the value in ``action``, or remove
+    ``memory_budget_bytes``."""
 
     STATE_MEMORY_LOW = "state_memory_low"
     """warning: RocksDB's indexes and filters fill more than half of the block cache. Lookups become

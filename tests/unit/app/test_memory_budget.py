@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -9,17 +10,19 @@ from confluent_kafka import Consumer
 
 import onceflow
 from onceflow.cgroups import read_memory_limit
+from onceflow.cli.config import config as show_config
 from onceflow.engine.adapter.worker import reinitialize_after_fork
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores import changelog_flush
 from onceflow.environment import env
-from onceflow.errors import TransactionAborted
+from onceflow.errors import ConfigError, TransactionAborted
 from onceflow.kafka.configuration import (
     ClientConfig,
     build_consumer_config,
     build_producer_config,
     build_reader_config,
 )
+from onceflow.operate.check.memory_budget import check_memory_budget
 from onceflow.settings import Settings
 
 MIB = 1 << 20
@@ -93,6 +96,7 @@ def test_explicit_settings_win_in_a_tiny_container():
         {"queued.max.messages.kbytes": 1, "receive.message.max.bytes": 1_000_512},
         {"max.partition.fetch.bytes": 900_000_000, "receive.message.max.bytes": 53_000_000},
         {"fetch.max.bytes": 200_000_000},
+        {"fetch.max.bytes": 1_000_000},
     ],
 )
 def test_librdkafka_accepts_the_sizes_next_to_explicit_options(budget, options):
@@ -123,3 +127,73 @@ async def test_a_changelog_larger_than_the_queue_aborts_only_without_progress(mo
     room = 0
     with pytest.raises(TransactionAborted):
         await changelog_flush.produce_records_with_retry(producer, "log", 0, keys, keys)
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [("512Mi", 512 * MIB), ("1.5Gi", 1536 * MIB), ("512M", 512 * 10**6), ("129e6", 129 * 10**6)],
+)
+def test_all_sizes_accept_the_units_of_kubernetes(text, size):
+    names = [name for name in Settings.model_fields if name.endswith("_bytes")]
+    settings = Settings.load(dict.fromkeys([*names, "kafka.fetch.max.bytes"], text), {})
+    assert {getattr(settings, name) for name in names} == {size}
+    assert settings.kafka == {"fetch.max.bytes": str(size)}
+
+
+def test_a_percentage_is_rejected_as_such():
+    with pytest.raises(ConfigError, match="not a percentage"):
+        configure("80%")
+
+
+def test_too_small_a_fetch_is_rejected_with_the_least_value():
+    with pytest.raises(ConfigError, match=r"fetch\.max\.bytes .* at least 1000000"):
+        configure("1Gi", {"fetch.max.bytes": 999_999})
+
+
+@pytest.mark.parametrize(
+    ("given", "container_bytes", "advice"),
+    [
+        ({"memory_budget_bytes": "300Mi", "state_memory_bytes": "2Gi"}, None, "lower state_memory"),
+        ({"in_flight_bytes": "1Gi"}, 512 * MIB, "lower in_flight_bytes"),
+        ({"memory_budget_bytes": "299Mi"}, None, "Raise memory_budget_bytes"),
+        ({"memory_budget_bytes": "300Mi"}, None, None),
+        ({"memory_budget_bytes": "7G"}, None, None),
+        ({"state_memory_bytes": "2Gi"}, None, None),
+    ],
+)
+def test_check_warns_of_buffers_that_exceed_the_budget(given, container_bytes, advice):
+    found = check_memory_budget(Settings.load(given, {}, container_bytes=container_bytes), None, 1)
+    assert [each.level.value for each in found] == (["warning"] if advice else [])
+    assert all(advice in each.action for each in found)
+
+
+@pytest.mark.parametrize(
+    ("given", "expires", "warnings"),
+    [
+        ({"memory_budget_bytes": "1Gi"}, True, 1),
+        ({"memory_budget_bytes": "1Gi"}, False, 0),
+        ({"memory_budget_bytes": "64Gi"}, True, 0),
+        ({"memory_budget_bytes": "1Gi", "kafka": {"fetch.max.bytes": 52428800}}, True, 0),
+        ({}, True, 0),
+    ],
+)
+def test_a_budget_that_can_change_results_causes_a_warning(caplog, given, expires, warnings):
+    app = onceflow.App("shop", **given)
+    if expires:
+        app.Table("views", default=int).tumbling(60, expires=600)
+    runtime = get_runtime(app)
+    found = check_memory_budget(runtime.context.settings, runtime, 1)
+    assert ["fetch.max.bytes to 52428800" in each.action for each in found] == [True] * warnings
+    runtime.membership._warn_of_shrunk_fetches(brokers=1)
+    assert caplog.text.count("memory_budget_shrinks_fetches") == warnings
+
+
+def test_config_shows_the_sizes_that_follow_the_budget(monkeypatch, capsys):
+    monkeypatch.setenv("ONCEFLOW_MEMORY_BUDGET_BYTES", "512Mi")
+    monkeypatch.setenv("ONCEFLOW_COMMIT_BYTES", "2Mi")
+    show_config(explain=True, output="json")
+    rows = {e["name"]: (e["value"], e["source"]) for e in json.loads(capsys.readouterr().out)}
+    assert rows["commit_bytes"][1] == "environment"
+    assert rows["state_memory_bytes"][1] == "derived"
+    assert rows["kafka.queued.max.messages.kbytes"] == (str(24 * 1024), "derived")
+    assert rows["kafka.fetch.max.bytes"] == (f"{45 * MIB // 24} (with one broker)", "derived")

@@ -19,10 +19,10 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
-from onceflow.decisions.memory_budget import BUDGET_BYTES_MIN
 from onceflow.engine.clients.client_factories import AdminClientProvider
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.hanging_txn_repair_triggers import HangingTxnRepairer
+from onceflow.engine.clients.memory_warnings import find_budget_shortfall
 from onceflow.engine.clients.producer_cluster import SeparateBrokers, check_producer_cluster
 from onceflow.engine.clients.shared_lookups import SharedLookups
 from onceflow.engine.clients.standby_topic import standby_topic_name
@@ -252,11 +252,12 @@ class KafkaClients(AdminClientProvider):
     def _apply_memory_budget(self) -> None:
         settings = self._context.settings  # A forked worker has loaded them again.
         self.config = replace(self.config, buffers=settings.buffer_sizes)
-        if settings.memory_budget_bytes < BUDGET_BYTES_MIN:
+        if warning := find_budget_shortfall(settings):
             log.warning(
                 LogEvent.MEMORY_BUDGET_LOW,
                 memory_budget_bytes=int(settings.memory_budget_bytes),
-                meaning=f"in a backlog, this worker can need {BUDGET_BYTES_MIN >> 20} MiB",
+                meaning=warning.meaning,
+                action=warning.action,
             )
 
     async def check_single_cluster(self) -> None:

@@ -12,6 +12,7 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.copartition import check_tasks_not_split, find_missing_partitions
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.prepared_txn_recovery import find_owners_that_may_still_write
+from onceflow.engine.clients.memory_warnings import find_shrunk_fetches
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
@@ -173,6 +174,7 @@ class GroupMembership:
             is_large = sum(self._get_partition_counts(topics).values()) > _PARTITIONS_MANY
             # By now, the agents have opened their streams, and the kept behaviours are known.
             is_resized = self._choose_fetch_size(inspects_code=True)
+            self._warn_of_shrunk_fetches(self.clients.admin.broker_count)
             if is_large or is_resized or connected is None:
                 is_seldom = is_large or connected is None
                 if connected is not None:
@@ -211,6 +213,15 @@ class GroupMembership:
                 inspects_code=inspects_code
             )
         return self._has_full_fetches != before
+
+    def _warn_of_shrunk_fetches(self, brokers: int) -> None:
+        warning = find_shrunk_fetches(self.context.settings, brokers)
+        if warning and self.graph.depends_on_arrival_order(inspects_code=False):
+            log.warning(
+                LogEvent.MEMORY_BUDGET_SHRINKS_FETCHES,
+                meaning=warning.meaning,
+                action=warning.action,
+            )
 
     def _start_polling(self, statistics_ms: int) -> PollThread:
         intake, settings, shared = self.intake, self.context.settings, self.clients.config

@@ -55,6 +55,7 @@ from onceflow.operate.check.broker_features import (
 from onceflow.operate.check.compatibility import check_compatibility
 from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
+from onceflow.operate.check.memory_budget import check_memory_budget
 from onceflow.operate.check.partition_growth import check_partition_growth
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
@@ -277,7 +278,7 @@ class _PreflightCheckRunner:
     traces: list[str] = field(default_factory=list[str])
 
     async def run(self) -> CheckReport:
-        cluster_id = None
+        cluster_id, brokers = None, 1
         with closing(KafkaAdmin(self.target.config, self.timeout_s)) as admin:
             try:
                 cluster = await cluster_inspection.examine_cluster(admin)
@@ -287,12 +288,13 @@ class _PreflightCheckRunner:
                     CheckFindingFactory("brokers").skipped("requires a Kafka connection")
                 )
             else:
-                cluster_id = cluster.cluster_id
+                cluster_id, brokers = cluster.cluster_id, max(1, len(cluster.brokers))
                 await self._check_brokers_and_topics(admin, cluster)
         if self.target.runtime is not None:
             self.findings += await asyncio.to_thread(
                 check_schema_compatibility, self.target.runtime
             )
+        self.findings += check_memory_budget(self.target.settings, self.target.runtime, brokers)
         await self._check_local_machine(cluster_id)
         return CheckReport(
             None if self.topology is None else self.topology.app,
