@@ -13,6 +13,7 @@ from typing import Any
 
 from bench.contestants import Job
 from bench.places import CACHE, TESTS, NotRun
+from harness.releases.versions import COMMITS
 
 PACKAGES = ("app/onceflow", "consensus/onceflow_consensus")
 
@@ -42,11 +43,12 @@ class Baseline:
 
 
 def unpack_commit(revision: str, cache: Path = CACHE) -> Baseline:
-    """Unpack the packages of a commit, once. They use the current environment's dependencies.
+    """Unpack the packages of a commit or release, once. They use the installed dependencies.
 
     Raises:
         NotRun: the repository has no such commit.
     """
+    revision = COMMITS.get(revision, revision)
     commit = _git("rev-parse", "--verify", "--short=8", f"{revision}^{{commit}}").decode().strip()
     place = cache / f"commit-{commit}"
     if not place.is_dir():
