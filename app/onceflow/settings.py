@@ -45,7 +45,6 @@ from pydantic import (
 
 from onceflow.decisions.commit.crash_points import CrashAt, crash_at
 from onceflow.decisions.memory_budget import (
-    CLIENT_FETCH_BYTES_MIN,
     DEFAULT_BUDGET_BYTES,
     BufferSizes,
     choose_default_budget,
@@ -223,8 +222,9 @@ class Settings(BaseModel):
 
     gather_ms: Annotated[int, Field(ge=0, le=1_000)] = 100
     """The longest time, in milliseconds, for which records wait to be processed together shortly
-    before a commit. This saves CPU time under a steady load. Use 0 if agents have urgent effects
-    outside of Kafka, such as messages to a WebSocket.
+    before a commit. After a commit that took longer, they can wait for as long, up to 500 ms. This
+    saves CPU time under a steady load. Use 0 if agents have urgent effects outside of Kafka, such
+    as messages to a WebSocket.
     """
 
     commit_records: Annotated[int, Field(ge=1)] = 100_000
@@ -946,8 +946,6 @@ def _parse_kafka_number(name: str, value: object) -> object:
         raise ValueError(f"{name} = {value!r}: must be a number") from None
     if not -_NUMBER_MAX <= number <= _NUMBER_MAX:
         raise ValueError(f"{name} = {value}: must be at most {_NUMBER_MAX}")
-    if name == "fetch.max.bytes" and number < CLIENT_FETCH_BYTES_MIN:
-        raise ValueError(f"{name} = {value}: must be at least {CLIENT_FETCH_BYTES_MIN}")
     if isinstance(value, int):
         return value
     if number.is_integer():

@@ -46,6 +46,7 @@ class KeptBehavior(StrEnum):
     DELAY_PER_PARTITION = "delay_per_partition"
     TOMBSTONES_DEDUPLICATED = "tombstones_deduplicated"
     READY_DURING_OUTPUT_OUTAGE = "ready_during_output_outage"
+    FULL_FETCHES = "full_fetches"
 
 
 class Difference(NamedTuple):
@@ -162,6 +163,9 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.DELAY_PER_PARTITION: Difference(
         "0.1.0", "0.3.0", "the idle timeout of a partition depends only on its own records"
+    ),
+    KeptBehavior.FULL_FETCHES: Difference(
+        "0.1.0", "0.3.0", "fetches follow the memory budget only if memory_budget_bytes is set"
     ),
     KeptBehavior.FAUST_APPS_MERGED: Difference(
         "0.3.0", "0.3.0", "the agents of a plain faust.App are merged if they share a table"

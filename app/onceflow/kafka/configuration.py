@@ -273,6 +273,7 @@ def build_consumer_config(
         brokers: The number of brokers. The consumer fetches from all of them at once.
         hooks: The client's callbacks.
     """
+    _check_fetch_size(config.options)
     settings: Settings = {
         # Brokers respond as soon as a record arrives. Ten fetches a second cost an idle worker with
         # 1,000 partitions 1.3 % of a core; a partition waits this long after a seek.
@@ -301,6 +302,7 @@ def build_consumer_config(
 
 def build_reader_config(config: ClientConfig, *, hooks: ClientHooks = NO_HOOKS) -> Settings:
     """Return the settings of a manually assigned read_committed consumer."""
+    _check_fetch_size(config.options)
     return {
         "fetch.wait.max.ms": 20,
         **_READING,
@@ -313,6 +315,13 @@ def build_reader_config(config: ClientConfig, *, hooks: ClientHooks = NO_HOOKS) 
 
 def _get_number(options: Mapping[str, object], option: str) -> int:
     return int(str(options.get(option) or 0))
+
+
+def _check_fetch_size(options: Mapping[str, object]) -> None:
+    if 0 < (size := _get_number(options, "fetch.max.bytes")) < CLIENT_FETCH_BYTES_MIN:
+        raise ConfigError(
+            f"kafka.fetch.max.bytes = {size}: must be at least {CLIENT_FETCH_BYTES_MIN}"
+        )
 
 
 def size_prefetching(

@@ -145,9 +145,12 @@ def test_a_percentage_is_rejected_as_such():
         configure("80%")
 
 
-def test_too_small_a_fetch_is_rejected_with_the_least_value():
-    with pytest.raises(ConfigError, match=r"fetch\.max\.bytes .* at least 1000000"):
-        configure("1Gi", {"fetch.max.bytes": 999_999})
+def test_too_small_a_fetch_is_rejected_only_for_consumers():
+    _, config = configure("1Gi", {"fetch.max.bytes": 999_999})
+    assert build_producer_config(config, transactional_id=None)["enable.idempotence"]
+    for build in (build_reader_config, lambda each: build_consumer_config(each, "shop")):
+        with pytest.raises(ConfigError, match=r"fetch\.max\.bytes .* at least 1000000"):
+            build(config)
 
 
 @pytest.mark.parametrize(

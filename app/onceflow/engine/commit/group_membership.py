@@ -209,9 +209,7 @@ class GroupMembership:
         """
         before = self._has_full_fetches
         if not self.context.settings.is_explicit("memory_budget_bytes"):
-            self._has_full_fetches = self.graph.depends_on_arrival_order(
-                inspects_code=inspects_code
-            )
+            self._has_full_fetches = self.graph.needs_full_fetches(inspects_code=inspects_code)
         return self._has_full_fetches != before
 
     def _warn_of_shrunk_fetches(self, brokers: int) -> None:

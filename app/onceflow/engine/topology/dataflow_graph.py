@@ -207,6 +207,14 @@ class DataflowGraph:
                 found[name] = topics
         return found
 
+    def needs_full_fetches(self, *, inspects_code: bool) -> bool:
+        """Return whether the default memory budget must not shrink fetches.
+
+        Inspection cannot tell what else relies on the order of an existing application's output.
+        """
+        is_kept = KeptBehavior.FULL_FETCHES in self._context.compatibility.kept
+        return is_kept or self.depends_on_arrival_order(inspects_code=inspects_code)
+
     def depends_on_arrival_order(self, *, inspects_code: bool) -> bool:
         """Return whether results can change if some partitions are read far ahead of others."""
         has_tables = bool(self._state.list_tables())

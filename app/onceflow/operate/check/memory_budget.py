@@ -12,9 +12,9 @@ from onceflow.settings import Settings
 
 
 def needs_full_fetches(runtime: EngineComponents | None) -> bool:
-    """Return whether an application that has not started is known to depend on arrival order."""
+    """Return whether an application that has not started is known to need full fetches."""
     with suppress(OnceflowError):  # `check_program` reports invalid declarations.
-        return runtime is not None and runtime.graph.depends_on_arrival_order(inspects_code=True)
+        return runtime is not None and runtime.graph.needs_full_fetches(inspects_code=True)
     return False
 
 
@@ -22,6 +22,8 @@ def check_memory_budget(
     settings: Settings, runtime: EngineComponents | None, brokers: int
 ) -> list[Finding]:
     warnings = [find_budget_shortfall(settings)]
-    if (shrunk := find_shrunk_fetches(settings, brokers)) and needs_full_fetches(runtime):
-        warnings.append(shrunk)
+    if runtime is not None and (shrunk := find_shrunk_fetches(settings, brokers)):
+        with suppress(OnceflowError):
+            if runtime.graph.depends_on_arrival_order(inspects_code=True):
+                warnings.append(shrunk)
     return [CheckFindingFactory("memory").warning(*each) for each in warnings if each]
