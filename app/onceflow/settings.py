@@ -292,7 +292,7 @@ class Settings(BaseModel):
     """Blue/green upgrade: the id of the application that this version replaces. Until the
     cutover, this version keeps a copy of that application's tables and emits no output. The
     setting is needed only for the first start. On later starts, a worker reads from Kafka
-    whether its version is active or on standby.
+    whether its version is active.
     """
 
     rebuild: tuple[str, ...] = ()

@@ -45,8 +45,8 @@ class BlueGreenWorkerOptions:
         typer.Option(
             "--upgrade-from",
             metavar="ID",
-            help="Blue/green upgrade: start as the standby of the application with this id, and "
-            "carry its tables over. Use 'onceflow upgrade' to cut over.",
+            help="Blue/green upgrade: start as the new version of the application with this id, "
+            "and carry its tables over. Use 'onceflow upgrade' to cut over.",
         ),
     ] = None
     rebuild: Annotated[

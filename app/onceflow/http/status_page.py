@@ -85,7 +85,7 @@ TERM_DEFINITIONS: Final = {
 
 
 _ROLE_HEADLINES: Final[dict[str | None, str]] = {
-    "standby": "Standby: this version prepares its state, and emits no output",
+    "standby": "Not active yet: this version prepares its state, and emits no output",
     "ready": "Ready: this version is about to become active",
     "draining": "Draining: this version finishes its records for the cutover",
     "inactive": "Inactive: this version emits no output, and is kept for a rollback",

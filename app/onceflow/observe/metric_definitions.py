@@ -339,7 +339,7 @@ RESTORE_REMAINING = define_metric(
 )
 COPY_LAG = define_metric(
     "onceflow_upgrade_copy_lag{task,store}",
-    "Changelog offsets of the active version that this standby has yet to copy into a carried "
+    "Changelog offsets of the active version that this version has yet to copy into a carried "
     "table, in a blue/green upgrade.",
 )
 STANDBY_LAG = define_metric(

@@ -333,7 +333,7 @@ def restore_after_a_rescale(shop):
     shop.work()
 
 
-@follows("keeps a copy of the tables", "is not the active version", "would start as a standby")
+@follows("keeps a copy of the tables", "is not the active version", "would start as a new version")
 def restore_across_an_upgrade(shop):
     shop.work()
     command, old = save(shop), shop.worker

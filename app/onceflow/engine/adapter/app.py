@@ -953,7 +953,7 @@ class App(faust.App):
         Check this before an external call that must not be repeated, such as sending an email. The
         value is true:
 
-        - in the standby version of a blue/green upgrade, whose output is suppressed;
+        - in a blue/green upgrade, in the version that is not active, whose output is suppressed;
         - in a copy of the application that was started with `--into`;
         - during `onceflow replay` and `onceflow audit`.
         """

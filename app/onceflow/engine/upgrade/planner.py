@@ -331,8 +331,9 @@ class StandbyPlanner:
         published = find_standby_plan(metadata)
         if published is not None and (changed := find_invalidated_tables(published, plan)):
             raise ConfigError(
-                f"{self._app_id} has been a standby of {role.other} with another choice of carried "
-                f"and computed tables, or of their input, which affects {', '.join(changed)}. "
+                f"{self._app_id} has already run next to {role.other} with another choice of "
+                "carried and computed tables, or of their input, which affects "
+                f"{', '.join(changed)}. "
                 "Their state would be wrong. The active version is not affected. Restore the "
                 "previous code and rebuild= setting, or run 'onceflow reset MODULE:APP --execute' "
                 "for this version and start it again. See 'onceflow docs blue-green'."

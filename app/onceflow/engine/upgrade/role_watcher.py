@@ -87,8 +87,7 @@ _MEANING: Final = {
         "records in flight."
     ),
     UpgradeStage.SHADOW: (
-        "This version is a standby in shadow mode: it copies or computes its state, and emits no "
-        "output."
+        "This version is in shadow mode: it copies or computes its state, and emits no output."
     ),
     UpgradeStage.READY: (
         "This version has reached the cutover offsets, and is about to become active."

@@ -122,8 +122,8 @@ def _iter_unfinished_changes(
     role = plan.state.metadata.get(kinds.ROLE)
     if (predecessor := runtime.context.settings.predecessor) and role is None:
         yield (
-            f"{plan.app_id} would start as a standby of {predecessor}, and replace the restored "
-            "state: remove upgrade_from= or after= from its settings"
+            f"{plan.app_id} would start as a new version of {predecessor}, and replace the "
+            "restored state: remove upgrade_from= or after= from its settings"
         )
     elif family.active != plan.app_id or (role and role.stage is not UpgradeStage.ACTIVE):
         yield (

@@ -234,14 +234,14 @@ def _explain_nothing_to_remove(
     active: str, options: UpgradeFinishOptions, idle: Sequence[str], standbys: Sequence[str]
 ) -> str:
     if options.only and options.only not in idle:
-        return f"{options.only} is not a standby or an inactive version of {active}."
+        return f"{options.only} is neither a new nor an inactive version of {active}."
     if not idle:
         return f"{active} is not part of a blue/green upgrade, so there is no version to remove."
     if options.abandon:
         return f"{options.only or ', '.join(idle)} has been active: remove it without --abandon."
     return (
-        f"{options.only or ', '.join(standbys)} is a standby that has never been active. Cut over "
-        f"to it first, or add --abandon to remove it and keep {active}."
+        f"{options.only or ', '.join(standbys)} is a new version that has never been active. "
+        f"Cut over to it first, or add --abandon to remove it and keep {active}."
     )
 
 

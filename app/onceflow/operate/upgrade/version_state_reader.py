@@ -290,7 +290,7 @@ class VersionPairReader:
             cause = f"a cutover from {active.name} to {other} is in progress"
             advice = "Run the command again when that cutover has ended."
         elif standby.role.stage not in SHADOW_STAGES or standby.role.other != active.name:
-            cause = f"{standby.name} is no longer the standby of {active.name}"
+            cause = f"{standby.name} is no longer waiting to take over from {active.name}"
             advice = "Run 'onceflow upgrade status' to see the current roles."
         elif not other and active.descends_from(standby.name):
             cause = f"the upgrade to {active.name} was finished"
