@@ -70,7 +70,7 @@ KEPT_RATES = {"new": 0.8, "skewed": 0.8, "even": 0.5}
 ORDERS_WORKLOADS = (*STAGES, *MODEL_STAGES, "whole")
 ORDERS_PAIRS = (
     *(("onceflow", peer) for peer in ("baseline", "handwritten", "streams", "bare", "quix")),
-    *(("batch", peer) for peer in ("onceflow", "handwritten", "streams")),
+    *(("batch", peer) for peer in ("onceflow", "former_batch", "handwritten", "streams")),
 )
 
 GOALS = (

@@ -121,6 +121,9 @@ def comparison(plan: Plan, baseline: Baseline | None) -> list[Entrant]:
             entrant(f"{name}-batch", "ours, batch API", onceflow_command("orders_batch")),
             entrant(f"{name}-handwritten", "hand-written loop", _handwritten_command),
         ]
+        if baseline is not None:
+            command = baseline.adapt(onceflow_command("orders_batch"))
+            entrants.append(entrant(f"{name}-former_batch", f"batch, {baseline.title}", command))
         command = functools.partial(streams.command, program="Orders", layout=",".join(stages))
         entrants.append(
             entrant(
