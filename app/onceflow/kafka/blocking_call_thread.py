@@ -83,11 +83,17 @@ class BlockingCallThread:
         """
         return self._thread.is_alive()
 
-    async def run(self, call: Callable[..., T], *args: object, timeout_s: float) -> T:
+    async def run(
+        self,
+        call: Callable[..., T],
+        *args: object,
+        timeout_s: float,
+        has_advanced: Callable[[], bool] | None = None,
+    ) -> T:
         """Run ``call(*args)`` on the thread, and return its result or raise its error.
 
         If the caller is cancelled while the call is still queued, the call never runs. A call that
-        is already running continues.
+        is already running continues. The timeout restarts whenever ``has_advanced`` returns True.
 
         Raises:
             CallTimedOut: The call did not return within ``timeout_s``, or an earlier call on this
@@ -102,7 +108,7 @@ class BlockingCallThread:
             left_s = timeout_s
             while left_s > 0 and not future.done():
                 await asyncio.wait({future}, timeout=min(left_s, _STEP_S))
-                left_s -= _STEP_S
+                left_s = timeout_s if has_advanced and has_advanced() else left_s - _STEP_S
         except asyncio.CancelledError:
             # A call that has not begun is withdrawn: nobody wants it, and later calls would spend
             # their own time waiting for it.

@@ -110,6 +110,28 @@ def batch_flushed_at_shutdown(simulation: Simulation) -> None:
     loader.expect_all_rows(15)
 
 
+def batch_of_many_files_outlasts_timeout(simulation: Simulation) -> None:
+    """The timeout applies to each file, and batches regain their size after a failure."""
+    loader = Loader(simulation, BatchPolicy(3, timeout_s=1))
+    lake = loader.lake
+    lake.table_partitions, lake.row_s = 100, 0.3
+    loader.process(40)
+    loader.expect_all_rows(15)
+    if lake.uploads != 40:
+        simulation.report_problem("lake: repeated uploads", f"{lake.uploads} for 40 files")
+        return
+    loader.process(40)
+    simulation.wait_until(lambda: lake.uploads > 60, 15)
+    lake.is_available = False
+    simulation.sleep(2)
+    lake.is_available = True
+    loader.expect_all_rows(20)
+    loader.process(40)
+    loader.expect_all_rows(15)
+    if lake.commit_sizes[-1:] != [40]:
+        simulation.report_problem("lake: small batches", str(lake.commit_sizes))
+
+
 def bounded_run_inherits_outbox(simulation: Simulation) -> None:
     """A bounded run that finds its input committed still delivers its predecessor's rows."""
     loader = Loader(simulation, BatchPolicy(3600))
@@ -168,6 +190,7 @@ BATCH_SCENARIOS = {
         *(batch_interval_outlasts_restarts, batches_after_outage, batches_with_unknown_outcomes),
         *(
             batch_flushed_at_shutdown,
+            batch_of_many_files_outlasts_timeout,
             bounded_run_inherits_outbox,
             bounded_run_waits_behind_open_transaction,
             progress_read_outlasts_slow_write,

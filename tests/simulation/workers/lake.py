@@ -7,6 +7,7 @@ commit can take effect after its client was told of a failure, or of a conflict.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from onceflow.errors import ParticipantUnavailable
 from onceflow.simulation.sinks import SimulatedDatabase, _DatabaseRequest
@@ -21,6 +22,7 @@ class SimulatedLake(SimulatedDatabase):
         super().__init__(scheduler, "outbox")
         self.policy, self.mishap_share = policy, mishap_share
         self.snapshot_id = 0
+        self.table_partitions, self.uploads = 2, 0
         self.commit_sizes: list[int] = []
 
     def sink(self, delivery: str = "outbox", name: str | None = None) -> LakeSink:
@@ -72,8 +74,16 @@ class LakeVersion:
     properties: dict[str, str]
     is_empty: bool
 
-    def upload(self, messages) -> list:
+    def upload(self, messages, steps) -> list:
         rows = self.lake.decode_and_check_rows(messages, None)
+        size = len(rows) // self.lake.table_partitions + 1
+        uploads = [
+            partial(self._upload_file, rows[n : n + size]) for n in range(0, len(rows), size)
+        ]
+        return [row for file in steps.run_concurrently(uploads, threads=2) for row in file]
+
+    def _upload_file(self, rows: list) -> list:
+        self.lake.uploads += 1
         timeout_s = self.lake.policy.timeout_s
         return self.lake.call(_DatabaseRequest(lambda: rows, rows=len(rows), timeout_s=timeout_s))
 

@@ -661,7 +661,7 @@ class OutboxSinkWriter(OutboxState):
                 self._sizer.record_failure(size_bytes, messages, env.monotonic() - started_s)
             raise
         took_s = env.monotonic() - started_s
-        self._sizer.record_success(size_bytes, took_s)
+        self._sizer.record_success(size_bytes, self.steps.longest_s if self.steps else took_s)
         self._record_advance()
         for run in runs:
             self.progress[run.number] = Progress(run.topic_id, run.next_offset)

@@ -17,6 +17,7 @@ from onceflow.limits import (
     PREPARE_S_MAX,
 )
 from onceflow.sinks.outbox import BatchPolicy, OutboxSink
+from onceflow.sinks.write_steps import SteppedSink
 
 T = TypeVar("T")
 
@@ -35,7 +36,8 @@ class OutboxState:
             Unlike ``progress``, this offset also advances over Kafka's control records.
         pending_ms: the timestamp of the oldest message that was read but is not yet written.
         failing_since_s: the monotonic time at which the database began to fail.
-        advanced_s: the monotonic time at which the writer last delivered rows or had none.
+        advanced_s: the monotonic time at which the writer last advanced or had no rows.
+        steps: measures the writes of a sink whose timeout applies to each step.
         expired: the offsets before which messages may be deleted. The database has just confirmed
             that it has their rows.
         thread: the thread that runs all calls to the sink, except ``encode``.
@@ -63,6 +65,8 @@ class OutboxState:
         self.expired: dict[int, int] = {}
         self.thread = BlockingCallThread(f"onceflow-{sink.name}")
         self._thread_lock = asyncio.Lock()
+        self.steps = sink.write_steps if isinstance(sink, SteppedSink) else None
+        self._seen_steps = 0
 
     async def run_on_thread(
         self, operation: Callable[..., T], *arguments: object, timeout_s: float
@@ -73,7 +77,18 @@ class OutboxState:
         much longer than that read.
         """
         async with self._thread_lock:
-            return await self.thread.run(operation, *arguments, timeout_s=timeout_s)
+            return await self.thread.run(
+                operation, *arguments, timeout_s=timeout_s, has_advanced=self._record_steps
+            )
+
+    def _record_steps(self) -> bool:
+        """Return whether the sink has completed a step of a write since the last call."""
+        if self.steps is None or self.steps.completed == self._seen_steps:
+            return False
+        self._seen_steps = self.steps.completed
+        if self.failing_since_s is None:  # Uploads for commits that keep failing are a stall.
+            self.advanced_s = env.monotonic()
+        return True
 
     async def call_sink(
         self, operation: Callable[..., T], *arguments: object, timeout_s: float | None = None

@@ -235,10 +235,30 @@ async def _check_sink_opens(sink: Any, label: str, scope: Scope, timeout_s: floa
         )
     except OnceflowError as error:
         return report.from_error(error)
-    await asyncio.to_thread(sink.close)
+    finding = report.ok(f"{label}: opened and closed successfully")
     if isinstance(sink, Iceberg):
-        return report.ok(f"{label}: the catalog responds, and the table is writable")
-    return report.ok(f"{label}: opened and closed successfully")
+        finding = await asyncio.to_thread(check_iceberg_table, sink, label)
+    await asyncio.to_thread(sink.close)
+    return finding
+
+
+def check_iceberg_table(sink: Iceberg, label: str) -> Finding:
+    """Check the retention and the last update of an open sink's table, with blocking I/O."""
+    report = CheckFindingFactory("sinks", sink.name)
+    opened = f"{label}: the catalog responds, and the table is writable"
+    try:
+        warnings = sink.find_table_warnings()
+    except OnceflowError as error:
+        return report.warning(
+            f"{opened}, but its retention could not be read: {error}", "Run the check again."
+        )
+    if not warnings:
+        return report.ok(opened)
+    return report.warning(
+        f"{opened}, but {'; '.join(each.problem for each in warnings)}",
+        " ".join(each.advice for each in warnings)
+        + " See 'onceflow docs sinks-iceberg#table-maintenance'.",
+    )
 
 
 def report_skipped_sinks(sinks: Iterable[SinkNode], why: str) -> Iterator[Finding]:

@@ -7,6 +7,7 @@ without comparing offsets, and after a conflict they delete files that the table
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,17 +29,27 @@ from pyiceberg.table.update import (
     TableUpdate,
 )
 from pyiceberg.types import DoubleType, FixedType, StructType
+from pyiceberg.utils.concurrent import ExecutorFactory
 
 from onceflow.columns.exact_tables import SchemaFitter
-from onceflow.environment import random_uuid
+from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError
 from onceflow.gil_switch_interval import short_switch_interval
-from onceflow.sinks.iceberg.data_files import create_fitter, write_data_files
+from onceflow.sinks.iceberg.commits import get_last_update_ms, install_commit_hooks, send_commit
+from onceflow.sinks.iceberg.data_files import create_fitter, plan_uploads
 from onceflow.sinks.iceberg.local_files import SyncedFileIO
+from onceflow.sinks.iceberg.protocol import TableWarning
 from onceflow.sinks.outbox import ProgressMoved
+from onceflow.sinks.write_steps import WriteSteps
 
 _FORMAT_VERSION: Final = 2
 _MAIN: Final = "main"
+
+_UPLOAD_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
+"""The default of pyiceberg's ``max-workers``. Its pool is avoided: hung uploads would fill it."""
+
+_CLOCK_SKEW_S_MAX: Final = 60
+"""How far Iceberg Java lets the history of a table go back."""
 
 _DENIALS: Final = (
     exceptions.ForbiddenError,
@@ -68,6 +79,7 @@ def is_misconfiguration(error: BaseException) -> bool:
 def connect(properties: Mapping[str, Any], timeout_s: float) -> Catalog:
     """Return the catalog with these properties, of which ``name`` selects a configured one."""
     catalog: Any = load_catalog(**properties)
+    install_commit_hooks(catalog)
     if isinstance(catalog, RestCatalog):
         catalog.properties.setdefault("snapshot-loading-mode", "refs")
         session: Any = vars(catalog)["_session"]
@@ -162,8 +174,26 @@ class LoadedTable:
     def create_fitter(self) -> SchemaFitter:
         return create_fitter(self.table.schema())
 
-    def upload(self, messages: Sequence[bytes]) -> list[DataFile]:
-        return self.call(partial(write_data_files, self.table, messages))
+    def find_warnings(self) -> list[TableWarning]:
+        found: list[TableWarning] = []
+        branch, age = self.table.metadata.refs.get(_MAIN), TableProperties.MAX_SNAPSHOT_AGE_MS
+        if age not in self.properties and not (branch and branch.max_snapshot_age_ms):
+            problem = "it has no snapshot retention, and every snapshot slows down later commits"
+            advice = f"Set the table property {age}, and expire snapshots regularly."
+            found.append(TableWarning(problem, advice))
+        cleanup = TableProperties.METADATA_DELETE_AFTER_COMMIT_ENABLED
+        if cleanup not in self.properties:
+            problem = "it keeps the metadata file of every commit"
+            found.append(TableWarning(problem, f"Set the table property {cleanup} to true."))
+        if (ahead_s := get_last_update_ms(self.table) / 1000 - env.time()) > _CLOCK_SKEW_S_MAX:
+            problem = f"its last update is {ahead_s:.0f} s ahead of this host's clock"
+            found.append(TableWarning(problem, "Synchronize the clocks of the table's writers."))
+        return found
+
+    def upload(self, messages: Sequence[bytes], steps: WriteSteps) -> list[DataFile]:
+        uploads = steps.run(partial(self.call, partial(plan_uploads, self.table, messages)))
+        threads = ExecutorFactory.max_workers() or _UPLOAD_THREADS
+        return steps.run_concurrently([partial(self.call, each) for each in uploads], threads)
 
     def try_commit(self, files: Sequence[DataFile], properties: Mapping[str, str | None]) -> bool:
         if any(each.spec_id != self.table.metadata.default_spec_id for each in files):
@@ -184,7 +214,7 @@ class LoadedTable:
         )
         transaction = view.transaction()
         changed = {key: value for key, value in properties.items() if value is not None}
-        with transaction._append_snapshot_producer(changed) as append:  # noqa: SLF001
+        with transaction._append_snapshot_producer({}) as append:  # noqa: SLF001
             for file in files:
                 append.append_data_file(file)
         if changed:
@@ -202,19 +232,11 @@ class LoadedTable:
         return update.model_copy(update={name: getattr(branch, name) for name in names})
 
     def _send(self, updates: Sequence[TableUpdate]) -> bool:
-        table, metadata = self.table, self.table.metadata
-        conditions = (
-            AssertTableUUID(uuid=metadata.table_uuid),
-            AssertRefSnapshotId.model_validate(
-                {"ref": _MAIN, "snapshot-id": metadata.current_snapshot_id}
-            ),
+        is_unchanged = AssertRefSnapshotId.model_validate(
+            {"ref": _MAIN, "snapshot-id": self.table.metadata.current_snapshot_id}
         )
-        catalog: Any = table.catalog
-        try:
-            committed = catalog.commit_table(table, conditions, tuple(updates)).metadata
-        except exceptions.CommitFailedException:
+        committed = send_commit(self.table, [is_unchanged], updates)
+        if committed is None:
             return False
-        # Only if the table asks for it, with write.metadata.delete-after-commit.enabled.
-        catalog._delete_old_metadata(table.io, metadata, committed)  # noqa: SLF001
         self.on_committed(len(committed.snapshots))
         return True

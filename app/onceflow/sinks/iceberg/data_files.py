@@ -11,8 +11,9 @@ those whose partition value is NaN.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from pyiceberg.io import pyarrow as pyiceberg_arrow
@@ -21,8 +22,16 @@ from pyiceberg.schema import Schema, index_by_id
 from pyiceberg.table import Table
 from pyiceberg.transforms import TimeTransform, TruncateTransform
 from pyiceberg.typedef import Record
-from pyiceberg.types import DecimalType, IcebergType, IntegerType, LongType, StructType
-from pyiceberg.utils.concurrent import ExecutorFactory
+from pyiceberg.types import (
+    DecimalType,
+    IcebergType,
+    IntegerType,
+    ListType,
+    LongType,
+    MapType,
+    NestedField,
+    StructType,
+)
 
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa, pc
@@ -81,20 +90,14 @@ class _PartitionDirectory(NamedTuple):
         return "/".join(re.sub(r"%.?$", "", each) for each in names)  # A URI has no half escapes.
 
 
-def write_data_files(table: Table, messages: Sequence[bytes]) -> list[DataFile]:
-    """Upload one file per partition of the table, under names that are never used again."""
-    executor = ExecutorFactory.get_or_create()
-    uploads = [
-        executor.submit(_write_file, table, each.schema, partition, rows)
+def plan_uploads(table: Table, messages: Sequence[bytes]) -> list[Callable[[], DataFile]]:
+    """Return a function per table partition. Each call uploads its rows under a new name."""
+    return [
+        partial(_write_file, table, each.schema, partition, rows)
         for each in _collect_rows(table, messages)
         for partition, rows in _split_by_partition(table, each.schema, each.take_table())
         if len(rows)
     ]
-    try:
-        return [each.result() for each in uploads]
-    finally:
-        for each in uploads:
-            each.cancel()
 
 
 def _collect_rows(table: Table, messages: Sequence[bytes]) -> list[_RowCollector]:
@@ -199,6 +202,26 @@ def _drop_wrong_bounds(bounds: dict[int, Any], schema: Schema, rows: ArrowTable)
             del bounds[field.field_id]
 
 
+def _count_nans(
+    fields: Sequence[NestedField], columns: Sequence[ArrowArray]
+) -> Iterator[tuple[int, int]]:
+    """Yield the id and the number of NaNs of each floating-point field, at any depth.
+
+    Bounds exclude NaN. Without a count, Iceberg Java assumes that all values are within them.
+    """
+    for field, column in zip(fields, columns, strict=True):
+        kind = field.field_type
+        if isinstance(kind, StructType):
+            yield from _count_nans(kind.fields, column.flatten())
+        elif isinstance(kind, ListType):
+            yield from _count_nans([kind.element_field], [pc.list_flatten(column)])
+        elif isinstance(kind, MapType):
+            pairs = pc.list_flatten(column.cast(pa.list_(column.type.field(0))))
+            yield from _count_nans([kind.key_field, kind.value_field], pairs.flatten())
+        elif pa.types.is_floating(column.type):
+            yield field.field_id, pc.sum(pc.is_nan(column), min_count=0).as_py()
+
+
 def _write_file(table: Table, schema: Schema, partition: Record, rows: ArrowTable) -> DataFile:
     path = table.spec().partition_to_path(partition, table.schema())
     directory: Any = _PartitionDirectory(path) if path else None
@@ -207,6 +230,9 @@ def _write_file(table: Table, schema: Schema, partition: Record, rows: ArrowTabl
     with _arrow.ParquetFormatWriter(output, schema, table.properties) as writer:
         writer.write(rows.cast(_arrow.schema_to_pyarrow(schema)))
     _drop_wrong_bounds(writer.result().column_aggregates, schema, rows)
+    for field_id, count in _count_nans(schema.fields, rows.columns):
+        if field_id in writer.result().value_counts:  # The table may have disabled its metrics.
+            writer.result().nan_value_counts[field_id] = count
     file = DataFile.from_args(
         content=DataFileContent.DATA,
         file_path=location,

@@ -18,7 +18,8 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.environment import env
@@ -31,10 +32,18 @@ from onceflow.sinks.outbox import (
     ProgressMoved,
     RefusedMessage,
 )
+from onceflow.sinks.write_steps import SteppedSink, WriteSteps
 
 _PROPERTY: Final = re.compile(r"onceflow\.(\w+)\.(\w+)\.(-?\d+)", re.ASCII)
 _BACKOFF_S: Final = 0.05
 _BACKOFF_S_MAX: Final = 2.0
+
+
+class TableWarning(NamedTuple):
+    """A problem of a table that does not prevent commits."""
+
+    problem: str
+    advice: str
 
 
 class TableVersion(Protocol):
@@ -46,7 +55,9 @@ class TableVersion(Protocol):
     @property
     def is_empty(self) -> bool: ...
 
-    def upload(self, messages: Sequence[bytes]) -> Sequence[Any]:
+    def find_warnings(self) -> Sequence[TableWarning]: ...
+
+    def upload(self, messages: Sequence[bytes], steps: WriteSteps) -> Sequence[Any]:
         """Write outbox messages to new data files, or raise `RowsRefused` for one of them."""
         ...
 
@@ -73,7 +84,7 @@ def parse_progress(properties: Mapping[str, str]) -> dict[tuple[str, str], dict[
                 raise DataAtRisk(
                     f"The Iceberg table property {key} is {value!r} instead of TOPIC_ID:OFFSET, so "
                     "it is unknown which rows the table has. No more rows will be written. Restore "
-                    "the value from the summary of the last snapshot that has it."
+                    "the value from the table's last metadata file in which it is valid."
                 )
             found.setdefault((match[1], match[2]), {})[int(match[3])] = Progress(
                 topic_id, int(offset)
@@ -81,7 +92,7 @@ def parse_progress(properties: Mapping[str, str]) -> dict[tuple[str, str], dict[
     return found
 
 
-class SnapshotSink(OutboxSink):
+class SnapshotSink(OutboxSink, SteppedSink):
     """An outbox sink whose transactions are the snapshots of a table."""
 
     on_error = OnRefused.STOP
@@ -113,7 +124,7 @@ class SnapshotSink(OutboxSink):
         until_s, backoff_s = env.monotonic() + self._timeout_s / 4, _BACKOFF_S
         while env.monotonic() < until_s:
             table = self._load_and_compare(changes)
-            if table.try_commit(files, properties):
+            if self.write_steps.run(partial(table.try_commit, files, properties)):
                 return
             env.sleep(env.uniform(0, backoff_s))
             backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)
@@ -128,11 +139,16 @@ class SnapshotSink(OutboxSink):
     def read_all_progress(self) -> Mapping[tuple[str, str], Mapping[int, Progress]]:
         return parse_progress(self._load_table().properties)
 
+    def find_table_warnings(self) -> Sequence[TableWarning]:
+        """Return what ``onceflow check`` reports about the table of the open sink."""
+        return self._load_table().find_warnings()
+
     def is_target_empty(self) -> bool:
         return self._load_table().is_empty
 
     def write(self, runs: Sequence[OutboxRun]) -> None:
         self._staged = None
+        self.write_steps.begin_write()
         changes = {
             run.number: (
                 None if run.expected is None else Progress(run.topic_id, run.expected),
@@ -141,7 +157,8 @@ class SnapshotSink(OutboxSink):
             for run in runs
         }
         table = self._load_and_compare(changes)
-        self._staged = table.upload([each for run in runs for each in run.messages]), changes
+        messages = [each for run in runs for each in run.messages]
+        self._staged = table.upload(messages, self.write_steps), changes
 
     def commit(self) -> None:
         staged, self._staged = self._staged, None

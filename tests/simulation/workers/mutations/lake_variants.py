@@ -16,6 +16,12 @@ MUTATIONS = (
         scenario="batches_with_unknown_outcomes",
     ),
     Mutation(
+        "timeout-covers-all-files",
+        "A write counts as stuck although it keeps uploading files.",
+        Edit("engine.delivery.outbox_delivery_state", "=self._record_steps", "=None"),
+        scenario="batch_of_many_files_outlasts_timeout",
+    ),
+    Mutation(
         "interval-counts-from-poll",
         "Each new owner waits for a whole batch interval, so rebalances postpone the delivery.",
         Edit("decisions.outbox_buffer", "min(timestamp_ms, wall_ms)", "wall_ms"),
