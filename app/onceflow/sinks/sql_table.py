@@ -52,6 +52,10 @@ _SET_ASIDE_BYTES_MAX: Final = 64 * 1024
 """The size limit for a row's fields without a column, which must not make its message too large."""
 
 
+class RefreshNeededError(SerializationError):
+    """A value may fit after the next `SqlTableSink.refresh_columns`, so its record has to wait."""
+
+
 class SqlTableSink(RowConvertingSink, ABC):
     """A sink that checks yielded rows against a description of its table."""
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -30,8 +29,8 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import HIDDEN, is_secret_name, redact_text
 from onceflow.output_name_suffix import add_name_suffix
-from onceflow.public_names import get_public_name
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
+from onceflow.sinks.iceberg.connection import CallFailedError, CatalogConnection
 from onceflow.sinks.iceberg.messages import decode_message, encode_messages
 from onceflow.sinks.iceberg.protocol import SnapshotSink
 from onceflow.sinks.outbox import BatchPolicy
@@ -54,6 +53,13 @@ SNAPSHOTS_MANY = 2_000
 _SECRET_PROPERTY: Final = re.compile(r"key|connection-string|^header\.", re.IGNORECASE)
 _URL_PASSWORD: Final = re.compile(r"://[^:/]*:(.*)@")
 _SECRET_CHARS_MIN: Final = 5
+
+
+class _Connections(NamedTuple):
+    """The sink's thread uses ``delivery``, while `Iceberg.refresh_columns` runs beside it."""
+
+    delivery: CatalogConnection
+    refresh: CatalogConnection
 
 
 class Iceberg(SnapshotSink, SqlTableSink):
@@ -103,9 +109,10 @@ class Iceberg(SnapshotSink, SqlTableSink):
         self.batch_policy = BatchPolicy(_to_seconds(commit_interval), batch_bytes, self._timeout_s)
         self._properties = dict(catalog) if isinstance(catalog, Mapping) else {"name": catalog}
         self._secrets = {*_find_secrets(self._properties)}
-        self._catalog: Catalog | None = None
+        self._connections: _Connections | None = None
         self._schema: tuple[int, SchemaFitter] | None = None
         self._schema_read_s = float("-inf")
+        self._schema_lock: AbstractContextManager[object] = nullcontext()
         self._identity = ""
         self._has_warned = False
 
@@ -115,15 +122,16 @@ class Iceberg(SnapshotSink, SqlTableSink):
         preload_arrow()
         self.close()
         self._scope, self._identity, self._schema = scope.scope, "", None
+        create = partial(CatalogConnection, self._connect, self._redact, self.name, self._timeout_s)
+        self._connections, self._schema_lock = _Connections(create(), create()), env.lock()
         step = "connect to the catalog of"
         try:
-            connect = partial(catalog.connect, self._properties, self._timeout_s)
-            self._catalog = self._call(connect, SINK_OPEN_S_MAX)
+            self._connections.delivery.call_catalog(lambda _: None, SINK_OPEN_S_MAX)
             step = "load"
             table = self._load_table(SINK_OPEN_S_MAX).table
             step = "write to"
             self._call(partial(catalog.check_write_access, table), SINK_OPEN_S_MAX)
-        except _CallFailedError as failure:
+        except CallFailedError as failure:
             self.close()
             kind = ConfigError if catalog.is_misconfiguration(failure.original) else Unreachable
             raise kind(
@@ -149,7 +157,7 @@ class Iceberg(SnapshotSink, SqlTableSink):
 
     def refresh_columns(self) -> None:
         try:
-            self._load_table(FINISH_S_MAX)
+            self._load_table(max(self._timeout_s, FINISH_S_MAX), self._require_open().refresh)
         except (ConfigError, DataAtRisk) as error:
             # The record is not at fault. The outbox writer meets the same error, and stops.
             raise ParticipantUnavailable(str(error)) from error
@@ -163,20 +171,33 @@ class Iceberg(SnapshotSink, SqlTableSink):
 
     def close(self) -> None:
         super().close()
-        catalog, self._catalog = self._catalog, None
-        if catalog is not None:
-            with suppress(ParticipantUnavailable):
-                self._call(catalog.close)
+        connections, self._connections = self._connections, None
+        for each in connections or ():
+            each.close()
 
-    def _load_table(self, timeout_s: float | None = None) -> LoadedTable:
+    def _get_columns_version(self) -> object:
+        return self._schema and self._schema[0]
+
+    def _require_open(self) -> _Connections:
+        if (connections := self._connections) is None:
+            raise build_sink_not_open_error("Iceberg sink")
+        return connections
+
+    def _connect(self) -> Catalog:
+        from onceflow.sinks.iceberg.catalog import connect  # noqa: PLC0415
+
+        catalog = connect(self._properties, self._timeout_s)
+        self._secrets = self._secrets | {*_find_secrets(catalog.properties)}
+        return catalog
+
+    def _load_table(
+        self, timeout_s: float | None = None, connection: CatalogConnection | None = None
+    ) -> LoadedTable:
         from onceflow.sinks.iceberg.catalog import LoadedTable, load_table  # noqa: PLC0415
 
-        catalog, started_s = self._catalog, env.monotonic()
-        if catalog is None:
-            raise build_sink_not_open_error("Iceberg sink")
-        self._secrets = self._secrets | {*_find_secrets(catalog.properties)}
-        table = self._call(
-            partial(load_table, catalog, self.label), timeout_s or self._timeout_s / 4
+        connection, started_s = connection or self._require_open().delivery, env.monotonic()
+        table = connection.call_catalog(
+            lambda catalog: load_table(catalog, self.label), timeout_s or self._timeout_s / 4
         )
         if self._identity and self._identity != str(table.metadata.table_uuid):
             raise DataAtRisk(
@@ -184,14 +205,15 @@ class Iceberg(SnapshotSink, SqlTableSink):
                 "rows will be written. See 'onceflow docs disaster-recovery'."
             )
         loaded, schema_id = (
-            LoadedTable(table, self._call, self._check_snapshots),
+            LoadedTable(table, connection.call, self._check_snapshots),
             table.schema().schema_id,
         )
         schema = self._schema
         if schema is None or schema[0] != schema_id:
             schema = schema_id, loaded.create_fitter()
-        if started_s >= self._schema_read_s:  # Another thread may have read a newer one.
-            self._schema, self._schema_read_s = schema, started_s
+        with self._schema_lock:
+            if started_s >= self._schema_read_s:  # Another thread may have read a newer one.
+                self._schema, self._schema_read_s = schema, started_s
         return loaded
 
     def _check_snapshots(self, count: int) -> None:
@@ -206,40 +228,12 @@ class Iceberg(SnapshotSink, SqlTableSink):
         self._has_warned = count > SNAPSHOTS_MANY
 
     def _call(self, function: Callable[[], T], timeout_s: float | None = None) -> T:
-        """Run a function of pyiceberg, and raise `ParticipantUnavailable` if it fails or hangs.
+        return self._require_open().delivery.call(function, timeout_s)
 
-        Not every client behind pyiceberg has a timeout, so the function gets a thread that can be
-        abandoned. The protocol allows for a commit that takes effect later.
-        """
-        timeout_s, outcome = timeout_s or self._timeout_s, Future[T]()
-
-        def run() -> None:
-            try:
-                outcome.set_result(function())
-            except Exception as error:  # noqa: BLE001 - raised by the caller
-                # The frames would keep a whole batch in memory until a garbage collection.
-                outcome.set_exception(error.with_traceback(None))
-
-        env.start_thread(run, f"onceflow-{self.name}-call").join(timeout_s)
-        error = (
-            outcome.exception()
-            if outcome.done()
-            else TimeoutError(f"no response in {timeout_s:g} s")
-        )
-        if error is None or isinstance(error, OnceflowError):
-            return outcome.result()
-        text = f"{get_public_name(type(error))}: {error}"
+    def _redact(self, text: str) -> str:
         for secret in sorted(self._secrets, key=len, reverse=True):
             text = text.replace(secret, HIDDEN)
-        raise _CallFailedError(redact_text(text), error)
-
-
-class _CallFailedError(ParticipantUnavailable):
-    """An error of pyiceberg. It is not chained, because a traceback would show its secrets."""
-
-    def __init__(self, message: str, original: BaseException) -> None:
-        super().__init__(message)
-        self.original = original
+        return redact_text(text)
 
 
 def _check_names(table: object, catalog: object) -> None:
