@@ -137,7 +137,11 @@ def measure_throughput(job, form, count, bound_s):
     """Run a worker and the plain loop at the same time, each with its own table."""
     expected, places = _fill_input(job, count), [job.directory / "ours", job.directory / "plain"]
     tables = [*map(create_table, places)]
-    command = [sys.executable, str(PEERS / "bare_iceberg_program.py"), form]
+    command = [
+        sys.executable,
+        str(PEERS / "bare_iceberg_program.py"),
+        form if form == "arrow" else "dicts",
+    ]
     command += [job.bootstrap, job.source, f"{job.group}-plain", str(count)]
     with (
         _create_worker(job, places[0], form, INTERVAL_S, "--until-end") as worker,
@@ -145,13 +149,14 @@ def measure_throughput(job, form, count, bound_s):
         ThreadPoolExecutor() as pool,
     ):
         ours, plain = pool.map(lambda each: _watch(each, count, bound_s), [worker, loop])
+    valid = expected.filter([n % 500 >= 5 for n in range(count)]) if form == "misfits" else expected
     total_s, plain_total_s = (each["cpu_s"] + each["start_cpu_s"] for each in (ours, plain))
     return {
         **ours,
         **{f"plain_{name}": value for name, value in plain.items()},
         "plain_ratio": round(plain["cpu_s"] / ours["cpu_s"], 3),
         "plain_ratio_with_start": round(plain_total_s / total_s, 3),
-        "verified": all(has_exactly(each, expected) for each in tables),
+        "verified": all(map(has_exactly, tables, [valid, expected])),
         "snapshots": [len(each.snapshots()) for each in tables],
     }
 
@@ -239,6 +244,7 @@ def list_turns(size):
     return [
         ("iceberg-arrow", "ours, Arrow batches into Iceberg", measure_throughput, arrow),
         ("iceberg-dicts", "ours, one dict per row", measure_throughput, dicts),
+        ("iceberg-misfits", "ours, 1% bad rows", measure_throughput, ("misfits", *dicts[1:])),
         ("iceberg-pause-commits", f"{history}, commits every 3 s", measure_pauses, (3, size)),
         ("iceberg-pause-baseline", f"{history}, no commits", measure_pauses, (3600, size)),
     ]

@@ -112,6 +112,9 @@ GOALS = (
     *(Goal("savepoint", f"{step}_rss_mb", 10**9 >> 20, at_most=True) for step in SAVEPOINT_STEPS),
     Goal("iceberg-arrow", "plain_ratio", 0.5),
     Goal("iceberg-arrow", "peak_rss_mb", 10**9 >> 20, at_most=True),
+    Goal("iceberg-dicts", "plain_ratio", 0.2),
+    Goal("iceberg-misfits", "per_cpu_s", 0.5, "iceberg-dicts"),
+    Goal("iceberg-misfits", "per_wall_s", 0.5, "iceberg-dicts"),
     Goal("iceberg-pause-commits", "output_pause_s", 0.5, at_most=True),
 )
 

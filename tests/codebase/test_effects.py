@@ -19,6 +19,7 @@ NOT_FOR_A_RECORD = {
     "PendingSend.produce": "likewise",
     "DeadLetterWriter._send_dead_letter": "through OutputRecordSender.produce",
     "MisroutedRecordHandler.forward_record": "through OutputRecordSender.produce",
+    "OutboxMessageMerger._try_produce": "through OutputRecordSender.produce",
     "_DeliveryReportingProducer.produce": "a wrapper of the producer",
     "_DeliveryReportingProducer.produce_many": "likewise",
     "RecordUndoLog.save_before_write": "called by admit_send_or_write",

@@ -117,11 +117,12 @@ def test_a_row_that_does_not_fit_the_cached_schema_waits_during_an_outage(shop, 
 
 
 @pytest.mark.long
-def test_an_operator_discards_a_message_that_blocks_the_outbox(shop):
+def test_an_operator_discards_a_row_that_blocks_the_outbox_and_keeps_its_neighbours(shop):
     shop.add_note_column()
-    shop.send_rows({"id": 1}, {"id": 2, "note": "kept"})
+    kept = [{"id": n, "note": "kept"} for n in (0, 2)]
+    shop.send_rows(kept[0], {"id": 1}, kept[1])
     worker = shop.program.start("one", INTERVAL_S="3600", ONCEFLOW_ON_STOP="leave")
-    shop.program.wait_values(f"{shop.app_id}-lake-outbox", 2)
+    shop.program.wait_values(f"{shop.app_id}-lake-outbox", 1)
     until(lambda: shop.table.refresh().current_snapshot())
     with shop.table.update_schema(allow_incompatible_changes=True) as update:
         update.update_column("note", required=True)
@@ -131,12 +132,14 @@ def test_an_operator_discards_a_message_that_blocks_the_outbox(shop):
     assert worker.wait() == 1, worker.tail()
     offset = re.search(r"note.* is required.*-outbox\[0\] at offset (\d+)", worker.log())[1]
     _, shown, _ = shop.run("outbox", "read", "APP", "--partition", "0", "--offset", offset)
-    assert '[{"id":1}]' in shown
+    assert '{"id":1}' in shown
     group = shop.app_id  # The failed worker remains a member until its session times out.
     until(lambda: not shop.admin.describe_consumer_groups([group])[group].result().members)
-    code, _, err = shop.run("outbox", "resume", "APP", f"--offset=0={int(offset) + 1}", "--execute")
-    assert code == 0, err
-    assert shop.wait_for_rows(shop.program.start("one"), 1) == [{"id": 2, "note": "kept"}]
+    for options, printed in [((), 1), (["--execute"], 1), (["--execute"], 0)]:
+        code, out, err = shop.run("outbox", "resume", "APP", "--discard-rejected=0", *options)
+        assert (code, out.count('[{"id":1}]'), "kept" in out) == (0, printed, False), err
+    shop.send_rows(last := {"id": 3, "note": "later"})
+    assert shop.wait_for_rows(shop.program.start("one"), 3) == [*kept, last]
 
 
 def test_check_verifies_the_catalog_the_table_and_write_access(shop, tmp_path):

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final
+from datetime import datetime
+from typing import Annotated, Any, Final
+
+import msgspec
 
 from onceflow.columns.exact_values import RowReader, create_converter, create_row_converter
 from onceflow.columns.lazy_pyarrow import (
@@ -43,6 +46,21 @@ class SchemaFitter:
         self._plain = pa.schema([*map(_to_plain_field, schema)])
         self._plain_fields = [*self._plain]
         self._safe_types = {each.name: _list_safe_types(each.type) for each in schema}
+        self._unpacked_type = _define_unpacked_rows(schema)
+        self._repacked = [each.name for each in schema if _get_unpacked_type(each.type) is Any]
+
+    def restore_rows(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return what `fit_row` would for rows from msgpack, but faster if they were fitted before.
+
+        Only the columns whose type msgpack lacks are converted again.
+        """
+        try:
+            msgspec.convert(rows, self._unpacked_type, builtin_types=(datetime,))
+        except msgspec.ValidationError:
+            return [*map(self.fit_row, rows)]
+        if not (names := self._repacked):
+            return rows
+        return [row | {n: self._converters[n](row[n]) for n in names if n in row} for row in rows]
 
     def build_table(self, rows: Sequence[dict[str, Any]]) -> ArrowTable:
         """Return the results of `fit_row` as a table."""
@@ -83,6 +101,37 @@ class SchemaFitter:
             raise SerializationError(
                 f"column {plain.name!r} cannot be converted: {error}"
             ) from error
+
+
+def _get_unpacked_type(kind: ArrowType) -> Any:
+    """Return the type of the msgpack values that fit a column as they are; else `Any`."""
+    if pa.types.is_signed_integer(kind):
+        limit = 1 << kind.bit_width - 1
+        return Annotated[int, msgspec.Meta(ge=-limit, le=limit - 1)]
+    found: list[tuple[ArrowType, Any]] = [
+        (pa.bool_(), bool),
+        (pa.large_string(), str),
+        # With `float` alone, msgspec would accept integers that it has to round.
+        (pa.float64(), float | Annotated[int, msgspec.Meta(ge=0, le=0)]),
+        (pa.timestamp("us", "UTC"), datetime),
+    ]
+    return next((unpacked for each, unpacked in found if each == kind), Any)
+
+
+def _define_unpacked_rows(schema: ArrowSchema) -> Any:
+    """Return the type with which msgspec checks the columns of a list of rows."""
+    names = {f"f{index}": each.name for index, each in enumerate(schema)}
+    fields = [
+        (name, _get_unpacked_type(each.type), None if each.nullable else msgspec.NODEFAULT)
+        for name, each in zip(names, schema, strict=True)
+    ]
+    try:
+        row = msgspec.defstruct(
+            "Row", fields, rename=names, kw_only=True, forbid_unknown_fields=True
+        )
+    except ValueError:  # msgspec allows no quotes in names. No list has the type None.
+        return None
+    return list[row]
 
 
 def _list_safe_types(want: ArrowType) -> list[ArrowType]:

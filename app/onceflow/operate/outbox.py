@@ -36,7 +36,8 @@ from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, Outgoing
 from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
 from onceflow.operate.reset.execute import find_store_directories
 from onceflow.sinks.gid import Scope
-from onceflow.sinks.outbox import OutboxSink
+from onceflow.sinks.merging import MergingSink
+from onceflow.sinks.outbox import OutboxRun, OutboxSink
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
@@ -157,12 +158,50 @@ def plan_resume(
                 f"{status.topic}[{number}] has no offset {offset}. Nothing was changed. 'onceflow "
                 "outbox status' shows the partitions and their offsets."
             )
+    _require_no_workers(status)
+    return dict(sorted(planned.items()))
+
+
+def _require_no_workers(status: OutboxStatus) -> None:
     if status.has_workers:
         raise DataAtRisk(
             "The application has running workers. Nothing was changed. Stop all workers. A killed "
             "worker leaves the consumer group after its session timeout (10 s by default)."
         )
-    return dict(sorted(planned.items()))
+
+
+def discard_rejected_rows(
+    runtime: EngineRuntime, status: OutboxStatus, number: int, *, execute: bool
+) -> list[str]:
+    """Deliver a partition's next message without the rows that the target rejects; return those.
+
+    It is an ordinary write of the sink, so the other rows and the progress commit together.
+    """
+    sink = status.sink
+    if not isinstance(sink, MergingSink):
+        raise ConfigError(
+            f"The sink {sink.name} does not support --discard-rejected. Nothing was changed. Skip "
+            "the message with --offset."
+        )
+    _require_no_workers(status)
+    start = status.find_next_offset(number) if number in status.partitions else "it does not exist"
+    if isinstance(start, str):
+        raise ConfigError(
+            f"{status.topic}[{number}] has no usable progress: {start}. Nothing was changed. See "
+            "'onceflow outbox status'."
+        )
+    offset, _, message = next(read_messages(runtime, status, number, start), (0, 0, None))
+    if message is None:
+        return []
+    bounds, row, _ = status.partitions[number]
+    topic_id, expected = row or (bounds.topic_id, None)
+    with closing(sink):
+        sink.open(status.scope)
+        kept, rejected = sink.remove_rejected_rows(message)
+        if execute and rejected:
+            sink.write([OutboxRun(number, topic_id, expected, offset + 1, [offset], [kept])])
+            sink.commit()
+    return rejected
 
 
 def execute_resume(

@@ -33,6 +33,12 @@ async def dicts(stream):
         yield row
 
 
+async def misfits(stream):
+    """Yield 1% of the rows with a value that does not fit, spread over all partitions."""
+    async for row in stream:
+        yield row if row["id"] % 500 >= 5 else row | {"a": "text"}
+
+
 async def timed(stream):
     """Also send the time at which each record is processed."""
     output = app.topic(os.environ["BENCH_OUT"], value_serializer="json")
@@ -41,5 +47,5 @@ async def timed(stream):
         yield row
 
 
-AGENTS = {"arrow": arrow, "dicts": dicts, "timed": timed}
+AGENTS = {"arrow": arrow, "dicts": dicts, "misfits": misfits, "timed": timed}
 app.agent(source, sink=[lake])(AGENTS[os.environ["BENCH_LAYOUT"]])

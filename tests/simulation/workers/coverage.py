@@ -52,6 +52,7 @@ PAIRED = (
     "point.before_outbox_apply",
     "point.during_restore",
     "point.punctuation",
+    "point.outbox_merge",
     "point.record_rollback",
 )
 

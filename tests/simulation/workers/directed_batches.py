@@ -16,12 +16,15 @@ from simulation.workers.capacities import override_capacities
 from simulation.workers.directed import Script
 from simulation.workers.lake import SimulatedLake
 
+_MERGED = "engine.delivery.outbox_merging.MERGED_BYTES_MAX"
+
 
 class Loader:
     """One worker that copies numbers to a lake."""
 
     def __init__(self, simulation: Simulation, policy: BatchPolicy) -> None:
         self.simulation, self.count = simulation, 0
+        self.failing: set[int] = set()
         self.lake = SimulatedLake(simulation.scheduler, policy, mishap_share=0)
         simulation.kafka.create_topic("a", 2)
         self.worker = simulation.add_worker(self._make_app)
@@ -34,6 +37,8 @@ class Loader:
         async def copy(stream):
             async for number in stream:
                 yield {"number": number}
+                if number in self.failing:
+                    raise ValueError(number)
 
         return app
 
@@ -61,7 +66,9 @@ def _restart_as_bounded_run(simulation: Simulation, worker) -> None:
 
 def batch_interval_outlasts_restarts(simulation: Simulation) -> None:
     """Rows wait for one interval in all, which is no lag, and then make one commit."""
-    with override_capacities([("engine.delivery.outbox_applier.OUTBOX_POLL_RECORDS", 2)]):
+    with override_capacities(
+        [("engine.delivery.outbox_applier.OUTBOX_POLL_RECORDS", 2), (_MERGED, 0)]
+    ):
         loader = Loader(simulation, BatchPolicy(40))
         loader.process(10)
         due_s = simulation.scheduler.now + 40
@@ -76,7 +83,9 @@ def batch_interval_outlasts_restarts(simulation: Simulation) -> None:
 
 def batches_after_outage(simulation: Simulation) -> None:
     """Processing goes on without the lake. The backlog then makes full batches, and no larger."""
-    with override_capacities([("engine.delivery.outbox_applier.OUTBOX_POLL_RECORDS", 4)]):
+    with override_capacities(
+        [("engine.delivery.outbox_applier.OUTBOX_POLL_RECORDS", 4), (_MERGED, 0)]
+    ):
         loader = Loader(simulation, BatchPolicy(5, size_bytes=3000))
         loader.process(1)
         loader.lake.is_available = False
@@ -99,6 +108,18 @@ def batches_with_unknown_outcomes(simulation: Simulation) -> None:
     loader.lake.mishap_share = 0
     simulation.sleep(10)
     loader.expect_all_rows(10)
+
+
+def merged_rows_outlast_failing_neighbours(simulation: Simulation) -> None:
+    """Records that fail after their yield take only their own rows out of merged messages."""
+    with override_capacities([(_MERGED, 100)]):
+        loader = Loader(simulation, BatchPolicy(0.3))
+        loader.failing = {7, 30}
+        loader.process(60)
+        simulation.sleep(5)
+    found = sorted((each["number"] for each in loader.lake.rows), key=lambda n: n % 2)
+    if found != [n for n in (*range(0, 60, 2), *range(1, 60, 2)) if n not in loader.failing]:
+        simulation.report_problem("lake: wrong rows", str(found))
 
 
 def batch_flushed_at_shutdown(simulation: Simulation) -> None:
@@ -189,6 +210,7 @@ BATCH_SCENARIOS = {
     for each in (
         *(batch_interval_outlasts_restarts, batches_after_outage, batches_with_unknown_outcomes),
         *(
+            merged_rows_outlast_failing_neighbours,
             batch_flushed_at_shutdown,
             batch_of_many_files_outlasts_timeout,
             bounded_run_inherits_outbox,

@@ -12,7 +12,9 @@ from functools import partial
 from onceflow.errors import ParticipantUnavailable
 from onceflow.simulation.sinks import SimulatedDatabase, _DatabaseRequest
 from onceflow.sinks.iceberg.protocol import SnapshotSink, format_progress, parse_progress
+from onceflow.sinks.merging import MergingSink
 from onceflow.sinks.outbox import BatchPolicy
+from onceflow.sinks.sql_outbox import decode_outbox_message, encode_outbox_messages
 
 
 class SimulatedLake(SimulatedDatabase):
@@ -91,7 +93,7 @@ class LakeVersion:
         return self.lake.commit(self.snapshot_id, files, properties)
 
 
-class LakeSink(SnapshotSink):
+class LakeSink(SnapshotSink, MergingSink):
     where = "the simulated lake"
 
     def __init__(self, lake: SimulatedLake, name: str) -> None:
@@ -100,6 +102,14 @@ class LakeSink(SnapshotSink):
 
     def encode(self, value):
         return self._lake.encode(value)
+
+    def merge_messages(self, messages):
+        groups = [group for each in messages for group in decode_outbox_message(each)]
+        rows = [(each.columns, each.is_delete, row) for each in groups for row in each.rows]
+        return encode_outbox_messages(rows).payload
+
+    def remove_rejected_rows(self, message):
+        return message, []  # The lake has no constraints.
 
     def open(self, scope) -> str:
         self._lake.connect(scope, self.name)

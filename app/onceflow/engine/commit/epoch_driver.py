@@ -577,6 +577,7 @@ class EpochDriver:
                 return
             await self.work.edges.check_epoch()
             self.txn_errors.changelogs = await self.work.seal()
+            self.transactions.outbox_sinks.seal()
         except StaleAttempt:
             if self.gate.rejected is not None:
                 self.on_send_rejected(self.gate.rejected)

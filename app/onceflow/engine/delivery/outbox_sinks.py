@@ -20,6 +20,7 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore, encode_removals
+from onceflow.engine.delivery.outbox_merging import OutboxMessageMerger
 from onceflow.engine.delivery.two_phase_participants import (
     ColumnKnowledge,
     collect_sinks,
@@ -28,11 +29,12 @@ from onceflow.engine.delivery.two_phase_participants import (
 )
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import StreamReader
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, invariant
 from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.merging import MergingSink
 from onceflow.sinks.outbox import OnRefused, OutboxSink
 from onceflow.text_sanitizing import read_span_ms
 
@@ -81,6 +83,7 @@ class OutboxSinks(EpochListener):
         self.inbox = inbox
         self.sender = sender
         self.appliers: dict[str, OutboxSinkWriter] = {}
+        self._mergers: dict[str, OutboxMessageMerger] = {}
         self._topics: dict[str, set[str]] = {}
         self._final_ends: dict[str, Mapping[Partition, int]] = {}
 
@@ -103,6 +106,10 @@ class OutboxSinks(EpochListener):
             if error is not None:
                 raise error
         for applier in self.appliers.values():
+            if isinstance(applier.sink, MergingSink):
+                self._mergers[applier.sink.name] = OutboxMessageMerger(
+                    self.clients, self.sender, applier.sink, applier.topic, applier.identity
+                )
             log.info(
                 LogEvent.OUTBOX_OPENED,
                 sink=applier.sink.name,
@@ -197,10 +204,19 @@ class OutboxSinks(EpochListener):
         """Return whether the worker should commit for a checkpoint, even if it is idle."""
         return any(each.checkpoints.is_commit_due() for each in self.appliers.values())
 
+    def seal(self) -> None:
+        """Produce the messages that were held back for merging, or raise `StaleAttempt`."""
+        for merger in self._mergers.values():
+            merger.flush()
+
     def build_metadata_records(
         self, *, is_claim: bool, is_release: bool
     ) -> list[tuple[bytes, bytes | None]]:
         """Return the keys and values that the committing transaction adds to the offset backup."""
+        invariant(
+            not any(each.held for each in self._mergers.values()),
+            "INV-OUTBOX-2: no outbox message is held back when its transaction commits",
+        )
         records: list[tuple[bytes, bytes | None]] = []
         for applier in self.appliers.values():
             copies = applier.dead_letters.list_copies_in_transaction()
@@ -221,6 +237,8 @@ class OutboxSinks(EpochListener):
         for applier in self.appliers.values():
             applier.checkpoints.discard_uncommitted()
             applier.dead_letters.withdraw_aborted_copies()  # before the sender queues them again
+        for merger in self._mergers.values():
+            merger.held.clear()
 
     async def drain(self) -> None:
         """Write the committed rows to the sinks, unless that takes too long."""
@@ -256,8 +274,12 @@ class OutboxSinks(EpochListener):
             )
         in_flight = require_in_flight_record(reader, sink.name, self.sender.gate)
         number = in_flight.batch.partition.number % applier.partition_count
+        merger = self._mergers.get(sink.name)
         for message in encode_for_sink(sink, value, columns).payload:
-            self.sender.send(applier.topic, applier.identity, message, number)
+            if merger is None:
+                self.sender.send(applier.topic, applier.identity, message, number)
+            else:
+                merger.send(number, message)
 
 
 def check_outbox_topic_config(name: str, config: dict[str, str]) -> None:

@@ -37,7 +37,7 @@ from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa, pc
 from onceflow.environment import random_uuid
 from onceflow.errors import RowsRefused, SerializationError
-from onceflow.sinks.iceberg.messages import decode_message, read_row
+from onceflow.sinks.iceberg.messages import decode_message, pack_message, read_row
 
 _arrow: Any = pyiceberg_arrow  # Its signatures refer to pyarrow, which has no type hints.
 
@@ -70,7 +70,7 @@ class _RowCollector:
         if rows.__class__ is not list:
             self._tables.append(self._fitter.fit_table(rows))
             return
-        self._rows += [*map(self._fitter.fit_row, rows)]
+        self._rows += self._fitter.restore_rows(rows)
         if len(self._rows) >= _CHUNK_ROWS:
             self._tables.append(self._fitter.build_table(self._rows))
             self._rows = []
@@ -100,30 +100,57 @@ def plan_uploads(table: Table, messages: Sequence[bytes]) -> list[Callable[[], D
     ]
 
 
-def _collect_rows(table: Table, messages: Sequence[bytes]) -> list[_RowCollector]:
-    current, earlier = _RowCollector(table.schema()), dict[int, _RowCollector]()
+class _SchemaChooser:
+    """Adds rows to the collector of the current schema, or else to that of their own."""
 
-    def add(schema_id: int, rows: Any) -> None:
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self.current = _RowCollector(table.schema())
+        self.earlier: dict[int, _RowCollector] = {}
+
+    def add(self, schema_id: int, rows: Any) -> None:
         try:
-            current.add(rows)
+            self.current.add(rows)
         except SerializationError:
-            if schema_id not in earlier:
-                schema = table.schemas().get(schema_id)
-                if schema is None or _requires_more(current.schema, schema):
+            if rows.__class__ is list and len(rows) > 1:
+                for row in rows:  # Its fate must not depend on the rows that it was merged with.
+                    self.add(schema_id, [row])
+                return
+            if schema_id not in self.earlier:
+                schema = self._table.schemas().get(schema_id)
+                if schema is None or _requires_more(self.current.schema, schema):
                     raise
-                earlier[schema_id] = _RowCollector(schema)
-            earlier[schema_id].add(rows)
+                self.earlier[schema_id] = _RowCollector(schema)
+            self.earlier[schema_id].add(rows)
 
+
+def split_off_rejected_rows(table: Table, message: bytes) -> tuple[bytes, list[bytes]]:
+    """Return a message with the rows that can be written, and one for each other row."""
+    (schema_id, rows), chooser = decode_message(message), _SchemaChooser(table)
+    kept, rejected = list[int](), list[bytes]()
+    for index in range(len(rows)):
+        try:
+            chooser.add(schema_id, rows[index : index + 1])
+            kept.append(index)
+        except SerializationError:
+            rejected.append(pack_message(schema_id, rows[index : index + 1]))
+    valid = rows.take(kept) if kept and rows.__class__ is not list else [rows[n] for n in kept]
+    return pack_message(schema_id, valid), rejected
+
+
+def _collect_rows(table: Table, messages: Sequence[bytes]) -> list[_RowCollector]:
+    chooser = _SchemaChooser(table)
     for index, message in enumerate(messages):
         try:
-            add(*decode_message(message))
+            chooser.add(*decode_message(message))
         except SerializationError as error:
             raise RowsRefused(
                 f"Committed rows do not fit the Iceberg table {'.'.join(table.name())}: {error}. "
-                "Change the table's schema so that they fit, and start the worker again.",
+                "Change the table's schema so that they fit, or discard them with 'onceflow "
+                "outbox resume --discard-rejected', and start the worker again.",
                 culprit=index,
             ) from error
-    return [*earlier.values(), current]
+    return [*chooser.earlier.values(), chooser.current]
 
 
 def _requires_more(current: Schema, earlier: Schema) -> bool:

@@ -6,8 +6,10 @@ names to values, or the bytes of an Arrow IPC stream. They fit the table's schem
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Final, cast
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
+from typing import Annotated, Any, Final, Literal, cast
 
 import msgspec
 
@@ -41,6 +43,7 @@ class _Message(_Header, array_like=True):
 
 _decode_header: Final = msgspec.msgpack.Decoder(_Header).decode
 _decode: Final = msgspec.msgpack.Decoder(_Message).decode
+_split_rows: Final = msgspec.msgpack.Decoder(tuple[Literal[1], int, list[msgspec.Raw]]).decode
 
 
 def _to_row(value: object) -> Row:
@@ -82,9 +85,14 @@ def encode_messages(value: Any, schema_id: int, fitter: SchemaFitter) -> Encoded
     return EncodedRows(len(rows), sum(map(len, messages)), messages)
 
 
-def _split_into_messages(schema_id: int, rows: Any) -> Iterator[bytes]:
+def pack_message(schema_id: int, rows: Any) -> bytes:
+    """Return one message for a list of valid rows, or for an Arrow table."""
     payload = rows if rows.__class__ is list else _pack_table(rows)
-    message = msgspec.msgpack.encode((_VERSION, schema_id, payload))
+    return msgspec.msgpack.encode((_VERSION, schema_id, payload))
+
+
+def _split_into_messages(schema_id: int, rows: Any) -> Iterator[bytes]:
+    message = pack_message(schema_id, rows)
     if len(message) <= OUTBOX_MESSAGE_BYTES_MAX or len(rows) == 1:
         yield message
         return
@@ -117,3 +125,18 @@ def decode_message(message: bytes) -> tuple[int, Any]:
     except (msgspec.DecodeError, pa.ArrowException, ValueError, OSError, RecursionError) as error:
         raise SerializationError(f"not a valid outbox message: {error}") from error
     return found.schema_id, table
+
+
+def merge_messages(messages: Sequence[bytes]) -> Iterator[bytes]:
+    """Join adjacent lists of rows that have the same schema, without decoding the rows."""
+    for schema_id, group in groupby(map(_split_message, messages), itemgetter(0)):
+        parts = [part for _, each in group for part in each]
+        yield from parts if schema_id is None else [pack_message(schema_id, parts)]
+
+
+def _split_message(message: bytes) -> tuple[int | None, list[Any]]:
+    """Return the schema id and the packed rows, or None and a message that cannot be merged."""
+    try:
+        return _split_rows(message)[1:]
+    except msgspec.DecodeError:
+        return None, [message]

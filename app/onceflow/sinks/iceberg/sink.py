@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -31,8 +31,9 @@ from onceflow.observe.redaction import HIDDEN, is_secret_name, redact_text
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.iceberg.connection import CallFailedError, CatalogConnection
-from onceflow.sinks.iceberg.messages import decode_message, encode_messages
+from onceflow.sinks.iceberg.messages import decode_message, encode_messages, merge_messages
 from onceflow.sinks.iceberg.protocol import SnapshotSink
+from onceflow.sinks.merging import MergingSink
 from onceflow.sinks.outbox import BatchPolicy
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import build_sink_not_open_error
@@ -62,7 +63,7 @@ class _Connections(NamedTuple):
     refresh: CatalogConnection
 
 
-class Iceberg(SnapshotSink, SqlTableSink):
+class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
     """Appends the rows that an agent yields to an Apache Iceberg table, exactly once.
 
     The sink needs the extra `onceflow[iceberg]`. Rows are committed to an outbox topic with their
@@ -168,6 +169,15 @@ class Iceberg(SnapshotSink, SqlTableSink):
             return msgspec.json.encode(rows.to_pylist() if is_columnar(rows) else rows).decode()
         except (OnceflowError, pa.ArrowException, TypeError, ValueError, ArithmeticError, KeyError):
             return repr(message)
+
+    def merge_messages(self, messages: Sequence[bytes]) -> Iterator[bytes]:
+        return merge_messages(messages)
+
+    def remove_rejected_rows(self, message: bytes) -> tuple[bytes, list[str]]:
+        from onceflow.sinks.iceberg.data_files import split_off_rejected_rows  # noqa: PLC0415
+
+        kept, rejected = split_off_rejected_rows(self._load_table().table, message)
+        return kept, [*map(self.format_outbox_message, rejected)]
 
     def close(self) -> None:
         super().close()

@@ -22,6 +22,22 @@ MUTATIONS = (
         scenario="batch_of_many_files_outlasts_timeout",
     ),
     Mutation(
+        "held-messages-survive-abort",
+        "Messages that wait to be merged are sent after their epoch was aborted.",
+        Edit("engine.delivery.outbox_sinks", "merger.held.clear()", "pass"),
+        scenario="merged_rows_outlast_failing_neighbours",
+    ),
+    Mutation(
+        "held-message-is-no-effect",
+        "A failed record is retried without an abort, although its row waits to be merged.",
+        Edit(
+            "engine.delivery.outbox_merging",
+            "(sender.gate, record, SEND",
+            "(sender.gate, None, SEND",
+        ),
+        scenario="merged_rows_outlast_failing_neighbours",
+    ),
+    Mutation(
         "interval-counts-from-poll",
         "Each new owner waits for a whole batch interval, so rebalances postpone the delivery.",
         Edit("decisions.outbox_buffer", "min(timestamp_ms, wall_ms)", "wall_ms"),

@@ -10,6 +10,7 @@ from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from uuid import UUID
 
+import msgspec
 import pyarrow as pa
 import pytest
 
@@ -62,6 +63,27 @@ def test_messages_of_version_1_are_unchanged_and_readable(lake):
     assert json.loads(sink.format_outbox_message(ARROW_MESSAGE)) == [{"i": 7}]
 
 
+def test_merged_messages_have_version_1_and_keep_order_and_schemas():
+    others = [b"\x93\x01\x07" + ROW_MESSAGE[3:], ARROW_MESSAGE, b"of a subclass", ROW_MESSAGE]
+    merged = Iceberg("shop.orders").merge_messages([ROW_MESSAGE] * 3 + others)
+    assert [*merged] == [b"\x93\x01\x00\x93" + ROW_MESSAGE[4:] * 3, *others]
+
+
+@pytest.mark.parametrize(("name", "nullable"), [("a", True), ("a b", False), ('"', True)])
+def test_restoring_rows_equals_fitting_them(name, nullable):
+    def build(fitter, fit, row):
+        with suppress(SerializationError):
+            return fitter.build_table(fit([row])).to_pylist()
+
+    values = [*ROW.values(), None, 0, 2.0, 2**31, 2**53 + 1, 2**63, 1e300, SECOND.isoformat()]
+    packed = msgspec.msgpack.encode([{}, {"other": 1}, *({name: each} for each in values)])
+    for kind in [*COLUMNS.values(), pa.int32(), pa.float64(), pa.large_string()]:
+        fitter = SchemaFitter(pa.schema([pa.field(name, kind, nullable)]), read_row)
+        for row in msgspec.msgpack.decode(packed):
+            expected = build(fitter, lambda rows, fit=fitter.fit_row: [*map(fit, rows)], row)
+            assert build(fitter, fitter.restore_rows, row) == expected, (kind, row)
+
+
 def test_later_version_is_not_taken_for_damage():
     with pytest.raises(LaterVersion, match="version 2"):
         decode_message(b"\x92\x02\xa3new")
@@ -104,7 +126,7 @@ def test_damaged_messages_raise_only_the_documented_errors(seed):
         with suppress(SerializationError, LaterVersion):
             _, rows = decode_message(message)
             if isinstance(rows, list):
-                FITTER.build_table([*map(FITTER.fit_row, rows)])
+                FITTER.build_table(FITTER.restore_rows(rows))
             else:
                 FITTER.fit_table(rows)
 

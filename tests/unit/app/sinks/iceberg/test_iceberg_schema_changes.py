@@ -103,3 +103,26 @@ def test_row_without_a_newly_required_value_waits_until_the_table_is_fixed(lake,
     lake.write(sink, messages)
     sink.commit()
     assert lake.read_ids() == [1, 2]
+
+
+def test_merged_rows_choose_their_schema_one_by_one(lake):
+    sink = lake.create(COLUMNS)
+    messages = sink.encode({"id": 1, "f": 2.0}).payload + sink.encode({"id": 2, "f": 0.5}).payload
+    lake.table.update_schema().delete_column("f").commit()
+    lake.table.update_schema().add_column("f", LongType()).commit()
+    lake.write(sink, [*sink.merge_messages(messages)])
+    sink.commit()
+    assert [row["f"] for row in lake.read()] == [2, None]
+
+
+@pytest.mark.parametrize("form", [list, pa.Table.from_pylist])
+def test_rejected_rows_are_removed_without_their_neighbours(lake, form):
+    sink, rows = lake.create(COLUMNS), [ROW, {"id": 2}, ROW | {"id": 3}]
+    messages = sink.encode(form(rows)).payload + sink.encode(form([{"id": 4}])).payload
+    with lake.table.update_schema(allow_incompatible_changes=True) as update:
+        update.update_column("f", required=True)
+    kept, rejected = zip(*map(sink.remove_rejected_rows, messages), strict=True)
+    assert [row[:8] for [row] in rejected] == ['[{"id":2', '[{"id":4']
+    lake.write(sink, kept)
+    sink.commit()
+    assert lake.read() == rows[::2]
