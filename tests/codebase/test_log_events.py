@@ -60,7 +60,7 @@ LEVELS_KEPT = {
         partitions_added
         epoch_size_limited task_deferred warming_up store_deleted
         compatibility_kept calls_draining
-        topic_released
+        topic_released iceberg_table_created iceberg_columns_added
         topic_created worker_started worker_stopping worker_stopped partitions_assigned
         partitions_revoked task_taken_over task_restoring task_restored task_running
         task_closed record_retried run_goes_on run_over nothing_subscribed

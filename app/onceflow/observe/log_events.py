@@ -688,6 +688,12 @@ class LogEvent(StrEnum):
     delete the topic to discard them.
     """
 
+    ICEBERG_TABLE_CREATED = "iceberg_table_created"
+    """info: This worker has created the Iceberg ``table`` of a sink with ``create_table``."""
+
+    ICEBERG_COLUMNS_ADDED = "iceberg_columns_added"
+    """info: This worker has added optional ``columns`` to the Iceberg ``table``, for new fields."""
+
     ICEBERG_SNAPSHOTS_MANY = "iceberg_snapshots_many"
     """warning: The Iceberg ``table`` has so many ``snapshots`` that commits become slow.
 

@@ -21,6 +21,7 @@ from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore, encode_removals
 from onceflow.engine.delivery.outbox_merging import OutboxMessageMerger
+from onceflow.engine.delivery.target_creation import open_or_create_target
 from onceflow.engine.delivery.two_phase_participants import (
     ColumnKnowledge,
     collect_sinks,
@@ -101,7 +102,7 @@ class OutboxSinks(EpochListener):
             self.appliers[name] = OutboxSinkWriter(
                 self.context, self.clients, self.inbox, self.sender, sink, topic, checkpoints
             )
-        opening = [applier.open(scope) for applier in self.appliers.values()]
+        opening = [open_or_create_target(each, scope) for each in self.appliers.values()]
         for error in await asyncio.gather(*opening, return_exceptions=True):
             if error is not None:
                 raise error

@@ -67,6 +67,7 @@ from onceflow.operate.topology_export import list_required_resources
 from onceflow.settings import Settings, host_port
 from onceflow.sinks import Files, Iceberg
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.missing_target import MissingTargetError
 from onceflow.state.open_file_budget import min_open_file_limit, raise_open_file_limit
 
 _RECENT_MS = 3_600_000
@@ -232,6 +233,11 @@ async def _check_sink_opens(sink: Any, label: str, scope: Scope, timeout_s: floa
     except TimeoutError:
         return report.failure(
             f"no response within {timeout_s:g} s", "Check that the sink's database is running."
+        )
+    except MissingTargetError:
+        return report.warning(
+            f"{label}: the table does not exist, so write access was not checked",
+            "Start a worker, which creates it if the sink is new. Otherwise restore the table.",
         )
     except OnceflowError as error:
         return report.from_error(error)

@@ -31,12 +31,11 @@ from pyiceberg.table.update import (
 from pyiceberg.types import DoubleType, FixedType, StructType
 from pyiceberg.utils.concurrent import ExecutorFactory
 
-from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError
 from onceflow.gil_switch_interval import short_switch_interval
 from onceflow.sinks.iceberg.commits import get_last_update_ms, install_commit_hooks, send_commit
-from onceflow.sinks.iceberg.data_files import create_fitter, plan_uploads
+from onceflow.sinks.iceberg.data_files import plan_uploads
 from onceflow.sinks.iceberg.local_files import SyncedFileIO
 from onceflow.sinks.iceberg.protocol import TableWarning
 from onceflow.sinks.outbox import ProgressMoved
@@ -170,9 +169,6 @@ class LoadedTable:
         if snapshot is None:
             return True
         return snapshot.summary is not None and snapshot.summary["total-records"] == "0"
-
-    def create_fitter(self) -> SchemaFitter:
-        return create_fitter(self.table.schema())
 
     def find_warnings(self) -> list[TableWarning]:
         found: list[TableWarning] = []

@@ -46,7 +46,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Message).decode
 _split_rows: Final = msgspec.msgpack.Decoder(tuple[Literal[1], int, list[msgspec.Raw]]).decode
 
 
-def _to_row(value: object) -> Row:
+def to_row(value: object) -> Row:
     """Return the fields of a dict or a model, or raise `SerializationError`."""
     adapter = get_codec_adapter(value.__class__)
     if adapter.has_own_serializer and isinstance(dumped := adapter.to_columns(value), dict):
@@ -65,7 +65,7 @@ def _to_row(value: object) -> Row:
 def read_row(value: object, columns: Mapping[str, Any]) -> Row:
     """Return the fields of a row or of a struct's value, or raise `TypeError`."""
     try:
-        row = value if isinstance(value, ModelRow) else _to_row(value)
+        row = value if isinstance(value, ModelRow) else to_row(value)
     except SerializationError:
         raise TypeError("expected a dict or a model") from None
     return omit_optional_fields(row, columns)
@@ -80,7 +80,7 @@ def encode_messages(value: Any, schema_id: int, fitter: SchemaFitter) -> Encoded
         rows = fitter.fit_table(value).select(value.schema.names)
     else:
         items: Any = value if is_row_collection(value) else [value]
-        rows = [fitter.fit_row(e if e.__class__ is dict else _to_row(e)) for e in items]
+        rows = [fitter.fit_row(e if e.__class__ is dict else to_row(e)) for e in items]
     messages = [*_split_into_messages(schema_id, rows)] if rows else []
     return EncodedRows(len(rows), sum(map(len, messages)), messages)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, cast
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -33,16 +33,21 @@ from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.iceberg.connection import CallFailedError, CatalogConnection
 from onceflow.sinks.iceberg.messages import decode_message, encode_messages, merge_messages
 from onceflow.sinks.iceberg.protocol import SnapshotSink
+from onceflow.sinks.iceberg.table_options import TableOptions
 from onceflow.sinks.merging import MergingSink
+from onceflow.sinks.missing_target import MissingTargetError
 from onceflow.sinks.outbox import BatchPolicy
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import build_sink_not_open_error
-from onceflow.sinks.sql_table import SqlTableSink
+from onceflow.sinks.sql_table import RefreshNeededError, SqlTableSink
 
 if TYPE_CHECKING:
     from pyiceberg.catalog import Catalog
 
     from onceflow.sinks.iceberg.catalog import LoadedTable
+    from onceflow.sinks.iceberg.new_columns import ColumnAdder
+    from onceflow.sinks.iceberg.table_creation import TableDefinition
+    from onceflow.sinks.iceberg.unknown_fields import FieldFilter
 
 log = EventLogger(__name__)
 
@@ -63,6 +68,16 @@ class _Connections(NamedTuple):
     refresh: CatalogConnection
 
 
+class _Columns(NamedTuple):
+    """What `Iceberg.encode` needs of one version of the table's schema."""
+
+    version: object
+    schema_id: int
+    fitter: SchemaFitter
+    field_filter: FieldFilter | None
+    adder: ColumnAdder | None
+
+
 class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
     """Appends the rows that an agent yields to an Apache Iceberg table, exactly once.
 
@@ -70,7 +85,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
     input, and each worker adds its rows to the table as one snapshot per interval.
 
     Args:
-        table: The table, as `namespace.name`. It must exist in format version 2, and defines the
+        table: The table, as `namespace.name`. It must have format version 2, and defines the
             schema and the partitioning.
         catalog: The name of a catalog in pyiceberg's configuration, or the catalog's properties.
             The property `name` is the name under which a SQL catalog stores its tables.
@@ -79,6 +94,13 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         timeout: How long an upload or a request may take before it is retried, in seconds or as a
             `timedelta`.
         name: 1 to 16 characters from `[a-z0-9_]`. The default is derived from `table`.
+        create_table: A model class, or a schema of Arrow or pyiceberg. If the table is missing at
+            the sink's first start, a worker creates it with these columns.
+        partition_by: The partitioning of that table, as in `["country", "day(at)"]`.
+        table_properties: Properties of that table, which override the default retention.
+        unknown_fields: What happens to a field without a column: `"reject"` its row, `"ignore"` the
+            field, or `"add"` an optional column.
+        max_columns: The number of columns, including nested ones, beyond which none is added.
 
     Raises:
         ConfigError: The extra is not installed, or an argument is invalid.
@@ -87,7 +109,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
     system = "Iceberg"
     can_refresh_concurrently = True
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - public options
         self,
         table: str,
         *,
@@ -96,6 +118,11 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         batch_bytes: int = 64 * 1024 * 1024,
         timeout: float | timedelta = 60,
         name: str | None = None,
+        create_table: object = None,
+        partition_by: Sequence[str] = (),
+        table_properties: Mapping[str, object] | None = None,
+        unknown_fields: Literal["reject", "ignore", "add"] = "reject",
+        max_columns: int = 200,
     ) -> None:
         if find_spec("pyiceberg") is None:
             raise ConfigError(
@@ -103,6 +130,9 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
                 "processed. Install the extra: pip install 'onceflow[iceberg]'."
             )
         _check_names(table, catalog)
+        self._options = TableOptions(
+            create_table, partition_by, table_properties or {}, unknown_fields, max_columns
+        )
         self.name = derive_sink_name("iceberg", table) if name is None else validate_sink_name(name)
         self.label = add_name_suffix(table)
         self.where = f"the Iceberg table {self.label}"
@@ -111,19 +141,19 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         self._properties = dict(catalog) if isinstance(catalog, Mapping) else {"name": catalog}
         self._secrets = {*_find_secrets(self._properties)}
         self._connections: _Connections | None = None
-        self._schema: tuple[int, SchemaFitter] | None = None
+        self._schema: _Columns | None = None
         self._schema_read_s = float("-inf")
         self._schema_lock: AbstractContextManager[object] = nullcontext()
         self._identity = ""
         self._has_warned = False
 
     def open(self, scope: Scope) -> str:
-        from onceflow.sinks.iceberg import catalog  # noqa: PLC0415 - takes a second
+        from onceflow.sinks.iceberg import catalog, table_creation  # noqa: PLC0415 - takes a second
 
         preload_arrow()
         self.close()
         self._scope, self._identity, self._schema = scope.scope, "", None
-        create = partial(CatalogConnection, self._connect, self._redact, self.name, self._timeout_s)
+        create = self._create_connection
         self._connections, self._schema_lock = _Connections(create(), create()), env.lock()
         step = "connect to the catalog of"
         try:
@@ -134,6 +164,10 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
             self._call(partial(catalog.check_write_access, table), SINK_OPEN_S_MAX)
         except CallFailedError as failure:
             self.close()
+            is_missing = table_creation.is_missing_table(failure.original)
+            if is_missing and self._options.create_table is not None:
+                wanted = table_creation.TableDefinition(self.label, self._options)
+                raise MissingTargetError(self.where, partial(self._create_table, wanted)) from None
             kind = ConfigError if catalog.is_misconfiguration(failure.original) else Unreachable
             raise kind(
                 f"Cannot {step} {self.where}: {failure}. No records were processed. Check the "
@@ -144,21 +178,32 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         return self._identity
 
     def encode(self, value: object) -> EncodedRows:
-        if self._schema is None:
+        if (columns := self._schema) is None:
             raise build_sink_not_open_error("Iceberg sink")
         try:
-            return encode_messages(value, *self._schema)
+            if columns.adder is not None:
+                value = columns.adder.prepare(value)
+            elif columns.field_filter is not None:
+                value, _ = columns.field_filter.split(value)
+            return encode_messages(value, columns.schema_id, columns.fitter)
         except SerializationError as error:
             problem = f"a row does not fit {self.where}: {error}"
             if self._is_unchecked:  # The outbox cannot take the row, and it may be valid.
                 raise ParticipantUnavailable(
                     f"{problem}. Its record waits until the catalog confirms the schema."
                 ) from None
-            raise SerializationError(problem) from error
+            kind = (
+                RefreshNeededError if isinstance(error, RefreshNeededError) else SerializationError
+            )
+            raise kind(problem) from error
 
     def refresh_columns(self) -> None:
         try:
-            self._load_table(max(self._timeout_s, FINISH_S_MAX), self._require_open().refresh)
+            timeout_s, connection = max(self._timeout_s, FINISH_S_MAX), self._require_open().refresh
+            loaded = self._load_table(timeout_s, connection)
+            if (columns := self._schema) and columns.adder and columns.adder.plan:
+                loaded.call(partial(columns.adder.commit_plan, loaded.table))
+                self._load_table(timeout_s, connection)
         except (ConfigError, DataAtRisk) as error:
             # The record is not at fault. The outbox writer meets the same error, and stops.
             raise ParticipantUnavailable(str(error)) from error
@@ -186,12 +231,28 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
             each.close()
 
     def _get_columns_version(self) -> object:
-        return self._schema and self._schema[0]
+        return self._schema and self._schema.version
 
     def _require_open(self) -> _Connections:
         if (connections := self._connections) is None:
             raise build_sink_not_open_error("Iceberg sink")
         return connections
+
+    def _create_connection(self) -> CatalogConnection:
+        return CatalogConnection(self._connect, self._redact, self.name, self._timeout_s)
+
+    def _create_table(self, definition: TableDefinition) -> None:
+        from onceflow.sinks.iceberg.catalog import is_misconfiguration  # noqa: PLC0415
+
+        try:
+            with closing(self._create_connection()) as connection:
+                connection.call_catalog(definition.create, SINK_OPEN_S_MAX)
+        except CallFailedError as failure:
+            kind = ConfigError if is_misconfiguration(failure.original) else Unreachable
+            raise kind(
+                f"Cannot create {self.where}: {failure}. No records were processed. Check that "
+                "the catalog has a warehouse, and that the worker may create tables."
+            ) from None
 
     def _connect(self) -> Catalog:
         from onceflow.sinks.iceberg.catalog import connect  # noqa: PLC0415
@@ -214,17 +275,26 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
                 f"Another table has replaced {self.where}, and lacks the delivered rows. No more "
                 "rows will be written. See 'onceflow docs disaster-recovery'."
             )
-        loaded, schema_id = (
-            LoadedTable(table, connection.call, self._check_snapshots),
-            table.schema().schema_id,
-        )
-        schema = self._schema
-        if schema is None or schema[0] != schema_id:
-            schema = schema_id, loaded.create_fitter()
+        loaded = LoadedTable(table, connection.call, self._check_snapshots)
+        schema = self._read_columns(loaded)
         with self._schema_lock:
             if started_s >= self._schema_read_s:  # Another thread may have read a newer one.
                 self._schema, self._schema_read_s = schema, started_s
         return loaded
+
+    def _read_columns(self, loaded: LoadedTable) -> _Columns:
+        from onceflow.sinks.iceberg import data_files, new_columns, unknown_fields  # noqa: PLC0415
+
+        version, known = new_columns.read_schema_version(loaded.table), self._schema
+        if known is not None and known.version == version:
+            return known
+        schema, field_filter, adder = loaded.table.schema(), None, None
+        create_fitter = data_files.create_fitter
+        if self._options.unknown_fields == "ignore":
+            field_filter = unknown_fields.FieldFilter(schema.as_struct())
+        elif self._options.unknown_fields == "add":
+            adder = new_columns.ColumnAdder(loaded.table, self._options.max_columns, create_fitter)
+        return _Columns(version, schema.schema_id, create_fitter(schema), field_filter, adder)
 
     def _check_snapshots(self, count: int) -> None:
         if count > SNAPSHOTS_MANY and not self._has_warned:
