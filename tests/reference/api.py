@@ -137,7 +137,16 @@ PAGES = (
         "onceflow.sinks",
         tuple(
             Class(f"sinks:{name}")
-            for name in ("PostgreSQL", "MySQL", "SQLite", "Files", "Iceberg", "Delete")
+            for name in (
+                "PostgreSQL",
+                "MySQL",
+                "SQLite",
+                "Files",
+                "Iceberg",
+                "Kafka",
+                "KafkaRecord",
+                "Delete",
+            )
         ),
     ),
     Page(

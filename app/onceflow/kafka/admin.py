@@ -162,12 +162,13 @@ class KafkaAdmin:
         configs, wanted = self.cache.current_or_empty().configs, sorted(set(names))
         if uncached := [name for name in wanted if name not in configs]:
             configs |= await self.run_request(
-                "describe configs", lambda client, s: self._describe_configs(client, uncached, s)
+                "describe configs",
+                lambda client, s: self.describe_configs_blocking(client, uncached, s),
             )
         return {name: dict(configs[name]) for name in wanted}
 
     @staticmethod
-    def _describe_configs(
+    def describe_configs_blocking(
         client: Any, names: list[str], timeout_s: float
     ) -> dict[str, dict[str, str]]:
         resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
@@ -198,18 +199,28 @@ class KafkaAdmin:
         config: Mapping[str, str] | None = None,
     ) -> TopicDescription:
         """Create a topic unless it exists, and wait until every partition has a leader."""
-        new = NewTopic(name, partition_count, replication_factor, config=dict(config or {}))
         self.cache.topics.pop(name, None)
         created = await self.run_request(
             f"create topic {name}",
-            lambda client, s: self._create_topic_and_await_leaders(client, new, s),
+            lambda client, s: self.create_topic_blocking(
+                client, name, partition_count, replication_factor, config or {}, s
+            ),
         )
         self.cache.current_or_empty().topics[name] = created
         return created
 
-    def _create_topic_and_await_leaders(
-        self, client: Any, new: NewTopic, timeout_s: float
+    @classmethod
+    def create_topic_blocking(
+        cls,
+        client: Any,
+        name: str,
+        partition_count: int,
+        replication_factor: int,
+        config: Mapping[str, str],
+        timeout_s: float,
     ) -> TopicDescription:
+        """Make one attempt of `create_topic` on the calling thread."""
+        new = NewTopic(name, partition_count, replication_factor, config=dict(config))
         deadline = env.monotonic() + timeout_s
         futures = client.create_topics(
             [new], operation_timeout=timeout_s, request_timeout=timeout_s
@@ -231,7 +242,7 @@ class KafkaAdmin:
                     )
                 # Leaders are announced before they serve requests, so query each of them.
                 partitions = [Partition(new.topic, n) for n in range(found.partition_count)]
-                if self._are_leaders_serving(client, partitions, left_s):
+                if cls._are_leaders_serving(client, partitions, left_s):
                     return found
             env.sleep(0.02)
         raise Unreachable(

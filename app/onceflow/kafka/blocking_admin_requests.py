@@ -348,6 +348,14 @@ def list_offsets(
     return found
 
 
+def list_last_stable_offsets(
+    client: Any, partitions: Collection[Partition], timeout_s: float
+) -> dict[Partition, int]:
+    """Return where each partition's oldest open transaction begins, or else its end."""
+    specs = dict.fromkeys(partitions, LATEST)
+    return list_offsets(client, specs, timeout_s, IsolationLevel.READ_COMMITTED)
+
+
 def list_watermarks(
     client: Any, partitions: Collection[Partition], timeout_s: float
 ) -> dict[Partition, LogStartAndEndOffsets]:

@@ -417,7 +417,7 @@ class TransactionalProducer:
                 self._fatal = error.args[0]
                 raise self._classify_exception(error, "flush") from error
             # After a failure the client holds back the rest for ever; the commit reports why.
-            if not (left or self._buffered) or self._get_abort_reason() is not None:
+            if not (left or self._buffered) or self.get_abort_reason() is not None:
                 return
             if left_s <= 0:
                 raise Unreachable(
@@ -474,7 +474,7 @@ class TransactionalProducer:
         if failure is None:
             return
         # If a broker refuses a record meanwhile, the call only reports the transaction's state.
-        cause = self._get_abort_reason() if failure.code() == KafkaError._STATE else None
+        cause = self.get_abort_reason() if failure.code() == KafkaError._STATE else None
         raise cause or classify_error(self._unwrap_fatal_error(failure), "send offsets")
 
     def _send_offsets_while_flushing(
@@ -539,7 +539,7 @@ class TransactionalProducer:
         # queued records also forces a new producer epoch: without this flush, 2 of 150 aborts led
         # to a 10 s hang.
         self._flush_while_progressing(min(ABORT_FLUSH_S, timeout_s))
-        is_refused = isinstance(self._get_abort_reason(), SerializationError)
+        is_refused = isinstance(self.get_abort_reason(), SerializationError)
         result = self._end_transaction(
             self._client.abort_transaction, timeout_s, TxnEndOutcome.ABORTED
         )
@@ -553,12 +553,12 @@ class TransactionalProducer:
         This call waits briefly for delivery reports, which may reveal the cause.
         """
         self._flush_while_progressing(ABORT_STEP_S)
-        return self._get_abort_reason() or TransactionAborted(
+        return self.get_abort_reason() or TransactionAborted(
             "the transaction accepts no more records, and the Kafka client reports no reason. It "
             "is aborted, and its input will be reprocessed"
         )
 
-    def _get_abort_reason(self) -> OnceflowError | None:
+    def get_abort_reason(self) -> OnceflowError | None:
         """Return why the open transaction must be aborted, or None if it can continue."""
         # librdkafka always rejects a second transaction. If the open transaction has failed, it
         # raises that failure instead of a state error.
@@ -638,7 +638,7 @@ class TransactionalProducer:
         while left and env.monotonic() < deadline:
             before = left
             try:
-                is_held_back = self._get_abort_reason() is not None
+                is_held_back = self.get_abort_reason() is not None
                 with unwrap_kafka_error_from_system_error():
                     left = self._client.flush(limits.FLUSH_STEP_S if is_held_back else ABORT_STEP_S)
             except KafkaException as error:

@@ -1,7 +1,7 @@
 """Sinks write the values that an agent yields to databases and files, exactly once.
 
-`PostgreSQL`, `MySQL` and `Files` use two-phase commit. `SQLite`, `Iceberg`, and `PostgreSQL` with
-`delivery="outbox"`, use a transactional outbox in Kafka. An agent may yield a dict, a
+`PostgreSQL`, `MySQL` and `Files` use two-phase commit. `SQLite`, `Iceberg`, `Kafka`, and
+`PostgreSQL` with `delivery="outbox"`, use a transactional outbox. An agent may yield a dict, a
 `faust.Record`, a dataclass, a list of these, or an Arrow table or record batch. To write a custom
 sink, subclass `Participant` or `OutboxSink`.
 
@@ -37,6 +37,8 @@ from onceflow.sinks.participant import Participant
 if TYPE_CHECKING:
     from onceflow.sinks.files.sink import Files
     from onceflow.sinks.iceberg.sink import Iceberg
+    from onceflow.sinks.kafka.messages import KafkaRecord
+    from onceflow.sinks.kafka.sink import Kafka
     from onceflow.sinks.mysql.sink import MySQL
     from onceflow.sinks.outbox import BatchPolicy, OutboxSink
     from onceflow.sinks.postgresql.sink import PostgreSQL
@@ -48,6 +50,8 @@ __all__ = [
     "Delete",
     "Files",
     "Iceberg",
+    "Kafka",
+    "KafkaRecord",
     "MySQL",
     "OutboxSink",
     "Participant",
@@ -60,6 +64,8 @@ _MODULES_BY_NAME = {
     "Delete": "onceflow.sinks.row_conversion",
     "Files": "onceflow.sinks.files.sink",
     "Iceberg": "onceflow.sinks.iceberg.sink",
+    "Kafka": "onceflow.sinks.kafka.sink",
+    "KafkaRecord": "onceflow.sinks.kafka.messages",
     "MySQL": "onceflow.sinks.mysql.sink",
     "OutboxSink": "onceflow.sinks.outbox",
     "PostgreSQL": "onceflow.sinks.postgresql.sink",

@@ -218,6 +218,10 @@ class OutboxSink(ABC):
             `OnRefused.STOP`, from `onceflow.sinks.outbox`.
         batch_policy: An optional `BatchPolicy`. By default, messages are written at once. A sink
             must never buffer rows itself: after `commit`, they count as delivered.
+        can_start_during_outage: Set it to True if the other methods may be called after `open` has
+            raised `Unreachable`. A worker then starts without the target, unless the sink is new.
+        loses_rows_with_progress: Set it to False if the target can lose progress but keep its rows.
+            Workers then exit if the progress goes back, instead of delivering the rows again.
     """
 
     name: str
@@ -226,6 +230,8 @@ class OutboxSink(ABC):
     where: str
     on_error: OnRefused
     batch_policy: BatchPolicy | None = None
+    can_start_during_outage: bool = False
+    loses_rows_with_progress: bool = True
 
     @abstractmethod
     def encode(self, value: object) -> EncodedRows:
@@ -331,6 +337,31 @@ class OutboxSink(ABC):
         Raises:
             ParticipantUnavailable: The target is unavailable. The messages may be copied again.
         """
+
+    def take_over_partitions(self, numbers: AbstractSet[int]) -> None:
+        """Prepare to deliver partitions, for example by fencing their former owner.
+
+        Implementing this method is optional. A worker calls it after a rebalance or a failure,
+        before `progress`. A stale worker may call it too, so `write` must still compare offsets.
+
+        Args:
+            numbers: All outbox partitions that the worker now owns; possibly none.
+
+        Raises:
+            ParticipantUnavailable: The target is unavailable. The worker retries.
+        """
+        del numbers
+
+    def read_partition_progress(self, numbers: AbstractSet[int]) -> Mapping[int, Progress]:
+        """Return the `progress` of at least these partitions, for a worker's periodic check.
+
+        Override it if reading other partitions can wait for other workers.
+
+        Args:
+            numbers: The outbox partitions that the worker owns.
+        """
+        del numbers
+        return self.progress()
 
     def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
         """Set a progress row in a transaction of its own, if the row has the expected value.

@@ -49,10 +49,12 @@ class TargetSystem(ABC):
     Attributes:
         scope: The `Scope` (namespace) with which sinks are opened. No other test may use it.
         stores_rejected_messages: Set it to False for a sink that supports only `on_error="stop"`.
+        has_columns: Set it to False for a target that accepts any fields.
     """
 
     scope: Scope
     stores_rejected_messages: bool = True
+    has_columns: bool = True
 
     @abstractmethod
     def sink(self, name: str = "sink") -> OutboxSink:
@@ -292,7 +294,8 @@ class OutboxContract:
     def test_a_value_that_is_no_row_is_refused_at_once(self, target: TargetSystem) -> None:
         sink = self._open_sink(target)
         _assert_raises(SerializationError, sink.encode, object())
-        _assert_raises(SerializationError, sink.encode, {"no such column": 1})
+        if target.has_columns:
+            _assert_raises(SerializationError, sink.encode, {"no such column": 1})
 
     def test_two_appliers_at_once_apply_each_run_once(self, target: TargetSystem) -> None:
         runs = 12

@@ -36,8 +36,10 @@ from onceflow.engine.delivery.outbox_dead_letters import OutboxDeadLetterSender
 from onceflow.engine.delivery.outbox_delivery_state import OutboxState
 from onceflow.engine.delivery.outbox_progress_check import RECOVERY_ADVICE, OutboxProgressChecker
 from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
+from onceflow.engine.serde.kafka_sink_codecs import install_sink_codecs
 from onceflow.environment import env
 from onceflow.errors import (
+    ConfigError,
     DataAtRisk,
     OnceflowError,
     OutcomeUnknown,
@@ -65,6 +67,7 @@ from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.kafka.sink import Kafka
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved
 from onceflow.text_sanitizing import encode_utf8
 
@@ -186,6 +189,7 @@ class OutboxSinkWriter(OutboxState):
         self._tasks: list[asyncio.Task[None]] = []
         self._wait_s = PARTICIPANT_RETRY_S
         self._failed_reads = 0
+        self._open_error: Unreachable | None = None
         self._checker = OutboxProgressChecker(clients, self)
         self._sizer = BulkBatchSizer(self.policy.timeout_s) if self.policy else OutboxBatchSizer()
         self._buffer = self._create_buffer()
@@ -199,24 +203,47 @@ class OutboxSinkWriter(OutboxState):
         self._verifications: list[asyncio.Future[bool]] = []
 
     async def open(self, scope: Scope) -> None:
-        """Open the sink. Any error of `OutboxSink.open` is propagated."""
-        opened = self.call_sink(
-            self.sink.open, scope, timeout_s=max(SINK_OPEN_S_MAX, self.timeout_s)
-        )
-        self.identity = (await opened).encode()
+        """Open the sink. Its errors are propagated, except an outage that it can start with."""
         self.scope = scope.scope
+        if isinstance(self.sink, Kafka):
+            await install_sink_codecs(self.context.app, self.sink)
+        try:
+            await self._open_sink()
+        except Unreachable as error:
+            if not self.sink.can_start_during_outage:
+                raise
+            self._open_error = error
+
+    async def _open_sink(self) -> None:
+        timeout_s = max(SINK_OPEN_S_MAX, self.timeout_s)
+        identity = await self.call_sink(self.sink.open, Scope(self.scope), timeout_s=timeout_s)
+        if self._open_error and self.identity != identity.encode():
+            raise ConfigError(
+                f"The rows in {self.topic} were produced for a different target than "
+                f"{self.sink.where}. None were written there. Correct the sink's address."
+            )
+        self.identity, self._open_error = identity.encode(), None
 
     async def check_before_start(self, declared: Collection[str]) -> None:
         """Check the sink's progress before the worker adds messages to the outbox.
 
         ``declared`` has the names of all outbox sinks of the application.
         """
+        if self._open_error and not self._tasks:
+            if not await self._checker.adopt_checkpointed_identity():
+                raise self._open_error
+            self._record_sink_failure(self._open_error)
+            return
         while not self._tasks:
             try:
                 await self._checker.check_for_abandoned_outboxes(self.context.app.conf.id, declared)
                 await self._checker.read_checked_progress()
             except Unreachable as error:
                 await self._back_off(error)
+                with suppress(Unreachable):
+                    can_start = self.sink.can_start_during_outage
+                    if can_start and await self._checker.adopt_checkpointed_identity():
+                        return  # The progress is checked again before any delivery.
             else:
                 return
 
@@ -366,7 +393,7 @@ class OutboxSinkWriter(OutboxState):
         await asyncio.sleep(self._wait_s)
         self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
 
-    def _record_sink_failure(self, error: ParticipantUnavailable) -> None:
+    def _record_sink_failure(self, error: Unreachable) -> None:
         if self.failing_since_s is None:
             self.failing_since_s = env.monotonic()
         self.context.metrics.update(metric_definitions.PARTICIPANT_FAILURES, 1, self.sink.name)
@@ -386,6 +413,8 @@ class OutboxSinkWriter(OutboxState):
             await self._seek_to_sink_offsets(numbers)
         reader = self._reader
         if reader is None:
+            if self._open_error:  # A worker without partitions does not try the sink again.
+                self._record_advance()
             self._answer_verifications(is_verified=True)
             await asyncio.sleep(OUTBOX_POLL_S)
             return
@@ -440,7 +469,7 @@ class OutboxSinkWriter(OutboxState):
 
     async def _verify_progress(self) -> None:
         """Raise `ProgressMoved` unless the database still has everything that was written."""
-        found = await self.read_progress()
+        found = await self.call_sink(self.sink.read_partition_progress, self.partition_numbers)
         if any(found.get(number) != at for number, at in self.progress.items()):
             raise ProgressMoved(f"The progress rows of {self.topic} have changed.")
         self._verified_s, self.expired = env.monotonic(), self.checkpoints.find_expired_offsets()
@@ -490,6 +519,9 @@ class OutboxSinkWriter(OutboxState):
         self.progress = {n: at for n, at in self.progress.items() if n in numbers}
         first = OutboxCheckpoint(self.scope, self.topic_id, self.identity.decode())
         await self.checkpoints.assign(numbers, first)
+        if numbers and self._open_error:
+            await self._open_sink()
+        await self.call_sink(self.sink.take_over_partitions, numbers)
         if not numbers:
             return
         found = await self._checker.read_checked_progress()
@@ -635,9 +667,9 @@ class OutboxSinkWriter(OutboxState):
             partition=run.number,
             offset=run.offsets[0],
             error=str(error),
-            meaning="the rejected row is stored in the table onceflow_refused of the target "
-            "database and sent to the dead-letter queue; its input record and the rest of the "
-            "transaction were committed",
+            meaning="the rejected row is stored in the target (a database has the table "
+            "onceflow_refused) and sent to the dead-letter queue; its input record and the rest "
+            "of the transaction were committed",
         )
 
     async def _apply_in_transaction(self, runs: list[OutboxRun]) -> None:

@@ -157,7 +157,7 @@ class OutboxProgressChecker:
                 "messages of this topic the database already has"
             )
         if not self._needs_row(number, row):
-            return find_progress_mismatch(row, bounds)
+            return find_progress_mismatch(row, bounds) or self._find_lost_progress(row, at)
         if at is not None and not is_same_topic(at.topic_id, bounds.topic_id):
             return "the topic was deleted and recreated, with any rows that were not delivered"
         if at is not None and bounds.high and at.identity != outbox.identity.decode():
@@ -170,6 +170,28 @@ class OutboxProgressChecker:
             if bounds.high and await self._can_restart_duplicate(number, found)
             else None
         )
+
+    def _find_lost_progress(self, row: Progress | None, at: OutboxCheckpoint | None) -> str | None:
+        if self._outbox.sink.loses_rows_with_progress or row is None or at is None:
+            return None
+        if row.offset >= at.offset or not is_same_topic(row.topic_id, at.topic_id):
+            return None
+        return f"the target's progress went back from offset {at.offset} to {row.offset}"
+
+    async def adopt_checkpointed_identity(self) -> bool:
+        """Take the target's identity from a checkpoint. Return False if the outbox has none."""
+        outbox = self._outbox
+        for number, bounds in (await self._fetch_bounds(outbox.topic)).items():
+            at = outbox.checkpoints.get_applicable(number, outbox.scope, bounds.topic_id)
+            if (
+                at is not None
+                and at.scope == outbox.scope
+                and is_same_topic(at.topic_id, bounds.topic_id)
+                and outbox.identity in {b"", at.identity.encode()}
+            ):
+                outbox.identity, outbox.topic_id = at.identity.encode(), bounds.topic_id
+                return True
+        return False
 
     async def _can_restart_duplicate(self, number: int, found: Mapping[int, Progress]) -> bool:
         """Return whether the target may have rows of a partition that has no progress row."""

@@ -11,6 +11,7 @@ In tests and `onceflow try`, rows are output as records instead of being written
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import fields
 from typing import Any, NamedTuple, cast
 
 from faust.serializers.codecs import Codec
@@ -30,6 +31,7 @@ from onceflow.serialization.tables.type_preserving_json import (
     encode_typed_value,
 )
 from onceflow.serialization.topics.json_codec import write_json
+from onceflow.sinks.kafka.messages import KafkaRecord
 from onceflow.sinks.row_conversion import (
     Delete,
     ModelRow,
@@ -46,6 +48,8 @@ _DELETE = "delete"
 A deletion cannot be mistaken for a row, because rows are never encoded as lists.
 """
 
+_KAFKA_RECORD = "record"
+"""The first item of an encoded `KafkaRecord`. The second is a dict of its fields."""
 
 OPTIONAL_FIELDS_HEADER = "onceflow-optional-fields"
 """Lists the optional fields of a `ModelRow`, as a JSON array."""
@@ -79,13 +83,18 @@ def split_yielded_rows(value: Any, compatibility: Compatibility) -> Sequence[Any
     If the value is invalid, no error is raised here. The result is then ``[value]``, so that
     the sink rejects the value later.
     """
+    items = cast("Sequence[Any]", value if value.__class__ in {list, tuple} else [value])
+    if any(isinstance(each, KafkaRecord) for each in items):
+        return items
     try:
         return to_rows_or_deletions(apply_kept_row_form(value, compatibility))
     except SerializationError:
         return [value]
 
 
-def _encode_deletion(item: Any) -> Any:
+def _tag_non_row(item: Any) -> Any:
+    if isinstance(item, KafkaRecord):
+        return [_KAFKA_RECORD, {each.name: getattr(item, each.name) for each in fields(item)}]
     return [_DELETE, item.key] if isinstance(item, Delete) else item
 
 
@@ -108,12 +117,14 @@ class SinkRowCodec(Codec):
                 name: _convert_column_value(each)
                 for name, each in cast("Mapping[Any, Any]", s).items()
             }
-        return encode_typed_value(_encode_deletion(s))[0]
+        return encode_typed_value(_tag_non_row(s))[0]
 
     def _loads(self, s: bytes) -> Any:
         found = decode_typed_value(s)
         if isinstance(found, list) and cast("list[Any]", found)[:1] == [_DELETE]:
             return Delete(found[1])
+        if isinstance(found, list) and cast("list[Any]", found)[:1] == [_KAFKA_RECORD]:
+            return KafkaRecord(**cast("Any", found[1]))
         return found
 
 
@@ -132,7 +143,7 @@ class DisplayRowCodec(Codec):
 
     def _dumps(self, s: Any) -> bytes:
         items = split_yielded_rows(s, self._compatibility)
-        rows = [format_nested_bytes(_encode_deletion(each)) for each in items]
+        rows = [format_nested_bytes(_tag_non_row(each)) for each in items]
         return write_json(rows if is_row_collection(s) else rows[0])
 
     def _loads(self, s: bytes) -> Any:

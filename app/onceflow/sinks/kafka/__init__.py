@@ -1,0 +1,1 @@
+"""The sink for a topic of another Kafka cluster, with an outbox."""

@@ -1,0 +1,386 @@
+"""The public class of the Kafka sink, and the records that it keeps in its progress topic.
+
+progress/<scope>/<sink>/<partition>                      JSON: `_StoredProgress`
+rejected/<scope>/<sink>/<partition>/<offset>/<topic id>  MessagePack: `RefusedMessage`
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import contextmanager, suppress
+from typing import Any, Final, Literal, TypeVar, cast
+
+import msgspec
+
+from onceflow.columns.lazy_pyarrow import is_columnar
+from onceflow.decisions.outbox_progress import Progress
+from onceflow.environment import env
+from onceflow.errors import (
+    ConfigError,
+    DataAtRisk,
+    LaterVersion,
+    OnceflowError,
+    ParticipantUnavailable,
+    RowsRefused,
+    SerializationError,
+)
+from onceflow.ids import is_same_topic
+from onceflow.kafka.cli_transaction_writer import OutgoingRecord
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.errors import CorruptedInTransit
+from onceflow.kafka.record_size import RecordSizeLimit
+from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
+from onceflow.observe.logs import get_librdkafka_logger
+from onceflow.observe.redaction import redact_text
+from onceflow.output_name_suffix import add_name_suffix
+from onceflow.settings import bootstrap_of
+from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
+from onceflow.sinks.kafka.messages import RecordEncoders, decode_message, serialize_record
+from onceflow.sinks.kafka.progress_log import ProgressLog
+from onceflow.sinks.kafka.target import TargetCluster
+from onceflow.sinks.kafka.topics import NotCompactedError, TopicReplacedError, check_size
+from onceflow.sinks.outbox import (
+    BatchPolicy,
+    OutboxRun,
+    OutboxSink,
+    ProgressChanges,
+    ProgressMoved,
+    RefusedMessage,
+    parse_on_error_policy,
+)
+from onceflow.sinks.participant import EncodedRows
+from onceflow.sinks.row_conversion import (
+    build_sink_not_open_error,
+    is_row_collection,
+    to_rows_or_deletions,
+)
+
+T = TypeVar("T")
+
+_TOPIC_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,249}")
+_PROGRESS_KEY: Final = re.compile(rb"progress/(\w+)/(\w+)/(-?\d+)")
+
+_TOPICS_CHECK_S: Final = 1.0
+"""How long a write relies on the topics' ids and settings without reading them again."""
+
+_REASON_CHARS: Final = 2_000
+
+
+class _StoredProgress(msgspec.Struct):
+    outbox_topic_id: str
+    offset: int
+    target_topic_id: str
+
+
+class Kafka(OutboxSink):
+    """Writes the values that an agent yields to a topic of another Kafka cluster, exactly once.
+
+    An agent yields a value, a `KafkaRecord`, a `Delete` for a tombstone, or a list of these. The
+    topic's consumers must use `isolation.level=read_committed`.
+
+    Args:
+        broker: The target's bootstrap servers, as `host:port,host:port`. A scheme is optional.
+        topic: The name of the topic, which must exist.
+        key_type: The type of the keys, as for `App.topic`.
+        value_type: The type of the values, as for `App.topic`.
+        key_serializer: The codec of the keys, as for `App.topic`.
+        value_serializer: The codec of the values, as for `App.topic`.
+        schema_registry: The URL of the target's Schema Registry. The default is the application's
+            registry.
+        client_config: librdkafka's options for the target, such as its credentials. None of the
+            application's Kafka options apply to the target.
+        progress_topic: The compacted topic of the target that stores the delivered offsets. The
+            default is `onceflow-progress-<topic>`.
+        name: 1 to 16 characters from `[a-z0-9_]`. The default is derived from `topic`.
+        on_error: What happens to a record that the target rejects: `"dead_letter"` or `"stop"`.
+
+    Raises:
+        ConfigError: An argument is invalid.
+
+    Internal:
+        encoders: A worker replaces them with the codecs of ``schema_options``.
+    """
+
+    system = "Kafka"
+    batch_policy = BatchPolicy(0, 4 * 1024 * 1024, PREPARE_S_MAX)
+    can_start_during_outage = True
+    loses_rows_with_progress = False
+
+    def __init__(  # noqa: PLR0913 - as App.topic
+        self,
+        broker: str,
+        *,
+        topic: str,
+        key_type: Any = None,
+        value_type: Any = None,
+        key_serializer: Any = None,
+        value_serializer: Any = None,
+        schema_registry: str | None = None,
+        client_config: Mapping[str, Any] | None = None,
+        progress_topic: str | None = None,
+        name: str | None = None,
+        on_error: Literal["dead_letter", "stop"] = "dead_letter",
+    ) -> None:
+        self.label = add_name_suffix(_check_topic_name("topic", topic))
+        self._progress_topic = _check_topic_name(
+            "progress_topic", progress_topic or f"onceflow-progress-{self.label}", self.label
+        )
+        self.name = derive_sink_name("kafka", topic) if name is None else validate_sink_name(name)
+        self.on_error = parse_on_error_policy(on_error)
+        self._config = ClientConfig(
+            _parse_broker(broker),
+            dict(client_config or {}),
+            group=self._progress_topic,
+            logger=get_librdkafka_logger(),
+        )
+        self.where = f"the topic {self.label} at {self._config.bootstrap_servers}"
+        self.schema_registry = schema_registry
+        self.schema_options = {
+            "key_type": key_type,
+            "value_type": value_type,
+            "key_serializer": key_serializer,
+            "value_serializer": value_serializer,
+        }
+        self.encoders = RecordEncoders(str.encode, msgspec.json.encode)
+        self._size_limit = RecordSizeLimit(self.label, self._config.options)
+        self._target: TargetCluster | None = None
+        self._scope = ""
+
+    def encode(self, value: object) -> EncodedRows:
+        items = cast("Sequence[object]", value) if is_row_collection(value) else [value]
+        messages: list[bytes] = []
+        try:
+            for item in to_rows_or_deletions(value) if is_columnar(value) else items:
+                record = serialize_record(item, self.encoders)
+                check_size(record, self._size_limit)
+                messages.append(msgspec.msgpack.encode(record))
+        except ConfigError:
+            raise
+        except Exception as error:
+            raise SerializationError(f"cannot encode a record for {self.where}: {error}") from error
+        return EncodedRows(len(messages), sum(map(len, messages)), messages)
+
+    def open(self, scope: Scope) -> str:
+        self.close()
+        self._scope = scope.scope
+        try:
+            self._target = TargetCluster(self._config, self.label, self._progress_topic)
+            with self._use_target(permanent=ConfigError) as target:
+                target.deadline_s += PREPARE_S_MAX  # A new cluster creates its transaction log.
+                target.connect_producer()
+        except ConfigError as error:
+            self.close()
+            raise ConfigError(
+                f"Cannot open {self.where}: {redact_text(str(error)).rstrip('.')}. See "
+                "'onceflow docs sinks-kafka'."
+            ) from None
+        # Without the topics' ids, so that waiting records can be delivered to a recreated topic.
+        return hashlib.sha256(f"{target.topics.cluster_id}/{self.label}".encode()).hexdigest()[:16]
+
+    def take_over_partitions(self, numbers: AbstractSet[int]) -> None:
+        if numbers:
+            with self._use_target() as target:
+                target.fence_writers({*map(self._build_key, numbers)})
+        elif self._target is not None:
+            self._target.release_clients()
+
+    def progress(self) -> Mapping[int, Progress]:
+        found = self._read_progress(lambda log: log.list_keys(self._build_prefix("progress")))
+        return found.get((self._scope, self.name), {})
+
+    def read_partition_progress(self, numbers: AbstractSet[int]) -> Mapping[int, Progress]:
+        found = self._read_progress(lambda _: [*map(self._build_key, numbers)])
+        return found.get((self._scope, self.name), {})
+
+    def read_all_progress(self) -> Mapping[tuple[str, str], Mapping[int, Progress]]:
+        return self._read_progress(lambda log: log.list_keys(b"progress/"))
+
+    def _read_progress(
+        self, select: Callable[[ProgressLog], list[bytes]]
+    ) -> dict[tuple[str, str], dict[int, Progress]]:
+        found: dict[tuple[str, str], dict[int, Progress]] = {}
+        with self._use_target() as target:
+            for key, value in target.read(select).items():
+                parts = _PROGRESS_KEY.fullmatch(key)
+                if parts and (row := self._decode_progress(target, value)):
+                    scope, name, number = map(bytes.decode, parts.groups())
+                    found.setdefault((scope, name), {})[int(number)] = row
+        return found
+
+    def _decode_progress(self, target: TargetCluster, value: bytes | None) -> Progress | None:
+        """Return None if the progress is missing, or belongs to another or an earlier topic."""
+        if value is None:
+            return None
+        stored = self._decode(msgspec.json.decode, value, _StoredProgress)
+        is_valid = is_same_topic(stored.target_topic_id, target.topics.ids[self.label])
+        return Progress(stored.outbox_topic_id, stored.offset) if is_valid else None
+
+    def _decode(self, decode: Callable[..., Any], value: bytes, kind: type[T]) -> T:
+        try:
+            return decode(value, type=kind)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise LaterVersion(
+                f"A later version of onceflow, or another program, wrote to {self._progress_topic} "
+                f"({error}). No more records will be written to {self.where}. Upgrade this worker."
+            ) from error
+
+    def write(self, runs: Sequence[OutboxRun]) -> None:
+        changes: dict[int, tuple[Progress | None, Progress]] = {}
+        rejected: dict[bytes, bytes] = {}
+        for run in runs:
+            expected = None if run.expected is None else Progress(run.topic_id, run.expected)
+            first, _ = changes.get(run.number, (expected, None))
+            changes[run.number] = first, Progress(run.topic_id, run.next_offset)
+            if run.refusal is not None:
+                place = run.topic_id, run.number, run.offsets[0]
+                message = RefusedMessage(*place, run.refusal[:_REASON_CHARS], run.messages[0])
+                rejected[self._build_rejection_key(message)] = msgspec.msgpack.encode(message)
+        with self._use_target(_TOPICS_CHECK_S) as target:
+            accepted = [run for run in runs if run.refusal is None]
+            records = [each for run in accepted for each in self._list_records(target, run)]
+            if not self._begin(target, changes, rejected):
+                raise ProgressMoved(f"Another worker has delivered records to {self.where}.")
+            try:
+                target.send(records)
+            except CorruptedInTransit:
+                raise
+            except SerializationError as error:
+                raise self._build_rejection(error, None) from error
+
+    def _list_records(self, target: TargetCluster, run: OutboxRun) -> list[OutgoingRecord]:
+        records: list[OutgoingRecord] = []
+        for index, message in enumerate(run.messages):
+            try:
+                each = decode_message(message)
+                target.topics.check_record(each)
+            except SerializationError as error:
+                raise self._build_rejection(error, index) from error
+            number = each.partition
+            if number is None and each.key is None:  # A random partition would lose the order.
+                number = run.number % target.topics.partition_count
+            fields = each.key, each.value, each.timestamp_ms, each.headers
+            records.append(OutgoingRecord(self.label, number, *fields))
+        return records
+
+    def _build_rejection(self, error: SerializationError, index: int | None) -> RowsRefused:
+        return RowsRefused(f"{self.where} rejects a record: {error}", culprit=index)
+
+    def _begin(
+        self, target: TargetCluster, changes: ProgressChanges, rejected: Mapping[bytes, bytes]
+    ) -> bool:
+        def is_expected(log: ProgressLog) -> bool:
+            return all(
+                self._decode_progress(target, log.get(self._build_key(number))) == expected
+                for number, (expected, _) in changes.items()
+            )
+
+        topic_id = target.topics.ids[self.label]
+        rows = {
+            self._build_key(number): msgspec.json.encode(_StoredProgress(*new, topic_id))
+            for number, (_, new) in sorted(changes.items())
+        }
+        return target.begin({**rows, **rejected}, is_expected)
+
+    def commit(self) -> None:
+        with self._use_target(float("inf")) as target:
+            target.commit()
+
+    def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
+        return self.replace_many_progress({number: (expected, new)})
+
+    def replace_many_progress(self, changes: ProgressChanges) -> bool:
+        with self._use_target() as target:
+            if self._begin(target, changes, {}):
+                target.commit()
+        return True
+
+    def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
+        prefix = self._build_prefix("rejected")
+        wanted = tuple(b"%b%d/" % (prefix, number) for number in numbers)
+        with self._use_target(_TOPICS_CHECK_S) as target:
+            values = target.read(lambda log: log.list_keys(wanted)).values()
+        found = [self._decode(msgspec.msgpack.decode, each, RefusedMessage) for each in values]
+        return sorted(found, key=lambda each: (each.number, each.offset))[:OUTBOX_UNTOLD_MAX]
+
+    def told(self, messages: Sequence[RefusedMessage]) -> None:
+        self._delete_keys([*map(self._build_rejection_key, messages)])
+
+    def delete_bookkeeping(self) -> bool:
+        with self._use_target() as target:
+            found = target.read(lambda log: log.list_keys(self._build_prefix("progress")))
+        self._delete_keys([*found])
+        return True
+
+    def _delete_keys(self, keys: Sequence[bytes]) -> None:
+        with self._use_target(_TOPICS_CHECK_S) as target:
+            if keys and target.begin(dict.fromkeys(keys), lambda _: True):
+                target.commit()
+
+    def format_outbox_message(self, message: bytes) -> str:
+        with suppress(OnceflowError):
+            _, *fields = msgspec.structs.asdict(decode_message(message)).items()
+            return " ".join(f"{name}={each!r}" for name, each in fields)
+        return repr(message)
+
+    def close(self) -> None:
+        target, self._target = self._target, None
+        if target is not None:
+            target.release_clients()
+            target.topics.close()
+
+    def _build_prefix(self, kind: str) -> bytes:
+        return f"{kind}/{self._scope}/{self.name}/".encode()
+
+    def _build_key(self, number: int) -> bytes:
+        return b"%b%d" % (self._build_prefix("progress"), number)
+
+    def _build_rejection_key(self, message: RefusedMessage) -> bytes:
+        place = f"{message.number}/{message.offset}/{message.topic_id}"
+        return self._build_prefix("rejected") + place.encode()
+
+    @contextmanager
+    def _use_target(
+        self, checked_within_s: float = 0.0, permanent: type[ConfigError] = NotCompactedError
+    ) -> Generator[TargetCluster]:
+        """Provide the clients for one call. After an error, abort the transaction.
+
+        A missing ACL or topic counts as an outage, so that the worker's other output continues.
+        """
+        target = self._target
+        if target is None:
+            raise build_sink_not_open_error("Kafka sink")
+        target.deadline_s = env.monotonic() + PREPARE_S_MAX
+        try:
+            if env.monotonic() - target.topics.refreshed_s >= checked_within_s:
+                target.topics.refresh(target.deadline_s)
+            yield target
+        except (ProgressMoved, RowsRefused, LaterVersion, TopicReplacedError, permanent):
+            target.abort()
+            raise
+        except OnceflowError as error:
+            target.abort()
+            if isinstance(error, DataAtRisk):  # A reader has lost its position, so start over.
+                target.release_clients()
+            raise ParticipantUnavailable(f"{self.where}: {redact_text(str(error))}") from None
+
+
+def _check_topic_name(argument: str, name: object, taken: str = "") -> str:
+    if not (isinstance(name, str) and _TOPIC_NAME.fullmatch(name)) or name == taken:
+        raise ConfigError(
+            f"The Kafka sink has {argument}={name!r}. No records were processed. Give topic and "
+            "progress_topic as different strings of at most 249 letters, digits, '.', '_' and '-'."
+        )
+    return name
+
+
+def _parse_broker(broker: object) -> str:
+    if isinstance(broker, str):
+        with suppress(ConfigError):  # Its message would quote a password.
+            return bootstrap_of(broker)
+    raise ConfigError(
+        "The broker of a Kafka sink is not host:port or a comma-separated list of such addresses. "
+        "No records were processed. Pass credentials and other options as client_config."
+    )
