@@ -27,6 +27,7 @@ from onceflow.columns.lazy_pyarrow import (
     parquet,
     pc,
 )
+from onceflow.columns.nan_statistics import find_nan_columns, select_statistics
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 
@@ -494,15 +495,23 @@ def _build_equality_mask(column: Any, value: Any) -> Any:
 
 
 def write_parquet(streams: Iterable[bytes], file: BinaryIO) -> None:
-    """Write serialized Arrow streams to one Parquet file. All streams must have the same schema."""
+    """Write serialized Arrow streams to one Parquet file. All streams must have the same schema.
+
+    The streams are read twice, so those of an iterator are kept in memory.
+    """
+    streams = [*streams] if iter(streams) is streams else streams
     writer: Any = None
     gathered: list[Any] = []
     rows = 0
     try:
+        nan_columns = find_nan_columns(pa.ipc.open_stream(each).read_all() for each in streams)
         for packed in streams:
             table = pa.ipc.open_stream(packed).read_all()
             if writer is None:
-                writer = parquet.ParquetWriter(file, table.schema, compression="zstd")
+                statistics = select_statistics(table.schema, nan_columns)
+                writer = parquet.ParquetWriter(
+                    file, table.schema, compression="zstd", write_statistics=statistics
+                )
             gathered.append(table)
             rows += table.num_rows
             if rows >= ROW_GROUP_ROWS:

@@ -37,8 +37,9 @@ first: it may begin with an underscore, and readers skip files whose names begin
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -68,6 +69,16 @@ from onceflow.sinks.files.transaction_files import (
 )
 
 _MANIFEST: Final = "manifest"
+
+
+class _RereadableSections:
+    """Reads the rows of an output file from disk for each iteration."""
+
+    def __init__(self, read: Callable[[], Iterator[bytes]]) -> None:
+        self._read = read
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._read()
 
 
 class _NewOutputFile(msgspec.Struct, frozen=True, array_like=True):
@@ -412,7 +423,8 @@ class FileRoller:
             output = f"{number}.{roll_dir.name}.out"
             first = _parse_buffer_file_name_or_raise(members[0][0])
             with (roll_dir / output).open("wb") as file:
-                get_file_writer(kind)(self._read_buffer_file_sections(roll_dir, members), file)
+                read = partial(self._read_buffer_file_sections, roll_dir, members)
+                get_file_writer(kind)(_RereadableSections(read), file)
                 file.flush()
                 os.fsync(file.fileno())
             rows_from = f"{first.incarnation}-{first.commit_epoch:012d}"

@@ -16,25 +16,24 @@ from decimal import Decimal
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from pyiceberg.io import OutputFile
 from pyiceberg.io import pyarrow as pyiceberg_arrow
 from pyiceberg.manifest import DataFile, DataFileContent, FileFormat
 from pyiceberg.schema import Schema, index_by_id
-from pyiceberg.table import Table
+from pyiceberg.table import Table, TableProperties
 from pyiceberg.transforms import TimeTransform, TruncateTransform
 from pyiceberg.typedef import Record
 from pyiceberg.types import (
     DecimalType,
     IcebergType,
     IntegerType,
-    ListType,
     LongType,
-    MapType,
-    NestedField,
     StructType,
 )
 
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa, pc
+from onceflow.columns.nan_statistics import count_floats, list_column_paths, select_statistics
 from onceflow.environment import random_uuid
 from onceflow.errors import RowsRefused, SerializationError
 from onceflow.sinks.iceberg.messages import decode_message, pack_message, read_row
@@ -229,24 +228,27 @@ def _drop_wrong_bounds(bounds: dict[int, Any], schema: Schema, rows: ArrowTable)
             del bounds[field.field_id]
 
 
-def _count_nans(
-    fields: Sequence[NestedField], columns: Sequence[ArrowArray]
-) -> Iterator[tuple[int, int]]:
-    """Yield the id and the number of NaNs of each floating-point field, at any depth.
-
-    Bounds exclude NaN. Without a count, Iceberg Java assumes that all values are within them.
-    """
-    for field, column in zip(fields, columns, strict=True):
-        kind = field.field_type
-        if isinstance(kind, StructType):
-            yield from _count_nans(kind.fields, column.flatten())
-        elif isinstance(kind, ListType):
-            yield from _count_nans([kind.element_field], [pc.list_flatten(column)])
-        elif isinstance(kind, MapType):
-            pairs = pc.list_flatten(column.cast(pa.list_(column.type.field(0))))
-            yield from _count_nans([kind.key_field, kind.value_field], pairs.flatten())
-        elif pa.types.is_floating(column.type):
-            yield field.field_id, pc.sum(pc.is_nan(column), min_count=0).as_py()
+def _write_parquet(table: Table, schema: Schema, rows: ArrowTable, output: OutputFile) -> Any:
+    """Write a file, and return its statistics. A column with NaN gets counts, but no bounds."""
+    floats = count_floats(rows)
+    ids_by_path = _arrow.parquet_path_to_id_mapping(schema)
+    ids = [ids_by_path[each] for each in list_column_paths(rows.schema)] if floats else []
+    metrics = _arrow.compute_statistics_plan(schema, table.properties)
+    nan_columns = [index for index, each in floats.items() if each.nans]
+    # pyiceberg would log a warning for each column that it finds without statistics.
+    prefix = TableProperties.METRICS_MODE_COLUMN_CONF_PREFIX
+    skipped = {f"{prefix}.{metrics[ids[index]].column_name}": "none" for index in nan_columns}
+    with _arrow.ParquetFormatWriter(output, schema, table.properties | skipped) as writer:
+        options = writer._parquet_writer_kwargs  # noqa: SLF001
+        options["write_statistics"] = select_statistics(rows.schema, nan_columns)
+        writer.write(rows)
+    statistics = writer.result()
+    for index, counts in floats.items():
+        if metrics[ids[index]].mode.type is not _arrow.MetricModeTypes.NONE:
+            statistics.value_counts.setdefault(ids[index], counts.values)
+            statistics.null_value_counts.setdefault(ids[index], counts.nulls)
+            statistics.nan_value_counts[ids[index]] = counts.nans
+    return statistics
 
 
 def _write_file(table: Table, schema: Schema, partition: Record, rows: ArrowTable) -> DataFile:
@@ -254,19 +256,15 @@ def _write_file(table: Table, schema: Schema, partition: Record, rows: ArrowTabl
     directory: Any = _PartitionDirectory(path) if path else None
     location = table.location_provider().new_data_location(f"{random_uuid()}.parquet", directory)
     output = table.io.new_output(location)
-    with _arrow.ParquetFormatWriter(output, schema, table.properties) as writer:
-        writer.write(rows.cast(_arrow.schema_to_pyarrow(schema)))
-    _drop_wrong_bounds(writer.result().column_aggregates, schema, rows)
-    for field_id, count in _count_nans(schema.fields, rows.columns):
-        if field_id in writer.result().value_counts:  # The table may have disabled its metrics.
-            writer.result().nan_value_counts[field_id] = count
+    statistics = _write_parquet(table, schema, rows.cast(_arrow.schema_to_pyarrow(schema)), output)
+    _drop_wrong_bounds(statistics.column_aggregates, schema, rows)
     file = DataFile.from_args(
         content=DataFileContent.DATA,
         file_path=location,
         file_format=FileFormat.PARQUET,
         partition=partition,
         file_size_in_bytes=len(output),
-        **writer.result().to_serialized_dict(),
+        **statistics.to_serialized_dict(),
     )
     file.spec_id = table.spec().spec_id
     return file

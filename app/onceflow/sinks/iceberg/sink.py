@@ -91,8 +91,8 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
             The property `name` is the name under which a SQL catalog stores its tables.
         commit_interval: How long rows wait for further ones, in seconds or as a `timedelta`.
         batch_bytes: The size in memory at which waiting rows are committed earlier.
-        timeout: How long an upload or a request may take before it is retried, in seconds or as a
-            `timedelta`.
+        timeout: How long the upload of one file, or a request, may take before it is retried, in
+            seconds or as a `timedelta`.
         name: 1 to 16 characters from `[a-z0-9_]`. The default is derived from `table`.
         create_table: A model class, or a schema of Arrow or pyiceberg. If the table is missing at
             the sink's first start, a worker creates it with these columns.

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from io import BytesIO
+from math import nan
 from typing import NamedTuple
 
 import polars as pl
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from harness.sinks.files_sink import SCOPE, branch, visible_files
@@ -50,6 +53,34 @@ def test_rows_of_several_epochs_become_one_file_per_value_with_their_types(tmp_p
     }
     assert found["day=tue"].to_dict(as_series=False) == {"n": [1], "x": [None], "at": [AT]}
     assert found["day=mon"].schema["at"] == pl.Datetime("us", "UTC")
+
+
+def test_filter_finds_a_nan_of_a_later_epoch(tmp_path):
+    written(tmp_path, [row()], [row(n=2, x=nan)])
+    [path] = visible_files(tmp_path / "out")
+    assert pq.read_table(path, filters=[("x", "!=", 0.5)])["n"].to_pylist() == [2]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "expected"),
+    [
+        (pa.float16(), nan, [False]),
+        (pa.struct({"a": pa.float32(), "b": pa.float32()}), {"a": 1, "b": nan}, [True, False]),
+        (pa.large_list(pa.list_(pa.float32())), [[1, nan], None], [False]),
+        (pa.list_view(pa.float32()), [1, nan], [False]),
+        (pa.fixed_shape_tensor(pa.float32(), [2]), [1, nan], [False]),
+        (pa.map_(pa.string(), pa.float64()), {"a": nan}, [True, False]),
+        (pa.map_(pa.string(), pa.list_view(pa.float64())), {"a": [nan]}, [True, False]),
+    ],
+    ids=str,
+)
+def test_only_columns_with_nan_lack_statistics(kind, value, expected):
+    table = pa.table({"v": pa.array([value], kind), "last": [1.0]})
+    with pa.ipc.new_stream(stream := BytesIO(), table.schema) as writer:
+        writer.write_table(table)
+    write_parquet(iter([stream.getvalue()]), file := BytesIO())
+    columns = pq.read_metadata(file).row_group(0).to_dict()["columns"]
+    assert [each["is_stats_set"] for each in columns] == [*expected, True]
 
 
 def test_columns_are_split_by_value_and_mixed_with_rows_in_order(tmp_path):

@@ -106,6 +106,19 @@ def test_nans_are_counted_at_any_depth(lake, is_arrow, partitioning):
     assert [each.contains_nan for each in manifest.partitions] == [True] * len(partitioning)
 
 
+def test_filters_find_a_nan_between_equal_values(lake, caplog):
+    sink = lake.create(COLUMNS | {"v": pa.float64(), "plain": pa.float64()})
+    lake.deliver(sink, [{"id": n, "v": v, "plain": 1} for n, v in enumerate([1, nan, 1])])
+    assert lake.read_ids("v is nan") == lake.read_ids("v != 1") == [1]
+    [file] = lake.list_files()
+    assert (sorted(file.upper_bounds), file.value_counts[2], file.null_value_counts[2]) == (
+        [1, 3],
+        3,
+        0,
+    )
+    assert "statistics missing" not in caplog.text
+
+
 def watch_uploads(monkeypatch, function):
     """Upload one file at a time, pass its number to a function first, and return the counter."""
     original, numbers = SyncedFileIO.new_output, count()
