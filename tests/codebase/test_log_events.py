@@ -26,6 +26,7 @@ LEVELS_KEPT = {
     "warning, error": "participant_unavailable offsets_pending topic_missing",
     "warning": """
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced
+        sink_table_changed
         outbox_redelivering outbox_abandoned iceberg_snapshots_many
         sensor_failed table_read_ahead tls_not_used
         local_time_guessed agent_starts_late

@@ -642,6 +642,14 @@ class LogEvent(StrEnum):
 
     Action: Check the sink or the Schema Registry."""
 
+    SINK_TABLE_CHANGED = "sink_table_changed"
+    """warning: The table of an Iceberg ``sink`` was altered at about the time of some
+    ``rejections``. The rows were checked against the earlier schema, and may fit the new one.
+
+    Action: If they do, run ``onceflow dlq replay``. Alter a table before you produce the records
+    that need the change.
+    """
+
     BRANCH_IN_DOUBT = "branch_in_doubt"
     """error: The worker cannot commit or roll back prepared transactions in its sinks.
     ``waiting_for`` lists the epoch numbers of these transactions. A running worker cannot

@@ -6,8 +6,8 @@ keep an outdated description of the table from affecting the row:
 1. A write first locks the table against ALTER TABLE, then checks that the description is current,
    and converts the rows that were encoded for other columns.
 2. If a row does not fit the description, the engine has the sink read the columns again before the
-   record fails. If the database does not respond, the row continues *unchecked*: it keeps its
-   Python values, and the write encodes it.
+   record is given up; one read serves many rows. If the database does not respond, the row
+   continues *unchecked*: it keeps its Python values, and the write encodes it.
 3. An optional field (see `ModelRow`) without a column is set aside, and travels with the row. The
    write adds or removes optional fields as the table then requires.
 
@@ -60,6 +60,7 @@ class SqlTableSink(RowConvertingSink, ABC):
     """A sink that checks yielded rows against a description of its table."""
 
     _is_unchecked = False
+    _can_check_at_write = True
     can_refresh_concurrently = False
     """Whether `refresh_columns` may run on any thread, so that it need not wait for a write."""
 
@@ -75,6 +76,9 @@ class SqlTableSink(RowConvertingSink, ABC):
             ParticipantUnavailable: The database is unavailable, or the table is unsuitable.
         """
 
+    def _get_columns_version(self) -> object:
+        return object()  # Every read counts as a change, so each rejection gets its own.
+
     def encode_unchecked(self, value: object) -> EncodedRows:
         """Encode a yielded value so that its rows are checked only when they are written."""
         # The value must pass through encode(), which an application's subclass may override.
@@ -83,6 +87,16 @@ class SqlTableSink(RowConvertingSink, ABC):
             return self.encode(value)
         finally:
             self._is_unchecked = False
+
+
+def get_columns_version(sink: SqlTableSink) -> object:
+    """Return a value that stays equal for as long as a sink's description of its table does."""
+    return sink._get_columns_version()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def can_check_at_write(sink: SqlTableSink) -> bool:
+    """Return whether a sink takes unchecked rows."""
+    return sink._can_check_at_write  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def build_unsuitable_table_error(error: ConfigError) -> ParticipantUnavailable:

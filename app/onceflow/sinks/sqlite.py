@@ -447,6 +447,9 @@ class SQLite(SqlOutbox):
             return encode_unchecked_messages(self._get_encoder().pack_unchecked(value))
         return self._get_encoder().encode(value)
 
+    def _get_columns_version(self) -> object:
+        return self._get_encoder()
+
     def refresh_columns(self) -> None:
         known = self._get_encoder().columns
         try:

@@ -395,7 +395,7 @@ class Agent(KeyOrderMixin):
         rows = runtime.sink_rows
         try:
             if left := rows.try_add([*self.participants, *self.outbox_sinks], value, reader):
-                await rows.add(left, value, reader)
+                await rows.add(left, value, reader, skips=True)
         except SerializationError as error:
             if runtime.failures.try_skip_current_record(reader, error) is None:
                 raise

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
     from onceflow.engine.commit.savepoint_hold import SavepointHold
     from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
+    from onceflow.engine.delivery.row_dispatch import RowDispatcher
     from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.pending.effect_applier import EffectApplier
@@ -106,6 +107,7 @@ class EpochDriver:
     unassigned: UnassignedSendCommitter
     failures: FailureHandler
     pending_effects: EffectApplier
+    sink_rows: RowDispatcher
     hold: SavepointHold
     take_over: Callable[[fx.BeginPartitionTakeover], PartitionTakeoverDriver]
     replace_incarnation: Callable[[], Awaitable[None]]
@@ -557,7 +559,7 @@ class EpochDriver:
                 await self._produce_epoch_output(effect)
 
         may_wait = self.work.may_run_user_callbacks() or self.sender.unacknowledged
-        if may_wait or self.context.topology.has_event_time:
+        if may_wait or self.sink_rows.provisional or self.context.topology.has_event_time:
             # A separate task lets a partition revocation cancel the callbacks and the wait.
             self._wait_task = self.inbox.spawn(produce())
         else:
@@ -571,6 +573,7 @@ class EpochDriver:
             if not (
                 await self.work.close_due_windows_and_timers()
                 and await self._wait_for_at_least_once_sends(effect.commit_epoch)
+                and await self.sink_rows.verify_rejections()
             ):
                 abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)
@@ -664,6 +667,7 @@ class EpochDriver:
             self.intake.start_fetching(self.work.rewind_cursors(resumed, self.paused.partitions))
         self.pending_effects.apply_early()  # before an agent can change what they have read
         self.intake.deliver_waiting_records(
+            DeliveryWaitReason.COLUMNS,
             DeliveryWaitReason.CALLS,
             DeliveryWaitReason.ORDER,
             DeliveryWaitReason.SUSPECTS,

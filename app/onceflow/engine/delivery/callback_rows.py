@@ -41,7 +41,7 @@ from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_e
 from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.environment import env
-from onceflow.errors import ParticipantUnavailable, ProcessingError
+from onceflow.errors import ParticipantUnavailable, ProcessingError, SerializationError
 from onceflow.ids import OnRetriesExhausted, Partition, TaskId
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
@@ -226,7 +226,7 @@ class CallbackRowWriter(EpochListener):
         try:
             sinks = [*agent.participants, *agent.outbox_sinks]
             if left := self.dispatcher.try_add(sinks, record.value, reader):
-                await self.dispatcher.add(left, record.value, reader)
+                await self.dispatcher.add(left, record.value, reader, skips=True)
             await agent.send_to_faust_sinks(record.value, reader)
         except Exception as error:
             if batch.attempt_id is not self.failures.gate.attempt_id:
@@ -237,6 +237,12 @@ class CallbackRowWriter(EpochListener):
             elif isinstance(error, RecordTooLarge) or not self.failures.is_caused_by_record(error):
                 raise
             elif self.count_failure(batch, error) and record.has_no_sends_or_writes:
+                if (
+                    self.dispatcher.provisional
+                    and isinstance(error, SerializationError)
+                    and error.is_lasting
+                ):
+                    del self._failed[batch.row_id]  # After an abort, the row may fit.
                 self._apply_failure_action(batch, record, error)
                 return
             self.callbacks.has_new_failure = True

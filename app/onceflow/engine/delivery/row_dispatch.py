@@ -1,49 +1,69 @@
 """Passes the values that agents yield to their two-phase and outbox sinks.
 
-A SQL sink may reject a value only because its table was altered. The agent then waits while the
-sink reads the table's columns again; ``sinks/sql_table.py`` describes the rules.
+A sink may reject a value only because its table was altered. So a load of the table's columns must
+confirm each rejection; see `column_loads`, and ``sinks/sql_table.py`` for the sinks' part.
+
+An earlier load misses a change that the agent itself has just made. For a SQL sink, such a
+confirmation is therefore *provisional*: one more load precedes the commit, and the transaction is
+aborted unless the columns are the same. Iceberg's loads cost too much for that, so it only warns.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn, TypeAlias, cast
 
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.engine.delivery.callback_rows import CallbackRowBatch
+from onceflow.engine.delivery.column_loads import ColumnLoader
 from onceflow.engine.delivery.two_phase_participants import (
     ColumnKnowledge,
     TwoPhaseSinkSet,
     UnconfirmedRejectionError,
 )
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.execution.stream_reader import (
+    DeliveredRecords,
+    FailureOffsetRange,
+    StreamReader,
+)
 from onceflow.environment import env
-from onceflow.errors import OutcomeUnknown, ParticipantUnavailable
-from onceflow.limits import FINISH_S_MAX, PARTICIPANT_RETRY_S_MAX
+from onceflow.errors import ParticipantUnavailable, StaleAttempt
+from onceflow.ids import MIN_OFFSET, OnRetriesExhausted
+from onceflow.kafka.blocking_call_thread import BlockingCallThread
+from onceflow.limits import FINISH_S_MAX
 from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.participant import Participant
-from onceflow.sinks.sql_table import SqlTableSink
+from onceflow.sinks.sql_table import RefreshNeededError, SqlTableSink
 
 if TYPE_CHECKING:
+    from onceflow.engine.delivery.callback_pausing import CallbackPauser
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
-    from onceflow.engine.execution.stream_reader import StreamReader
+    from onceflow.engine.execution.input_partition import InputPartition
+    from onceflow.engine.intake.record_intake import RecordIntake
 
 _Sink: TypeAlias = Participant | OutboxSink
 
-_REFRESH_SHARE: Final = 0.2
-"""The share of the processing timeout that a record may spend waiting for tables' columns.
 
-A slow database must not make the record time out.
-"""
-
-
-class RowDispatcher:
+class RowDispatcher(EpochListener):
     """Passes yielded values to sinks, in the order in which they were yielded."""
 
-    def __init__(self, participants: TwoPhaseSinkSet, outboxes: OutboxSinks) -> None:
+    def __init__(
+        self, participants: TwoPhaseSinkSet, outboxes: OutboxSinks, intake: RecordIntake
+    ) -> None:
+        self.pauser: CallbackPauser
+        self.provisional: dict[ColumnLoader, int] = {}
+        """The loaders with provisional rejections, and their ``changes`` at the first one."""
         self._participants = participants
         self._outboxes = outboxes
+        self._intake = intake
         self._turn = asyncio.Lock()
         self._waiting = 0
-        self._unavailable_until_s: dict[str, float] = {}
+        self._loaders: dict[str, ColumnLoader] = {}
 
     def try_add(
         self, sinks: Sequence[_Sink], value: object, reader: StreamReader
@@ -59,28 +79,46 @@ class RowDispatcher:
                 return sinks[sinks.index(sink) :]
         return ()
 
-    async def add(self, sinks: Sequence[_Sink], value: object, reader: StreamReader) -> None:
+    async def add(
+        self, sinks: Sequence[_Sink], value: object, reader: StreamReader, *, skips: bool = False
+    ) -> None:
         """Pass a value to sinks, after any values that are waiting.
+
+        ``skips`` tells that the caller gives up a rejected record without other effects in the open
+        transaction, so that an abort undoes the rejection.
 
         Raises:
             SerializationError: a sink rejects the value, and not because of outdated columns.
+            StaleAttempt: the transaction is aborted, and the record waits for a load.
+            ParticipantUnavailable: the row of a callback has to wait for a load.
         """
-        timeout_s = self._participants.context.settings.record_bound_s
-        until_s = env.monotonic() + _REFRESH_SHARE * timeout_s
+        since_s = env.monotonic()
         self._waiting += 1
         try:
             async with self._turn:
                 for sink in sinks:
-                    try:
-                        self._add_to_sink(sink, value, reader, ColumnKnowledge.CACHED)
-                        continue
-                    except UnconfirmedRejectionError as rejection:
-                        table = rejection.sink
-                    self._add_to_sink(
-                        sink, value, reader, await self._refresh(sink, table, until_s)
-                    )
+                    await self._add_or_reject(sink, value, reader, since_s, skips=skips)
         finally:
             self._waiting -= 1
+
+    async def _add_or_reject(
+        self, sink: _Sink, value: object, reader: StreamReader, since_s: float, *, skips: bool
+    ) -> None:
+        is_loaded: bool | None = None
+        while True:
+            try:
+                return self._add_to_sink(sink, value, reader, ColumnKnowledge.CACHED)
+            except UnconfirmedRejectionError as rejection:
+                loader, error = self._get_loader(sink, rejection.sink), rejection.error
+            if not isinstance(error, RefreshNeededError) and (
+                is_loaded or self._try_confirm(loader, reader, skips=skips)
+            ):
+                raise error
+            if is_loaded is False:
+                if loader.can_hold:
+                    self._hold(loader, reader, error)
+                return self._add_to_sink(sink, value, reader, ColumnKnowledge.UNAVAILABLE)
+            is_loaded = await loader.try_load(since_s)
 
     def _add_to_sink(
         self, sink: _Sink, value: object, reader: StreamReader, columns: ColumnKnowledge
@@ -90,25 +128,92 @@ class RowDispatcher:
         else:
             self._outboxes.send_rows(sink, value, reader, columns)
 
-    async def _refresh(self, sink: _Sink, table: SqlTableSink, until_s: float) -> ColumnKnowledge:
-        """Have a sink read its table's columns, unless that has failed recently."""
-        if env.monotonic() < self._unavailable_until_s.get(sink.name, 0.0):
-            return ColumnKnowledge.UNAVAILABLE
-        call = (
-            self._participants.handles[sink.name].call
-            if isinstance(sink, Participant)
-            else self._outboxes.appliers[sink.name].call_sink
-        )
-        try:
-            async with asyncio.timeout(min(until_s - env.monotonic(), FINISH_S_MAX)):
-                if table.can_refresh_concurrently:
-                    await asyncio.to_thread(table.refresh_columns)
-                else:
-                    await call(table.refresh_columns, timeout_s=FINISH_S_MAX)
-        except (ParticipantUnavailable, OutcomeUnknown, TimeoutError):
-            # The write of the row meets the same failure, and reports it.
-            timeout_s = self._participants.context.settings.record_bound_s
-            pause_s = max(timeout_s, PARTICIPANT_RETRY_S_MAX)
-            self._unavailable_until_s[sink.name] = env.monotonic() + pause_s
-            return ColumnKnowledge.UNAVAILABLE
-        return ColumnKnowledge.CURRENT
+    def _try_confirm(self, loader: ColumnLoader, reader: StreamReader, *, skips: bool) -> bool:
+        """Return whether a load that began before a value was yielded confirms its rejection."""
+        records = cast("DeliveredRecords", reader.get_in_flight())
+        origin = self._find_origin(records)
+        if not loader.covers(origin, records.batch.run):
+            return False
+        action = self._intake.isolation.policy.get_options(reader.agent).action
+        is_retried = action is OnRetriesExhausted.STOP  # also with on_error="wait"
+        if loader.try_confirm_held(origin, is_callback=isinstance(records.batch, CallbackRowBatch)):
+            if is_retried:
+                loader.request()
+        elif is_retried or not loader.is_recent:
+            return False
+        if is_retried or records.culprits.records > 1:
+            return True  # No record is given up yet.
+        if loader.can_hold:
+            loader.review_later()
+        elif skips and records.record.has_no_sends_or_writes:
+            self.provisional.setdefault(loader, loader.changes)
+        else:
+            return False
+        return True
+
+    def _find_origin(self, records: DeliveredRecords) -> list[FailureOffsetRange]:
+        """Return the newest records that can have led to a row."""
+        if not isinstance(records.batch, CallbackRowBatch):
+            return [records.culprits]
+        origin: list[FailureOffsetRange] = []
+        for partition in sorted(self.pauser.find_dependent_inputs([records.batch.task])):
+            read = [
+                each.get_reached_offset(partition) for each in self._intake.get_cursors(partition)
+            ]
+            end = min(
+                max(read, default=MIN_OFFSET), self._intake.inputs[partition].progress.reached
+            )
+            origin.append(FailureOffsetRange(partition, end, end, 0))
+        return origin
+
+    def _hold(self, loader: ColumnLoader, reader: StreamReader, rejection: Exception) -> NoReturn:
+        records = cast("DeliveredRecords", reader.get_in_flight())
+        is_callback = isinstance(records.batch, CallbackRowBatch)
+        loader.hold(self._find_origin(records), is_callback=is_callback)
+        self._intake.count_ready_for_columns = self._count_deliverable
+        reason = f"{rejection}. Its record waits until the catalog confirms the schema."
+        if is_callback:
+            raise ParticipantUnavailable(reason)
+        error = StaleAttempt(reason)
+        self._intake.inbox.post(ev.RewindRequested(records.batch.attempt_id))
+        mark_attempt_uncommittable(self._intake.gate, error)
+        raise error
+
+    def _count_deliverable(self, at: InputPartition) -> int:
+        return min([each.count_deliverable(at.queue[0].run) for each in self._loaders.values()])
+
+    def _get_loader(self, sink: _Sink, table: SqlTableSink) -> ColumnLoader:
+        if sink.name not in self._loaders:
+            load = partial(self._load_columns, sink, table)
+            self._loaders[sink.name] = ColumnLoader(sink.name, table, load, self._intake)
+        return self._loaders[sink.name]
+
+    async def _load_columns(self, sink: _Sink, table: SqlTableSink) -> None:
+        refresh = table.refresh_columns
+        if table.can_refresh_concurrently:
+            thread = BlockingCallThread(f"onceflow-{sink.name}-columns")
+            try:
+                await thread.run(refresh, timeout_s=math.inf)  # The sink has its own timeout.
+            finally:
+                thread.stop()
+        elif isinstance(sink, Participant):
+            await self._participants.handles[sink.name].call(refresh, timeout_s=FINISH_S_MAX)
+        else:  # It may wait behind a long write. The writer's own calls detect a stuck thread.
+            await self._outboxes.appliers[sink.name].call_sink(refresh, timeout_s=math.inf)
+
+    async def verify_rejections(self) -> bool:
+        """Return whether the transaction's provisional rejections stand, so that it may commit."""
+        since_s = env.monotonic()
+        for loader, changes in [*self.provisional.items()]:
+            if not await loader.try_load(since_s) or loader.changes != changes:
+                return False
+        return True
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        self.on_abort(ended)
+        for loader in self._loaders.values():
+            loader.release_holds()
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        del ended
+        self.provisional.clear()

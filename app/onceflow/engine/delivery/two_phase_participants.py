@@ -85,8 +85,6 @@ class ColumnKnowledge(Enum):
     """How well a SQL sink knows the columns of its table when it encodes a value."""
 
     CACHED = auto()
-    CURRENT = auto()
-    """The sink has read the columns after the value was yielded."""
     UNAVAILABLE = auto()
     """The value does not fit the cached columns, and the database does not respond."""
 
@@ -94,9 +92,9 @@ class ColumnKnowledge(Enum):
 class UnconfirmedRejectionError(Exception):
     """A value does not fit a SQL sink's cached columns, which may be outdated."""
 
-    def __init__(self, sink: SqlTableSink) -> None:
+    def __init__(self, sink: SqlTableSink, error: SerializationError) -> None:
         super().__init__()
-        self.sink = sink
+        self.sink, self.error = sink, error
 
 
 class BufferedRows(NamedTuple):
@@ -216,9 +214,9 @@ def encode_for_sink(
             return sink.encode_unchecked(value)
         return sink.encode(value)
     except SerializationError as error:
-        if columns is ColumnKnowledge.CACHED and isinstance(sink, SqlTableSink):
-            raise UnconfirmedRejectionError(sink) from error
         error.is_lasting = True
+        if columns is ColumnKnowledge.CACHED and isinstance(sink, SqlTableSink):
+            raise UnconfirmedRejectionError(sink, error) from error
         raise
 
 

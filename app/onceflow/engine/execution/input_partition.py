@@ -36,6 +36,7 @@ class DeliveryWaitReason(Enum):
     TABLES = "the tables of after=, or global tables, are not as far as the records"
     PAUSED = "somebody has paused an agent that reads them"
     SCHEMAS = "the registry has not sent a schema yet"
+    COLUMNS = "a sink has rejected a row, and is reading the columns of its table"
     CALLS = "a call, ahead of an agent or in key order, has not returned"
     AHEAD = "the records would only wait in a sorted topic for those of other sources"
     ORDER = "another input of the task may have older records"

@@ -563,7 +563,10 @@ class AgentAsyncCallRunner:
     def is_drained(self) -> bool:
         for at in self._list_inputs():
             last, cursors = _find_last_called_offset(at), self._manager.get_cursors(at.partition)
-            is_stuck = at.is_held_by_sink or at.held_by is DeliveryWaitReason.PAUSED
+            is_stuck = at.is_held_by_sink or at.held_by in {
+                DeliveryWaitReason.PAUSED,
+                DeliveryWaitReason.COLUMNS,
+            }
             if not is_stuck and any(c.get_reached_offset(at.partition) <= last for c in cursors):
                 return False
         return not any(self._kept.values())

@@ -85,6 +85,7 @@ _LONG_HOLDS: Final = (
     *(
         DeliveryWaitReason.TABLES,
         DeliveryWaitReason.PAUSED,
+        DeliveryWaitReason.COLUMNS,
         DeliveryWaitReason.CALLS,
         DeliveryWaitReason.AHEAD,
         DeliveryWaitReason.ORDER,
@@ -150,6 +151,7 @@ class RecordIntake(EpochListener):
         self.calls: AsyncCallManager
         self.sorted: SortedInputs
         self.merged: MergedInputs
+        self.count_ready_for_columns: Callable[[InputPartition], int] | None = None
         self._graph = graph
         self.inputs = InputPartitions()
         self._disorder = DisorderWarner(graph)
@@ -184,6 +186,11 @@ class RecordIntake(EpochListener):
             DeliveryWaitReason.PAUSED: self._count_ready_for_agents,
             DeliveryWaitReason.SCHEMAS: lambda at: (
                 0 if at.queue[0].lacking else len(at.queue[0].run)
+            ),
+            DeliveryWaitReason.COLUMNS: lambda at: (
+                count(at)
+                if (count := self.count_ready_for_columns)
+                else len(at.queue[0].run.offsets)
             ),
             DeliveryWaitReason.CALLS: lambda at: self.calls.count_deliverable(at.queue[0].run),
             DeliveryWaitReason.AHEAD: lambda at: self.sorted.count_deliverable(at),  # noqa: PLW0108

@@ -403,7 +403,7 @@ class EngineComponents:
             sender=self.sender,
             offset_backup=self.offset_backup,
         )
-        self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks)
+        self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks, self.intake)
         contention = TableContention(self.intake, self.graph)
         self.intake.calls.is_held_back = contention.is_held_back
         self.pending_effects = EffectApplier(self.failures, self.sink_rows, contention)
@@ -596,6 +596,7 @@ class EngineComponents:
             unassigned=unassigned,
             failures=self.failures,
             pending_effects=self.pending_effects,
+            sink_rows=self.sink_rows,
             hold=SavepointHold(self.offset_backup, self.inbox),
             take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,
@@ -607,7 +608,7 @@ class EngineComponents:
         callbacks = self.punctuator.skipped
         paused = SinkPausedPartitions(self.intake.inputs, self.inbox.awake.set)
         callbacks.paused_tasks = paused.tasks
-        pauser = CallbackPauser(
+        pauser = self.sink_rows.pauser = CallbackPauser(
             self.context, self.clients, self.state_registry, self.graph, self.tasks, paused
         )
         return CallbackRowWriter(self.sink_rows, self.failures, callbacks, pauser)
@@ -627,6 +628,7 @@ class EngineComponents:
             self.punctuator.skipped,
             self.callback_rows,
             self.callback_rows.pauser,
+            self.sink_rows,
             self.participants.rows,
             self.outbox_sinks,
             self.sink_losses.baselines,

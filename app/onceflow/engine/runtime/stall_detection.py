@@ -205,6 +205,8 @@ class WorkerStallMonitor:
         is_tried_often = is_tried_often or policy.is_waiting_for_service(known.partition)
         if known.is_held_by_sink or (is_tried_often and known.retry is not None):
             return WaitCause.EXTERNAL
+        if known.held_by is DeliveryWaitReason.COLUMNS:
+            return WaitCause.EXTERNAL
         if known.held_by is DeliveryWaitReason.CALLS:
             return WaitCause.AGENT
         for cursor in self.intake.get_cursors(known.partition):

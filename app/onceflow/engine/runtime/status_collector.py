@@ -378,6 +378,8 @@ class StatusCollector(EpochListener):
             return PartitionState.HELD, why if names else "waiting for the set-up of an agent"
         if at.held_by is DeliveryWaitReason.SCHEMAS:
             why = "its next record is waiting for its schema from the Schema Registry"
+        elif at.held_by is DeliveryWaitReason.COLUMNS:
+            why = DeliveryWaitReason.COLUMNS.value
         elif at.held_by is DeliveryWaitReason.CALLS:
             why = "its next record is waiting for an async I/O call (ahead=)"
         elif at.held_by is DeliveryWaitReason.OTHER_VERSION:

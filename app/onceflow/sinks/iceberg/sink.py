@@ -108,6 +108,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
 
     system = "Iceberg"
     can_refresh_concurrently = True
+    _can_check_at_write = False
 
     def __init__(  # noqa: PLR0913 - public options
         self,

@@ -103,6 +103,9 @@ class PostgreSQLOutbox(SqlOutbox):
             raise build_sink_not_open_error(f"outbox sink of table {self._table}")
         return self._opened
 
+    def _get_columns_version(self) -> object:
+        return self._require_open().encoder
+
     def refresh_columns(self) -> None:
         self._require_open().refresh()
 

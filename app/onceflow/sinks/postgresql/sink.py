@@ -163,6 +163,9 @@ class PostgreSQL(Participant, SqlTableSink):
             return encoder.pack_unchecked(value).to_encoded_rows()
         return encoder.encode(value)
 
+    def _get_columns_version(self) -> object:
+        return self._require_open()[1].encoder
+
     def refresh_columns(self) -> None:
         self._require_open()[1].refresh()
 
