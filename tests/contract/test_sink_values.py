@@ -78,7 +78,7 @@ INSTANT_TEXTS = {
     "2024-07-01": local(2024, 7, 1),
     "July 1 2024 08:00:00.25": LOCAL,
 }
-"""One instant as programs write it; the last one in a spelling of PostgreSQL's own."""
+"""One instant as programs write it."""
 
 POSTGRESQL: dict[str, tuple[tuple, tuple]] = {
     "bigint": (WHOLE, (0.5, "5", True, 2**63)),
@@ -90,14 +90,14 @@ POSTGRESQL: dict[str, tuple[tuple, tuple]] = {
     "bytea": (BYTES, ("5",)),
     "timestamp": (
         (*LOCAL_INSTANTS, *[As(*each) for each in INSTANT_TEXTS.items()]),
-        (DAY, BEFORE_ALL, "July 1 2024 10:00 PST", "0001-01-01T00:00:00+02:00", ""),
+        (BEFORE_ALL, "July 1 2024 10:00 PST", "0001-01-01T00:00:00+02:00", ""),
     ),
     "timestamptz": (
         (
             *(As(LOCAL, NOON), NOON, NOON.astimezone(EAST)),
             *[As(text, at.replace(tzinfo=dt.UTC)) for text, at in INSTANT_TEXTS.items()],
         ),
-        (DAY, ""),
+        ("",),
     ),
     "date": (
         (DAY, As("2024-07-01", DAY), As("2024-07-01T00:00:00Z", DAY), As("July 1 2024", DAY)),
@@ -130,13 +130,13 @@ MARIADB: dict[str, tuple[tuple, tuple]] = {
     "enum('a','b','5')": (("a", "5"), ("1", "+1", " 2 ", "c", "")),
     "blob": ((*BYTES, As(ID, ID.bytes)), ("5",)),
     "longtext": (TEXTS, (5, {"a": math.nan})),
-    "datetime(6)": (LOCAL_INSTANTS, (DAY, BEFORE_ALL, *INSTANT_TEXTS)),
+    "datetime(6)": (LOCAL_INSTANTS, (BEFORE_ALL,)),
     "datetime": ((local(2024, 7, 1),), (LOCAL,)),
     "timestamp(6) null": (
         (LOCAL, As(NOON.astimezone(EAST), LOCAL)),
         (local(1970, 1, 1), local(1, 1, 1), local(2110, 1, 1)),
     ),
-    "date": ((DAY, dt.date(1, 1, 1)), (LOCAL, "2024-07-01")),
+    "date": ((DAY, dt.date(1, 1, 1)), (LOCAL,)),
     "time(6)": ((SPAN, -SPAN, As(dt.time(1), dt.timedelta(hours=1))), (ZONED, 40 * SPAN, "1:00")),
     "uuid": ((As(ID, str(ID)), str(ID)), ("5",)),
 }
@@ -166,10 +166,10 @@ PARQUET: dict[pa.DataType, tuple[tuple, tuple]] = {
     pa.string(): (TEXTS, (5, "\ud800", b"\xff")),
     pa.binary(): (BYTES, (5,)),
     pa.bool_(): ((True, False), (1, "true")),
-    pa.timestamp("us"): (LOCAL_INSTANTS, (DAY, *INSTANT_TEXTS)),
+    pa.timestamp("us"): (LOCAL_INSTANTS, (CLOCK,)),
     pa.timestamp("ms"): ((LOCAL,), (LOCAL.replace(microsecond=1),)),
-    pa.date32(): ((DAY,), (LOCAL, "2024-07-01")),
-    pa.time64("us"): ((CLOCK,), (ZONED, "10:00:00")),
+    pa.date32(): ((DAY,), (LOCAL,)),
+    pa.time64("us"): ((CLOCK,), (ZONED,)),
     pa.list_(pa.int64()): (([1, None, 2**53 + 1],), ([0.5], ["5"])),
 }
 JSON = (

@@ -111,12 +111,12 @@ def get_column_types(table: ArrowTable) -> dict[str, type]:
         raise SerializationError(
             f"an Arrow table has duplicate column names: {names}. Rename or drop the duplicates."
         )
-    return {field.name: _to_python_type(field.type) for field in table.schema}
+    return {field.name: to_python_type(field.type) for field in table.schema}
 
 
-def _to_python_type(arrow_type: ArrowType) -> type:
+def to_python_type(arrow_type: ArrowType) -> type:
     if pa.types.is_dictionary(arrow_type):
-        return _to_python_type(arrow_type.value_type)
+        return to_python_type(arrow_type.value_type)
     for test, python in _PYTHON_TYPE_BY_PREDICATE:
         if getattr(pa.types, test)(arrow_type):
             return python
@@ -126,6 +126,12 @@ def _to_python_type(arrow_type: ArrowType) -> type:
 def find_columns_with_nulls(table: ArrowTable) -> set[str]:
     """Return the names of the columns that contain a null."""
     return {name for name in table.column_names if table[name].null_count}
+
+
+def matches_everywhere(column: ArrowArray, pattern: str) -> bool:
+    """Return whether all strings in a column match a regular expression in full."""
+    found = pc.match_substring_regex(column.cast(pa.large_string()), f"^(?:{pattern})$")
+    return pc.all(found).as_py() is not False
 
 
 def convert_columns_to_text(

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from onceflow.columns.arrow_times import drop_nanoseconds
 from onceflow.columns.exact_values import RowReader, create_converter, create_row_converter
 from onceflow.columns.lazy_pyarrow import (
     ArrowArray,
@@ -23,6 +24,7 @@ from onceflow.columns.lazy_pyarrow import (
     pa,
     pc,
 )
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import SerializationError
 
 _DECIMAL_DIGITS_MAX: Final = 38
@@ -37,11 +39,13 @@ class SchemaFitter:
         fit_row: Returns a row as a dict of valid values, or raises `SerializationError`.
     """
 
-    def __init__(self, schema: ArrowSchema, read_row: RowReader) -> None:
-        self.fit_row = create_row_converter(schema, read_row)
+    def __init__(
+        self, schema: ArrowSchema, read_row: RowReader, times: TimeOptions = NO_TIME_OPTIONS
+    ) -> None:
+        self.fit_row = create_row_converter(schema, read_row, times=times)
         self._fields = {each.name: each for each in schema}
         self._converters = {
-            each.name: create_converter(each, read_row, each.name) for each in schema
+            each.name: create_converter(each, read_row, each.name, times) for each in schema
         }
         self._plain = pa.schema([*map(_to_plain_field, schema)])
         self._plain_fields = [*self._plain]
@@ -91,11 +95,11 @@ class SchemaFitter:
                 return array if array.type == plain.type else array.cast(plain.type)
             if pa.types.is_dictionary(array.type):
                 array = array.dictionary.cast(_drop_view(array.type.value_type)).take(array.indices)
+            array = drop_nanoseconds(array)
             with suppress(pa.ArrowException):
                 array = array.cast(_drop_view(array.type))
                 if len(array) and _can_cast(array, self._fields[plain.name]):
                     return array.cast(plain.type)
-            _reject_nanoseconds(array)
             return pa.array([*map(self._converters[plain.name], array.to_pylist())], plain.type)
         except (pa.ArrowException, ValueError, ArithmeticError, KeyError) as error:
             raise SerializationError(
@@ -145,20 +149,6 @@ def _drop_view(kind: ArrowType) -> ArrowType:
     if pa.types.is_string_view(kind):
         return pa.large_string()
     return pa.large_binary() if pa.types.is_binary_view(kind) else kind
-
-
-def _reject_nanoseconds(array: ArrowArray) -> None:
-    """Raise for a time of day, at any depth, that Arrow would truncate to a Python value."""
-    kind = array.type
-    if pa.types.is_time64(kind):
-        array.cast(pa.time64("us"))
-    elif pa.types.is_struct(kind):
-        for each in array.flatten():
-            _reject_nanoseconds(each)
-    elif pa.types.is_map(kind):
-        _reject_nanoseconds(pa.ListArray.from_arrays(array.offsets, array.values))
-    elif hasattr(array, "flatten"):
-        _reject_nanoseconds(array.flatten())
 
 
 def _to_plain_field(field: ArrowField) -> ArrowField:

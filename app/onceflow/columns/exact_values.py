@@ -1,25 +1,25 @@
 """Converts Python values to the types of a table's columns, without changing their meaning.
 
 Values that arrive as JSON have no decimals, times or UUIDs, so their unambiguous text forms are
-accepted too. Numbers are never taken for times: their unit is unknown. Converting a result again,
-also after a round trip through msgpack, returns the same value.
+accepted too. Times are read by `time_reading`. Converting a result again, also after a round trip
+through msgpack and without `TimeOptions`, returns the same value.
 """
 
 from __future__ import annotations
 
 import math
-import re
 import struct
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from datetime import UTC, date, datetime, time
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, TypeAlias, cast
 from uuid import UUID
 
+from onceflow.columns.arrow_times import get_time_kind
 from onceflow.columns.lazy_pyarrow import ArrowField, ArrowType, pa
 from onceflow.columns.parquet_encoding import create_fast_type_check
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import SerializationError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 
@@ -27,24 +27,16 @@ Converter: TypeAlias = Callable[[Any], Any]
 RowReader: TypeAlias = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
 """Returns the fields of a model. The second argument has the names of the wanted ones."""
 
-_DATE: Final = r"\d{4}-\d\d-\d\d"
-_TIME: Final = r"\d\d:\d\d(:\d\d([.,]\d{1,6}0{0,3})?)?"
-_ISO_FORMATS: Final = {
-    date: (re.compile(_DATE), "2025-01-31"),
-    time: (re.compile(_TIME), "12:30:00.123456"),
-    datetime: (
-        re.compile(rf"{_DATE}[T ]{_TIME}(Z|[+-]\d\d(:?\d\d)?)?"),
-        "2025-01-31T12:30:00.123456",
-    ),
-}
-
 
 def create_row_converter(
-    fields: Iterable[ArrowField], read_row: RowReader, prefix: str = ""
+    fields: Iterable[ArrowField],
+    read_row: RowReader,
+    prefix: str = "",
+    times: TimeOptions = NO_TIME_OPTIONS,
 ) -> Converter:
     """Return a function that converts a row to a dict without nulls, or raises for a column."""
     fields = [*fields]
-    converters = {e.name: create_converter(e, read_row, prefix + e.name) for e in fields}
+    converters = {e.name: create_converter(e, read_row, prefix + e.name, times) for e in fields}
     required = [each.name for each in fields if not each.nullable]
 
     def convert(value: Any) -> dict[str, Any]:
@@ -63,12 +55,16 @@ def create_row_converter(
     return convert
 
 
-def create_converter(field: ArrowField, read_row: RowReader, path: str) -> Converter:
+def create_converter(
+    field: ArrowField, read_row: RowReader, path: str, times: TimeOptions = NO_TIME_OPTIONS
+) -> Converter:
     """Return a function that converts a value for ``field``, or raises `SerializationError`."""
     kind = _drop_large(field.type)
     fits = None if pa.types.is_timestamp(kind) else create_fast_type_check(kind)
     if pa.types.is_nested(kind):
-        coerce, name = _create_nested_converter(kind, read_row, path), "a nested type"
+        coerce, name = _create_nested_converter(kind, read_row, path, times), "a nested type"
+    elif time_kind := get_time_kind(kind):
+        coerce, name = times.create_reader(path, time_kind).read, f"the type {kind}"
     else:
         coerce, name = _create_scalar_converter(kind), f"the type {kind}"
 
@@ -95,14 +91,16 @@ def _drop_large(kind: ArrowType) -> ArrowType:
     return pa.binary() if pa.types.is_large_binary(kind) else kind
 
 
-def _create_nested_converter(kind: ArrowType, read_row: RowReader, path: str) -> Converter:
+def _create_nested_converter(
+    kind: ArrowType, read_row: RowReader, path: str, times: TimeOptions
+) -> Converter:
     if pa.types.is_struct(kind):
-        return create_row_converter(kind, read_row, f"{path}.")
+        return create_row_converter(kind, read_row, f"{path}.", times)
     if pa.types.is_map(kind):
-        keys = create_converter(kind.key_field, read_row, f"{path}.key")
-        items = create_converter(kind.item_field, read_row, f"{path}.value")
+        keys = create_converter(kind.key_field, read_row, f"{path}.key", times)
+        items = create_converter(kind.item_field, read_row, f"{path}.value", times)
         return partial(_to_map, kind.key_type, keys, items)
-    element = create_converter(kind.value_field, read_row, f"{path}.element")
+    element = create_converter(kind.value_field, read_row, f"{path}.element", times)
     return partial(_to_list, element)
 
 
@@ -116,9 +114,6 @@ def _create_scalar_converter(kind: ArrowType) -> Converter:
         (types.is_integer(kind), partial(_to_integer, kind)),
         (types.is_floating(kind), partial(_to_float, "<f" if types.is_float32(kind) else "<d")),
         (types.is_string(kind), _to_string),
-        (types.is_timestamp(kind), partial(_to_timestamp, getattr(kind, "tz", None))),
-        (types.is_date(kind), _to_date),
-        (types.is_time(kind), _to_time),
         (kind == pa.uuid(), _to_uuid),
         (types.is_fixed_size_binary(kind), partial(_to_fixed, kind)),
         (types.is_binary(kind), lambda value: _expect(value, bytes)),
@@ -202,38 +197,3 @@ def _to_uuid(value: Any) -> bytes:
     if isinstance(_expect(value, UUID, str, bytes), bytes):
         return UUID(bytes=value).bytes
     return UUID(str(value)).bytes
-
-
-def _parse_iso(cls: Any, value: Any) -> Any:
-    if not isinstance(value, str):
-        return _expect(value, cls, str)
-    pattern, example = _ISO_FORMATS[cls]
-    if not pattern.fullmatch(value):  # Python would also read a Unix time as a date.
-        raise ValueError(f"expected ISO 8601, as in {example}")
-    return cls.fromisoformat(value)
-
-
-def _to_timestamp(zone: str | None, value: Any) -> datetime:
-    found = _parse_iso(datetime, value)
-    if (found.utcoffset() is None) != (zone is None):
-        raise ValueError("it has no time zone" if zone else "its time zone would be lost")
-    if found.__class__ is not datetime:
-        if getattr(found, "nanosecond", 0):
-            raise ValueError("its nanoseconds would be lost")
-        found = datetime.combine(found.date(), found.timetz())
-    return found.astimezone(UTC) if zone else found
-
-
-def _to_date(value: Any) -> date:
-    found = _parse_iso(date, value)
-    # pandas has dates only as times at midnight.
-    if isinstance(found, datetime) and found != datetime.combine(found.date(), time()):
-        raise ValueError("its time would be lost")
-    return date(found.year, found.month, found.day)
-
-
-def _to_time(value: Any) -> time:
-    found = _parse_iso(time, value)
-    if found.tzinfo is not None:
-        raise ValueError("its time zone would be lost")
-    return time(found.hour, found.minute, found.second, found.microsecond)

@@ -16,6 +16,7 @@ from itertools import accumulate, groupby
 from typing import Any, BinaryIO, Final, TypeAlias, cast, get_type_hints
 
 from onceflow.columns.arrow_schema import schema_from_annotations
+from onceflow.columns.arrow_times import ParquetTimes, drop_nanoseconds
 from onceflow.columns.lazy_pyarrow import (
     ArrowArray,
     ArrowBatch,
@@ -28,6 +29,7 @@ from onceflow.columns.lazy_pyarrow import (
     pc,
 )
 from onceflow.columns.nan_statistics import find_nan_columns, select_statistics
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 
@@ -109,8 +111,11 @@ class ParquetRowEncoder:
             Parquet does not support.
     """
 
-    def __init__(self, schema: ArrowSchema, partition_by: str | None) -> None:
+    def __init__(
+        self, schema: ArrowSchema, partition_by: str | None, times: TimeOptions = NO_TIME_OPTIONS
+    ) -> None:
         self._schema = schema = pa.schema([_to_parquet_storable_field(field) for field in schema])
+        self._times = ParquetTimes(schema, times)
         self._names = frozenset(schema.names)
         self._partition_by = partition_by
         self._fields = [(field.name, field, create_fast_type_check(field.type)) for field in schema]
@@ -149,13 +154,21 @@ class ParquetRowEncoder:
                 if not field.nullable:
                     raise _missing_value_error(name)
             elif fits is None or not fits(value):
-                value = to_builtin_scalar(value)
-                _build_lossless_column([value], field)
-                # The agent could change the value before the transaction ends and writes it.
-                value = deepcopy(value)
+                value = self.read_times(name, to_builtin_scalar(value))
+                if fits is None or not fits(value):
+                    _build_lossless_column([value], field)
+                    # The agent could change the value before the transaction ends and writes it.
+                    value = deepcopy(value)
             if name != self._partition_by:
                 values.append(value)
         return tuple(values)
+
+    def read_times(self, name: str, value: Any) -> Any:
+        """Return a value for the column ``name``, with its dates and times converted."""
+        try:
+            return self._times.read_value(value, name) if name in self._times.columns else value
+        except ValueError as error:
+            raise _type_mismatch_error(self._schema.field(name), error) from error
 
     def split_by_partition(self, columns: ArrowTable) -> list[tuple[Any, ArrowBatch]]:
         """Validate an Arrow table or batch, and split its rows by the ``partition_by`` column.
@@ -186,10 +199,15 @@ class ParquetRowEncoder:
         ]
 
     def _cast_column(self, column: Any, field: ArrowField) -> Any:
+        if field.name in self._times.columns and column.type != field.type:
+            try:
+                column = self._times.read_column(column, field.name)
+            except (pa.ArrowException, ValueError, OverflowError) as error:
+                raise _type_mismatch_error(field, error) from error
         if _is_list_view(column.type) and column.type != field.type:
             column = _list_view_to_list(column.combine_chunks())
         if column.type.id != field.type.id or pa.types.is_nested(field.type):
-            _check_column_type(column, field)
+            _check_column_type(drop_nanoseconds(column), field)
         _check_cast_is_lossless(column, field)
         try:
             return column.cast(field.type)

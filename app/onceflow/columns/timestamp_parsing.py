@@ -24,6 +24,7 @@ from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from typing import Any, Final, cast
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from onceflow.errors import ConfigError
 from onceflow.serialization.json_parsing import parse_iso_time
 
 PLAUSIBLE_UNTIL_MS: Final = 7_258_118_400_000
@@ -124,7 +125,7 @@ def parse_timestamp_ms(
             timestamp.
     """
     if isinstance(timestamp, str):
-        timestamp = _parse_timestamp_text(timestamp.strip(), unit, sent_ms)
+        timestamp = parse_timestamp_text(timestamp.strip(), unit, sent_ms)
     if isinstance(timestamp, (int, float, str)) and not isinstance(timestamp, bool):
         if unit is None:
             return _parse_unitless_number(timestamp, zone, sent_ms)
@@ -142,7 +143,9 @@ def _protobuf_to_datetime(timestamp: Any) -> object:
     return timestamp.ToDatetime(tzinfo=UTC)
 
 
-def _parse_timestamp_text(text: str, unit: str | None, sent_ms: int | None) -> str | date:
+def parse_timestamp_text(
+    text: str, unit: str | None = None, sent_ms: int | None = None
+) -> str | date:
     """Parse a timestamp string as a date or datetime. If it is a number, return it unparsed."""
     if (_LONG_NUMBER if unit is None else _NUMBER).fullmatch(text):
         return text
@@ -158,7 +161,26 @@ def _parse_timestamp_text(text: str, unit: str | None, sent_ms: int | None) -> s
     except (ZoneInfoNotFoundError, OSError) as error:
         message = f"{text!r:.80} names an unknown time zone"
         raise ValueError(message) from error
-    return _UNIX_EPOCH + _date_to_ms(found, zone, sent_ms) * _MS
+    return local_time_to_utc(found, zone, sent_ms)
+
+
+def local_time_to_utc(local: datetime, zone: tzinfo, sent_ms: int | None = None) -> datetime:
+    """Convert a naive time in ``zone``, or raise `AmbiguousLocalTimeError`."""
+    found = _UNIX_EPOCH + _date_to_ms(local, zone, sent_ms) * _MS
+    return found.replace(microsecond=local.microsecond)
+
+
+def load_time_zone(name: str) -> tzinfo:
+    """Load a time zone by its IANA name."""
+    if name == "UTC":
+        return UTC
+    try:
+        return ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
+        raise ConfigError(
+            f"Unknown time_zone={name!r}. No records were processed. Use an IANA name such as "
+            '"Europe/Berlin". If the name is correct, install the tzdata package.'
+        ) from error
 
 
 def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:

@@ -33,6 +33,8 @@ from uuid import UUID
 
 import msgspec
 
+from onceflow.columns.arrow_times import drop_table_nanoseconds
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeKind, TimeOptions, TimeReader
 from onceflow.environment import env, token_hex
 from onceflow.errors import (
     ConfigError,
@@ -110,8 +112,15 @@ class SqliteColumn(NamedTuple):
 class SqliteRowEncoder:
     """Converts yielded values to outbox messages for one table."""
 
-    def __init__(self, table: str, columns: Sequence[SqliteColumn], key: Sequence[str]) -> None:
+    def __init__(
+        self,
+        table: str,
+        columns: Sequence[SqliteColumn],
+        key: Sequence[str],
+        times: TimeOptions = NO_TIME_OPTIONS,
+    ) -> None:
         self.columns = columns
+        self.time_readers = dict(_create_time_readers(columns, times))
         self._affinities = {c.name: get_column_affinity(c.type_name) for c in columns}
         self.required = [column.name for column in columns if column.is_required]
         self._validator = RowValidator(table, self._affinities, self.required, key)
@@ -168,7 +177,19 @@ class SqliteRowEncoder:
             self._validator.check_required_values(row)
             yield columns, False, self._convert_values(columns, tuple(row.values()))
 
+    def _read_time(self, name: str, value: object) -> object:
+        reader = self.time_readers.get(name)
+        try:
+            return value if reader is None or value is None else reader.read(value)
+        except ValueError as error:
+            raise SerializationError(
+                f"column {name!r} of table {self._validator.table} does not accept the "
+                f"{type(value).__name__} {str(value)[:40]!r}: {error}"
+            ) from error
+
     def _convert_values(self, columns: Sequence[str], values: tuple[Any, ...]) -> tuple[Any, ...]:
+        if self.time_readers:
+            values = tuple(map(self._read_time, columns, values))
         converted: list[Any] = []
         for name, value in zip(columns, values, strict=True):
             try:
@@ -192,6 +213,35 @@ class SqliteRowEncoder:
                 )
             converted.append(fitted)
         return tuple(converted)
+
+
+_TIME_KINDS: Final = {
+    **dict.fromkeys(("DATETIME", "TIMESTAMP"), TimeKind.LOCAL),
+    "TIMESTAMPTZ": TimeKind.INSTANT,
+    "DATE": TimeKind.DATE,
+    "TIME": TimeKind.TIME,
+}
+
+
+def _create_time_readers(
+    columns: Sequence[SqliteColumn], times: TimeOptions
+) -> Iterator[tuple[str, TimeReader]]:
+    """Yield the columns that an argument applies to. Other columns store any value as it is."""
+    for name, declared, *_ in columns:
+        kind = _TIME_KINDS.get(declared.upper().partition("(")[0].strip())
+        if kind or name in times.named_columns:
+            reader = times.create_reader(name, kind or TimeKind.UNTYPED)
+            if reader.unit or reader.zone or reader.pattern:
+                yield name, reader
+
+
+def _check_time_columns(times: TimeOptions, names: Sequence[str], table: str) -> None:
+    times.check_columns(names, table)
+    if times.is_set and not names:
+        raise ConfigError(
+            f"time_unit=, time_zone= and time_format= apply to no column of the SQLite table "
+            f"{table}. No records were processed. Name the columns, as in time_unit={{'at': 'ms'}}."
+        )
 
 
 def get_column_affinity(type_name: str) -> ColumnAffinity | None:
@@ -397,6 +447,10 @@ class SQLite(SqlOutbox):
         name: The sink's name in the application and in the name of its outbox topic: 1 to 16
             characters from `[a-z0-9_]`. None derives it from `table`.
         on_error: What happens to a row that the database rejects: `"dead_letter"` or `"stop"`.
+        time_unit: The unit of numbers in date and time columns: `"s"`, `"ms"`, `"us"`, `"ns"` or
+            `"d"`. Like the next two arguments, it may be a dict by column name.
+        time_zone: The IANA time zone of values and columns that have none.
+        time_format: The `strptime` format of times that are not in ISO 8601 form.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -409,7 +463,7 @@ class SQLite(SqlOutbox):
         ```
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the settings of a sink, all but the first by name
         self,
         path: str | os.PathLike[str],
         *,
@@ -418,7 +472,11 @@ class SQLite(SqlOutbox):
         create_table: Mapping[str, str] | None = None,
         name: str | None = None,
         on_error: str = "dead_letter",
+        time_unit: str | Mapping[str, str] | None = None,
+        time_zone: str | Mapping[str, str] | None = None,
+        time_format: str | Mapping[str, str] | None = None,
     ) -> None:
+        self._times = TimeOptions(time_unit, time_zone, time_format)
         super().__init__(
             "sqlite",
             f"SQLite ({path})",
@@ -443,6 +501,8 @@ class SQLite(SqlOutbox):
 
     def encode(self, value: object) -> EncodedRows:
         value = apply_kept_row_form(value, self._compatibility)
+        if self._times.is_set:
+            value = drop_table_nanoseconds(value)
         if self._is_unchecked:
             return encode_unchecked_messages(self._get_encoder().pack_unchecked(value))
         return self._get_encoder().encode(value)
@@ -456,7 +516,7 @@ class SQLite(SqlOutbox):
             columns = self._fetch_columns(self._get_connection())
             self._key_collations = self._check_upsert_key(self._get_connection(), columns)
             if columns != known:
-                self._encoder = SqliteRowEncoder(self._table, columns, self._key)
+                self._encoder = SqliteRowEncoder(self._table, columns, self._key, self._times)
         except ConfigError as error:
             self.close()
             raise build_unsuitable_table_error(error) from error
@@ -481,7 +541,12 @@ class SQLite(SqlOutbox):
                 "the worker again."
             ) from error
         self._scope = scope.scope
-        self._encoder = SqliteRowEncoder(self._table, columns, self._key)
+        self._encoder = SqliteRowEncoder(self._table, columns, self._key, self._times)
+        try:
+            _check_time_columns(self._times, [*self._encoder.time_readers], self._table)
+        except ConfigError:
+            self.close()
+            raise
         [(identity,)] = self._get_connection().execute("SELECT identity FROM onceflow_target")
         return str(identity)
 

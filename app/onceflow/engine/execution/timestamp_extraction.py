@@ -10,12 +10,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import UTC, tzinfo
 from functools import cached_property
 from itertools import compress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_origin
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 from faust.models import Record
@@ -25,6 +23,7 @@ from onceflow.columns.record_field_decoding import DECODE_ERRORS
 from onceflow.columns.timestamp_parsing import (
     UNITS,
     AmbiguousLocalTimeError,
+    load_time_zone,
     parse_event_time,
     parse_event_times,
 )
@@ -158,7 +157,7 @@ class TimestampExtractor:
         self.source = source
         self._topic = topic
         self._names = source.locator.split(".") if isinstance(source.locator, str) else []
-        self._zone = _load_time_zone(source.zone)
+        self._zone = load_time_zone(source.zone)
         self._has_guessed = False
         if self._names:
             _check_time_field_exists(topic.value_type, self._names[0])
@@ -364,16 +363,3 @@ def _get_field_value(value: Any, name: str) -> Any:
         message = f"the value has no field {name!r}; {has or f'it is {value!r:.80}'}"
         raise ValueError(message)
     return value[name] if isinstance(value, Mapping) else getattr(value, name)
-
-
-def _load_time_zone(name: str) -> tzinfo:
-    """Load a time zone by its IANA name."""
-    if name == "UTC":
-        return UTC
-    try:
-        return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
-        raise ConfigError(
-            f"Unknown time_zone={name!r}. No records were processed. Use an IANA name such as "
-            '"Europe/Berlin". If the name is correct, install the tzdata package.'
-        ) from error

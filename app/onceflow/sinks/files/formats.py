@@ -27,8 +27,10 @@ from urllib.parse import quote
 import msgspec
 import orjson
 
+from onceflow.columns.arrow_times import get_time_kind
 from onceflow.columns.lazy_pyarrow import ArrowSchema, is_columnar
 from onceflow.columns.parquet_encoding import ParquetRowEncoder, RowValues, write_parquet
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import DataAtRisk, SerializationError
 from onceflow.limits import FILES_DIRECTORY_BYTES_MAX
 from onceflow.serialization.models.plain_data_conversion import json_default
@@ -247,11 +249,21 @@ class JsonFormat(RowFormat):
 class ParquetFormat(RowFormat):
     """The Parquet format, with a fixed schema."""
 
-    def __init__(self, schema: ArrowSchema, partition_by: str | None) -> None:
+    def __init__(
+        self, schema: ArrowSchema, partition_by: str | None, times: TimeOptions = NO_TIME_OPTIONS
+    ) -> None:
         super().__init__(partition_by)
-        self._encoder = ParquetRowEncoder(schema, partition_by)
+        self._encoder = ParquetRowEncoder(schema, partition_by, times)
         self._columns = frozenset[str](schema.names)
         self.kind = f"parquet:{self._encoder.checksum:08x}"
+        self._date_partition = next(
+            (e.name for e in schema if e.name == partition_by and get_time_kind(e.type)), None
+        )
+
+    def choose_output_directory(self, row: Row) -> str:
+        if (name := self._date_partition) is not None and name in row:
+            row = {name: self._encoder.read_times(name, row[name])}
+        return super().choose_output_directory(row)
 
     def encode_by_directory(self, value: object) -> dict[str, OutputDirectoryRows]:
         """Check the rows against the schema, and group them by output directory."""

@@ -12,7 +12,7 @@ a move is atomic only within one file system.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from errno import EBUSY
 from pathlib import Path
@@ -20,6 +20,7 @@ from shutil import rmtree
 from typing import Final
 
 from onceflow.columns.parquet_encoding import to_arrow_schema
+from onceflow.columns.time_reading import TimeOptions
 from onceflow.environment import Thread, env, token_hex
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, Unreachable
 from onceflow.ids import BranchId, Incarnation
@@ -75,6 +76,10 @@ class Files(Participant, RowConvertingSink):
         name: The sink's name in the application: 1 to 16 characters from `[a-z0-9_]`, not starting
             with `_`. None derives it from the directory name and the format. File names start with
             it, so several sinks can share a directory.
+        time_unit: The unit of numbers in date and time columns: `"s"`, `"ms"`, `"us"`, `"ns"` or
+            `"d"`. Like the next two arguments, it may be a dict by column name.
+        time_zone: The IANA time zone of values and columns that have none.
+        time_format: The `strptime` format of times that are not in ISO 8601 form.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -100,9 +105,13 @@ class Files(Participant, RowConvertingSink):
         roll_interval_s: float = 60.0,
         location: str = Location.SHARED,
         name: str | None = None,
+        time_unit: str | Mapping[str, str] | None = None,
+        time_zone: str | Mapping[str, str] | None = None,
+        time_format: str | Mapping[str, str] | None = None,
     ) -> None:
+        times = TimeOptions(time_unit, time_zone, time_format)
         self._directory = Path(add_name_suffix(str(Path(directory).absolute())))
-        self._format = _create_row_format(format, schema, partition_by)
+        self._format = _create_row_format(format, schema, partition_by, times)
         if roll_rows < 1 or roll_bytes < 1 or roll_interval_s < 0:
             raise ConfigError(
                 "roll_rows and roll_bytes must be at least 1, and roll_interval_s must not be "
@@ -345,16 +354,23 @@ class _OpenFileSink:
             return  # the rows are committed and wait; the next worker finds them
 
 
-def _create_row_format(kind: str, schema: object, partition_by: str | None) -> RowFormat:
+def _create_row_format(
+    kind: str, schema: object, partition_by: str | None, times: TimeOptions
+) -> RowFormat:
     if partition_by is not None and (not partition_by or partition_by[0] in "._"):
         raise ConfigError(
             "partition_by must not be empty or begin with '.' or '_', because readers skip such "
             f"directories; got {partition_by!r}"
         )
+    if kind == "json" and times.is_set:
+        raise ConfigError(
+            'format="json" has no time columns, and does not accept time_unit=, time_zone= or '
+            "time_format="
+        )
     if kind == "json" and schema is None:
         return JsonFormat(partition_by)
     if kind == "parquet" and schema is not None:
-        return ParquetFormat(to_arrow_schema(schema), partition_by)
+        return ParquetFormat(to_arrow_schema(schema), partition_by, times)
     if kind not in _FORMATS:
         raise ConfigError(f"format must be one of {', '.join(_FORMATS)}; got {kind!r}")
     if kind == "json":

@@ -34,6 +34,7 @@ from pyiceberg.types import (
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa, pc
 from onceflow.columns.nan_statistics import count_floats, list_column_paths, select_statistics
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.environment import random_uuid
 from onceflow.errors import RowsRefused, SerializationError
 from onceflow.sinks.iceberg.messages import decode_message, pack_message, read_row
@@ -50,9 +51,9 @@ _STATISTICS_BYTES_MAX: Final = 4096
 """Arrow omits the bounds of a row group if one of them is longer."""
 
 
-def create_fitter(schema: Schema) -> SchemaFitter:
+def create_fitter(schema: Schema, times: TimeOptions = NO_TIME_OPTIONS) -> SchemaFitter:
     """Return the validator for the rows of an Iceberg schema."""
-    return SchemaFitter(_arrow.schema_to_pyarrow(schema), read_row)
+    return SchemaFitter(_arrow.schema_to_pyarrow(schema), read_row, times)
 
 
 class _RowCollector:

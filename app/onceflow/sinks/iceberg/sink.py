@@ -15,6 +15,7 @@ import msgspec
 
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import is_columnar, pa, preload_arrow
+from onceflow.columns.time_reading import TimeOptions
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -101,6 +102,10 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         unknown_fields: What happens to a field without a column: `"reject"` its row, `"ignore"` the
             field, or `"add"` an optional column.
         max_columns: The number of columns, including nested ones, beyond which none is added.
+        time_unit: The unit of numbers in date and time columns: `"s"`, `"ms"`, `"us"`, `"ns"` or
+            `"d"`. Like the next two arguments, it may be a dict by column name.
+        time_zone: The IANA time zone of values and columns that have none.
+        time_format: The `strptime` format of times that are not in ISO 8601 form.
 
     Raises:
         ConfigError: The extra is not installed, or an argument is invalid.
@@ -124,7 +129,11 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         table_properties: Mapping[str, object] | None = None,
         unknown_fields: Literal["reject", "ignore", "add"] = "reject",
         max_columns: int = 200,
+        time_unit: str | Mapping[str, str] | None = None,
+        time_zone: str | Mapping[str, str] | None = None,
+        time_format: str | Mapping[str, str] | None = None,
     ) -> None:
+        self._times = TimeOptions(time_unit, time_zone, time_format)
         if find_spec("pyiceberg") is None:
             raise ConfigError(
                 "The Iceberg sink needs pyiceberg, which is not installed. No records were "
@@ -290,7 +299,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         if known is not None and known.version == version:
             return known
         schema, field_filter, adder = loaded.table.schema(), None, None
-        create_fitter = data_files.create_fitter
+        create_fitter = partial(data_files.create_fitter, times=self._times)
         if self._options.unknown_fields == "ignore":
             field_filter = unknown_fields.FieldFilter(schema.as_struct())
         elif self._options.unknown_fields == "add":

@@ -27,14 +27,17 @@ import struct
 import sys
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from itertools import groupby
 from typing import Any, Final, TypeAlias, cast
 
 import orjson
 
+from onceflow.columns.arrow_times import drop_table_nanoseconds
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeKind, TimeOptions, TimeReader
 from onceflow.errors import SerializationError
 from onceflow.limits import MYSQL_DELETIONS_MAX, MYSQL_STATEMENT_BYTES_MAX
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
@@ -233,6 +236,32 @@ def _quote_time_if_precision_fits(column: MySQLColumn, text: str, microsecond: i
     return None if microsecond % 10 ** (6 - column.decimals) else f"'{text}'"
 
 
+def _read_and_format_time(
+    reader: TimeReader, write: LiteralFormatter, column: MySQLColumn, value: object
+) -> str | None:
+    if isinstance(value, timedelta):
+        return write(column, value)
+    try:
+        text = (reader.zone is None and write(column, value)) or write(column, reader.read(value))
+    except ValueError as error:
+        problem = str(error)
+    else:
+        if text is not None:
+            return text
+        problem = "its fraction of a second would be lost; give the column 6 fractional digits"
+    raise SerializationError(
+        f"column {column.name!r} has type {column.type_name} and does not accept the "
+        f"{type(value).__name__} {str(value)[:40]!r}: {problem}"
+    )
+
+
+_TIME_KINDS: Final = {
+    "timestamp": TimeKind.INSTANT,
+    "datetime": TimeKind.LOCAL,
+    "date": TimeKind.DATE,
+    "time": TimeKind.TIME,
+}
+
 _FORMATTERS: Final[dict[str, LiteralFormatter]] = {
     **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "bit"), _format_integer),
     "year": _format_year,
@@ -307,7 +336,12 @@ class MySQLRowEncoder:
     """Encodes the rows of one table, and builds the statements that write them."""
 
     def __init__(
-        self, table: str, columns: Sequence[MySQLColumn], key: Sequence[str], row_bytes_max: int
+        self,
+        table: str,
+        columns: Sequence[MySQLColumn],
+        key: Sequence[str],
+        row_bytes_max: int,
+        times: TimeOptions = NO_TIME_OPTIONS,
     ) -> None:
         self._validator = RowValidator(
             table,
@@ -316,17 +350,24 @@ class MySQLRowEncoder:
             key,
         )
         self._columns = {column.name: column for column in columns}
+        self.time_columns: list[str] = []
+        for each in columns:
+            if kind := _TIME_KINDS.get(re.split(r"\W", each.type_name.lower())[0]):
+                reader = times.create_reader(each.name, kind)
+                write = partial(_read_and_format_time, reader, each.write)
+                self._columns[each.name] = replace(each, write=write)
+                self.time_columns.append(each.name)
         self._row_bytes_max = row_bytes_max
         self._shapes: dict[tuple[str, ...], StatementColumns] = {}
         self._deletion = StatementColumns((), self)
 
     def pack_unchecked(self, value: object) -> UncheckedRows:
         """Copy a yielded value without checking it against the columns."""
-        return UncheckedRows.pack(value, self._validator)
+        return UncheckedRows.pack(drop_table_nanoseconds(value), self._validator)
 
     def encode(self, value: object) -> EncodedRows:
         """Convert a yielded value to SQL literals."""
-        items, optional = set_aside_optional_fields(value, self._columns)
+        items, optional = set_aside_optional_fields(drop_table_nanoseconds(value), self._columns)
         payload = [
             self._encode_deletion(item) if isinstance(item, Delete) else self._encode_row(item)
             for item in items

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from onceflow.columns.time_reading import TimeOptions
 from onceflow.errors import ParticipantUnavailable, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FINISH_S_MAX, PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
@@ -84,6 +85,10 @@ class MySQL(Participant, SqlTableSink):
         name: The sink's name in the application: 1 to 16 characters from `[a-z0-9_]`. None derives
             it from `table`. Keep it stable, because recovery finds prepared transactions by this
             name.
+        time_unit: The unit of numbers in date and time columns: `"s"`, `"ms"`, `"us"`, `"ns"` or
+            `"d"`. Like the next two arguments, it may be a dict by column name.
+        time_zone: The IANA time zone of values and columns that have none.
+        time_format: The `strptime` format of times that are not in ISO 8601 form.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -104,7 +109,11 @@ class MySQL(Participant, SqlTableSink):
         key: Sequence[str] | None = None,
         create_table: Mapping[str, str] | None = None,
         name: str | None = None,
+        time_unit: str | Mapping[str, str] | None = None,
+        time_zone: str | Mapping[str, str] | None = None,
+        time_format: str | Mapping[str, str] | None = None,
     ) -> None:
+        self._times = TimeOptions(time_unit, time_zone, time_format)
         self.name = derive_sink_name("my", table) if name is None else validate_sink_name(name)
         self.label = self._table = add_name_suffix(table)
         self._key = resolve_key_columns(key, table, create_table)
@@ -139,7 +148,9 @@ class MySQL(Participant, SqlTableSink):
             columns = validator.check_and_get_columns(self._create_table)
             validator.ensure_marker_table()
             [(packet_bytes,)] = session.execute("SELECT @@max_allowed_packet")
-        table = MySQLTable(self._write_session, self._table, columns, self._key, int(packet_bytes))
+            table = MySQLTable(
+                self._write_session, self._table, columns, self._key, int(packet_bytes), self._times
+            )
         self._opened = (scope, table, validator.markers)
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:

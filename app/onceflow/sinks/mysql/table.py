@@ -13,6 +13,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import ConfigError, ParticipantUnavailable, SerializationError
 from onceflow.limits import PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.mysql.row_encoding import (
@@ -69,14 +70,17 @@ class MySQLTable:
         columns: Sequence[MySQLColumn],
         key: Sequence[str],
         packet_bytes: int,
+        times: TimeOptions = NO_TIME_OPTIONS,
     ) -> None:
+        self._times = times
         self._session = session
         self._name = table
         self._key = key
         self._row_bytes_max = packet_bytes - _PACKET_RESERVE_BYTES
         self._definition: bytes = b""
         self._columns: Sequence[MySQLColumn] = columns
-        self.encoder = MySQLRowEncoder(table, columns, key, self._row_bytes_max)
+        self.encoder = MySQLRowEncoder(table, columns, key, self._row_bytes_max, times)
+        times.check_columns(self.encoder.time_columns, table)
 
     def refresh(self, session: MySQLSession) -> None:
         """Bring `encoder` up to date, on a session that has no transaction."""
@@ -126,7 +130,9 @@ class MySQLTable:
         self._definition = definition if session is self._session else b""
         if columns != self._columns:
             self._columns = columns
-            self.encoder = MySQLRowEncoder(self._name, columns, self._key, self._row_bytes_max)
+            self.encoder = MySQLRowEncoder(
+                self._name, columns, self._key, self._row_bytes_max, self._times
+            )
 
     def _is_denied(self, session: MySQLSession, column: MySQLColumn) -> bool:
         try:

@@ -18,6 +18,7 @@ from typing import Any, Final, cast
 
 import psycopg
 
+from onceflow.columns.time_reading import TimeOptions
 from onceflow.environment import token_hex
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
@@ -72,7 +73,7 @@ class PostgreSQLOutbox(SqlOutbox):
     ``PostgreSQL(..., delivery="outbox")`` creates it. The arguments are described in `PostgreSQL`.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the settings of a sink, all but the first by name
         self,
         dsn: str,
         *,
@@ -81,7 +82,11 @@ class PostgreSQLOutbox(SqlOutbox):
         create_table: Mapping[str, str] | None = None,
         name: str | None = None,
         on_error: str | None = None,
+        time_unit: str | Mapping[str, str] | None = None,
+        time_zone: str | Mapping[str, str] | None = None,
+        time_format: str | Mapping[str, str] | None = None,
     ) -> None:
+        self._times = TimeOptions(time_unit, time_zone, time_format)
         self._session = PostgreSQLSession(dsn)
         super().__init__(
             "pg",
@@ -149,7 +154,7 @@ class PostgreSQLOutbox(SqlOutbox):
         session = self._session
         with session.connect_for_startup_checks(self._table):
             columns, identity = self._check_and_create_tables(), self._get_or_create_database_id()
-            self._opened = PostgreSQLTable(session, self._table, columns, self._key)
+            self._opened = PostgreSQLTable(session, self._table, columns, self._key, self._times)
         self._scope = scope.scope
         return identity
 

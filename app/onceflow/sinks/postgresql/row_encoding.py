@@ -15,18 +15,22 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import datetime, time
+from datetime import date, datetime, time
 from functools import lru_cache, partial
 from typing import Any, Final, TypeAlias, cast
 
 from onceflow.columns import bulk_load_encoding
+from onceflow.columns.arrow_times import get_time_kind
 from onceflow.columns.lazy_pyarrow import ArrowTable
 from onceflow.columns.record_batch import KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeKind, TimeOptions
 from onceflow.errors import SerializationError
 from onceflow.limits import COLUMNAR_ROWS_MIN, ROW_SHAPES_MAX
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.postgresql.retyping import get_type_code, retype_text
+from onceflow.sinks.postgresql.time_encoding import PLAIN_TEXT, create_time_formatter
 from onceflow.sinks.postgresql.type_encoding import (
+    TIME_KINDS,
     UNQUOTED_KINDS,
     ColumnTypeCategory,
     PostgreSQLColumn,
@@ -138,7 +142,21 @@ def cache_encoding_plan(
 class PostgreSQLRowEncoder:
     """Converts yielded values to rows of one table."""
 
-    def __init__(self, table: str, columns: Sequence[PostgreSQLColumn], key: Sequence[str]) -> None:
+    def __init__(
+        self,
+        table: str,
+        columns: Sequence[PostgreSQLColumn],
+        key: Sequence[str],
+        times: TimeOptions = NO_TIME_OPTIONS,
+    ) -> None:
+        self.time_readers = {
+            each.name: times.create_reader(each.name, kind)
+            for each in columns
+            if (kind := TIME_KINDS.get(each.kind) or TIME_KINDS.get(each.element))
+        }
+        self._time_formatters = {
+            name: create_time_formatter(reader) for name, reader in self.time_readers.items()
+        }
         self._columns = {column.name: column for column in columns}
         required = [column.name for column in columns if column.is_required]
         self._validator = RowValidator(table, self._columns, required, key)
@@ -265,13 +283,37 @@ class PostgreSQLRowEncoder:
             for name, python in bulk_load_encoding.get_column_types(table).items()
         )
 
-    def _is_formatted_by_arrow(self, name: str, python: type) -> bool:
+    def _needs_time_reader(self, name: str, python: type) -> bool:
+        """Return whether this is a time column, and the values are not already of its type."""
+        reader = self.time_readers.get(name)
+        if reader is None:
+            return False
+        if reader.kind is TimeKind.DATE:
+            return python is not date
+        own = time if reader.kind is TimeKind.TIME else datetime
+        return reader.zone is not None or not issubclass(python, own)
+
+    def _format_time_element(self, name: str, value: object) -> str:
+        if self._needs_time_reader(name, type(value)):
+            return self._time_formatters[name](value)
+        return format_column_value(self._columns[name].element, value)
+
+    def _is_formatted_by_arrow(self, table: ArrowTable, name: str, python: type) -> bool:
         """Return whether Arrow's own conversion to text can be used for the column ``name``.
 
         It can be used if PostgreSQL accepts the resulting text. ``python`` is the Python type of
         the values.
         """
         kind = self._columns[name].kind
+        if kind in TIME_KINDS and self._needs_time_reader(name, python):
+            reader = self.time_readers[name]
+            if python is datetime:
+                return get_time_kind(table[name].type) is reader.kind
+            return (
+                python is str
+                and not (reader.zone or reader.pattern)
+                and bulk_load_encoding.matches_everywhere(table[name], PLAIN_TEXT[reader.kind])
+            )
         # Arrow's instants are in UTC already, and its times have no zone.
         return can_format_with_str(kind, python) or (kind, python) in _FORMATTED_BY_ARROW
 
@@ -305,7 +347,7 @@ class PostgreSQLRowEncoder:
                 continue
             kind = self._columns[name].kind
             python = cast("type[object]", type(value))
-            if not can_format_with_str(kind, python):
+            if self._needs_time_reader(name, python) or not can_format_with_str(kind, python):
                 conversions.append((index, self._get_converter_or_raise(name, python)))
                 texts.append(index)
             elif python is str:
@@ -322,11 +364,15 @@ class PostgreSQLRowEncoder:
 
     def _get_converter_or_raise(self, name: str, python: type) -> Callable[[Any], str]:
         column = self._columns[name]
+        if column.kind in TIME_KINDS and self._needs_time_reader(name, python):
+            return self._time_formatters[name]
         convert = (
             partial(format_column_value, column.kind)
             if python is object
             else find_text_converter(column.kind, python)
         )
+        if convert is format_array and name in self.time_readers:
+            return partial(format_array, format_element=partial(self._format_time_element, name))
         if convert is format_array:
             return partial(format_array, element=column.element)
         if convert is format_vector:
@@ -352,7 +398,7 @@ class PostgreSQLRowEncoder:
         converters = {
             name: self._get_converter_or_raise(name, python)
             for name, python in types.items()
-            if python is not type(None) and not self._is_formatted_by_arrow(name, python)
+            if python is not type(None) and not self._is_formatted_by_arrow(table, name, python)
         }
         try:
             fitted = bulk_load_encoding.convert_columns_to_text(table, converters)

@@ -18,6 +18,7 @@ from typing import Self, TypeVar, cast
 import psycopg
 from psycopg import errors as pg_errors
 
+from onceflow.columns.time_reading import TimeOptions
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
@@ -85,6 +86,10 @@ class PostgreSQL(Participant, SqlTableSink):
         on_error: Only for `delivery="outbox"`: what happens to a row that the database rejects,
             either `"dead_letter"` (the default) or `"stop"`. With two-phase commit, the agent's
             error policy applies.
+        time_unit: The unit of numbers in date and time columns: `"s"`, `"ms"`, `"us"`, `"ns"` or
+            `"d"`. Like the next two arguments, it may be a dict by column name.
+        time_zone: The IANA time zone of values and columns that have none.
+        time_format: The `strptime` format of times that are not in ISO 8601 form.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -102,7 +107,7 @@ class PostgreSQL(Participant, SqlTableSink):
         ```
     """
 
-    def __new__(
+    def __new__(  # noqa: PLR0913 - the settings of a sink, all but the first by name
         cls,
         dsn: str,
         *,
@@ -112,6 +117,9 @@ class PostgreSQL(Participant, SqlTableSink):
         name: str | None = None,
         delivery: str = "two_phase",
         on_error: str | None = None,
+        time_unit: str | Mapping[str, str] | None = None,
+        time_zone: str | Mapping[str, str] | None = None,
+        time_format: str | Mapping[str, str] | None = None,
     ) -> Self:
         """Create the sink that implements the requested ``delivery``.
 
@@ -120,7 +128,15 @@ class PostgreSQL(Participant, SqlTableSink):
         """
         if delivery == "outbox":
             outbox = PostgreSQLOutbox(
-                dsn, table=table, key=key, create_table=create_table, name=name, on_error=on_error
+                dsn,
+                table=table,
+                key=key,
+                create_table=create_table,
+                name=name,
+                on_error=on_error,
+                time_unit=time_unit,
+                time_zone=time_zone,
+                time_format=time_format,
             )
             return cast("Self", outbox)
         if delivery != "two_phase":
@@ -130,7 +146,7 @@ class PostgreSQL(Participant, SqlTableSink):
             )
         return super().__new__(cls)
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the settings of a sink, all but the first by name
         self,
         dsn: str,
         *,
@@ -140,7 +156,11 @@ class PostgreSQL(Participant, SqlTableSink):
         name: str | None = None,
         delivery: str = "two_phase",
         on_error: str | None = None,
+        time_unit: str | Mapping[str, str] | None = None,
+        time_zone: str | Mapping[str, str] | None = None,
+        time_format: str | Mapping[str, str] | None = None,
     ) -> None:
+        self._times = TimeOptions(time_unit, time_zone, time_format)
         if on_error is not None:
             raise ConfigError(
                 "on_error of a PostgreSQL sink requires delivery='outbox'. With "
@@ -177,7 +197,10 @@ class PostgreSQL(Participant, SqlTableSink):
                 session, self._table, self._key, self._create_table
             )
             self._markers = ensure_internal_table(session, schema, MARKERS, MARKER_COLUMNS)
-            self._opened = (scope, PostgreSQLTable(session, self._table, columns, self._key))
+            self._opened = (
+                scope,
+                PostgreSQLTable(session, self._table, columns, self._key, self._times),
+            )
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
         session, table, gid = self._session, self._require_open()[1], self._format_gid(branch)

@@ -12,6 +12,7 @@ from typing import Final
 import psycopg
 from psycopg import sql
 
+from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.limits import PARTICIPANT_LOCK_S_MAX
 from onceflow.sinks.participant import EncodedRows
@@ -51,7 +52,9 @@ class PostgreSQLTable:
         table: str,
         columns: Sequence[PostgreSQLColumn],
         key: Sequence[str],
+        times: TimeOptions = NO_TIME_OPTIONS,
     ) -> None:
+        self._times = times
         self._session = session
         self._name = table
         self._key = key
@@ -66,11 +69,12 @@ class PostgreSQLTable:
             else f"EXPLAIN INSERT INTO {quoted} DEFAULT VALUES"
         )
         self._describe(columns)
+        times.check_columns(self.encoder.time_readers, table)
 
     def _describe(self, columns: Sequence[PostgreSQLColumn]) -> None:
         session, name, key = self._session, self._name, self._key
         [(has_trigger,)] = session.execute(_MAY_HAVE_INSERT_TRIGGER, [quote_table_name(name)])
-        self.encoder = PostgreSQLRowEncoder(name, columns, key)
+        self.encoder = PostgreSQLRowEncoder(name, columns, key, self._times)
         self._writer = TableWriter(session, name, columns, key, has_insert_trigger=has_trigger)
 
     def refresh(self) -> None:

@@ -4,17 +4,7 @@ This module defines which Python types each column type accepts. It rejects valu
 PostgreSQL would silently change, such as a string for a number column or a datetime for a
 date column. The server checks overflow, lengths and constraints.
 
-Strings for date and time columns need extra checks, because PostgreSQL silently drops the
-parts that a column cannot store. A ``timestamp`` column drops the time zone, and a ``date``
-column drops the time of day.
-
-- Dates and timestamps in ISO 8601 or RFC 3339 form are parsed here. For a ``timestamp``
-  column, a time with a zone is converted to UTC. For a ``date`` column, a time of day is
-  removed if it is midnight (UTC or no zone). Any other time of day is rejected.
-- Other strings are left for the server to check. To make the server reject a part instead
-  of dropping it, this module appends such a part itself. For example, it appends ``UTC``
-  for a ``timestamp`` column. ``May 1 2024 10:00 CET`` then has two zones and is rejected,
-  while a string without a zone stays valid.
+Dates, times and timestamps in other forms than the column's own go through `time_encoding`.
 
 This module must never import psycopg, and does no I/O.
 """
@@ -35,6 +25,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from onceflow.columns.time_reading import TimeKind, TimeReader
 from onceflow.errors import SerializationError
 from onceflow.serialization.builtin_scalar_conversion import (
     array_to_list,
@@ -43,82 +34,12 @@ from onceflow.serialization.builtin_scalar_conversion import (
     to_builtin_scalar,
 )
 from onceflow.serialization.models.plain_data_conversion import json_default
+from onceflow.sinks.postgresql.time_encoding import create_time_formatter, format_zoned_time_string
 from onceflow.sinks.row_conversion import prepare_for_msgspec, to_json_text_rejecting_nan
 
-_DAY: Final = r"\d{4}-\d\d-\d\d"
-_CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
-_ZONE: Final = r"(?:Z|([+-])(\d\d)(?::?(\d\d)(?::?(\d\d))?)?)"
-
-_DATE: Final = re.compile(_DAY, re.ASCII)
-_TIME: Final = re.compile(_CLOCK, re.ASCII)
-_LOCAL: Final = re.compile(rf"{_DAY}(?:[T ]{_CLOCK})?", re.ASCII)
-_INSTANT: Final = re.compile(
-    rf"({_DAY})[T ](\d\d:\d\d(?::\d\d)?)(\.\d+)?\s*{_ZONE}", re.ASCII | re.IGNORECASE
-)
-_MIDNIGHT: Final = re.compile(
-    rf"({_DAY})[T ]00:00(?::00(?:\.0+)?)?\s*(?:Z|[+-]00(?::?00)*)?", re.ASCII | re.IGNORECASE
-)
-_DATED: Final = re.compile(r"\s*\d+[-/.]\d+[-/.]\d+[\sT]", re.ASCII | re.IGNORECASE)
-
-_SPECIAL_TIME_WORDS: Final = frozenset({"now", "allballs"})
-"""PostgreSQL's special words for times, such as ``now``, which are sent unchanged.
-
-Other time strings may get a time zone or a time of day appended before they are sent.
-"""
-
-
-def format_local_timestamp(value: Any) -> str:
-    """Format a string for a ``timestamp`` column, which has no time zone.
-
-    If the string has a time zone, the time is converted to UTC.
-    """
-    text = str.__str__(value)
-    in_utc = text.removesuffix("Z").removesuffix("+00:00")
-    if _LOCAL.fullmatch(in_utc):
-        return in_utc
-    found = _INSTANT.fullmatch(text)
-    if found is None:
-        return _append_suffix_to_prevent_truncation(text, " UTC")
-    day, clock, fraction, sign, *parts = found.groups(default="")
-    hours, minutes, seconds = [int(part or 0) for part in parts]
-    utc_offset = timedelta(hours=hours, minutes=minutes, seconds=seconds)
-    try:
-        local = datetime.fromisoformat(f"{day} {clock}")
-        return f"{local + utc_offset if sign == '-' else local - utc_offset}{fraction}"
-    except (ValueError, OverflowError) as error:
-        raise SerializationError(f"{text!r} cannot be converted to UTC: {error}") from error
-
-
-def format_date_string(value: Any) -> str:
-    text = str.__str__(value)
-    if _DATE.fullmatch(text):
-        return text
-    midnight = _MIDNIGHT.fullmatch(text)
-    if midnight is not None:
-        return midnight[1]
-    if _LOCAL.fullmatch(text) or _INSTANT.fullmatch(text):
-        raise SerializationError(f"{text!r} includes a time, which a date column would discard")
-    return _append_suffix_to_prevent_truncation(text, " 00:00")
-
-
-def format_time_string(value: Any) -> str:
-    """Prepare a string value for a ``time`` column, which has no date and no time zone.
-
-    PostgreSQL would silently drop a date or a zone. This function prevents both losses:
-
-    - If the string has a date, it raises `SerializationError`.
-    - If the string might have a zone, it appends ``" UTC"``. PostgreSQL rejects a time with
-      two zones, such as ``10:00 CET UTC``. A string that had no zone stays valid.
-    """
-    text = format_zoned_time_string(value)
-    return text if _TIME.fullmatch(text) else _append_suffix_to_prevent_truncation(text, " UTC")
-
-
-def format_zoned_time_string(value: Any) -> str:
-    text = str.__str__(value)
-    if _DATED.match(text):
-        raise SerializationError(f"{text!r} includes a date, which a time column would discard")
-    return text
+format_local_timestamp: Final = create_time_formatter(TimeReader("timestamp", TimeKind.LOCAL))
+format_date_string: Final = create_time_formatter(TimeReader("date", TimeKind.DATE))
+format_time_string: Final = create_time_formatter(TimeReader("time", TimeKind.TIME))
 
 
 def format_naive_time(value: Any) -> str:
@@ -126,19 +47,6 @@ def format_naive_time(value: Any) -> str:
     if value.tzinfo is not None:
         raise SerializationError(f"{value} has a time zone, which this column would discard")
     return value.isoformat()
-
-
-def _append_suffix_to_prevent_truncation(text: str, suffix: str) -> str:
-    """Append ``suffix``, so that PostgreSQL rejects a string that it would otherwise truncate.
-
-    PostgreSQL silently drops the parts of a date or time that a column cannot store. For
-    example, a ``timestamp`` column drops the zone of ``2024-05-01 10:00 CET``. Appending
-    ``" UTC"`` gives that string two zones, so PostgreSQL rejects it. A string without a zone
-    stays valid.
-
-    ``suffix`` is the part that the column cannot store: a time zone, or a time of day.
-    """
-    return text if text.strip().lower() in _SPECIAL_TIME_WORDS else text + suffix
 
 
 class ColumnTypeCategory(StrEnum):
@@ -178,6 +86,13 @@ UNQUOTED_KINDS: Final = frozenset(
     }
 )
 """The column kinds whose values need no quotes inside an array literal."""
+
+TIME_KINDS: Final = {
+    ColumnTypeCategory.TIMESTAMP: TimeKind.INSTANT,
+    ColumnTypeCategory.LOCAL_TIMESTAMP: TimeKind.LOCAL,
+    ColumnTypeCategory.DATE: TimeKind.DATE,
+    ColumnTypeCategory.TIME: TimeKind.TIME,
+}
 
 _KINDS: Final = {
     **dict.fromkeys(("int2", "int4", "int8", "oid"), ColumnTypeCategory.INTEGER),
@@ -343,7 +258,11 @@ def format_vector(value: Any, column: PostgreSQLColumn | None = None) -> str:
     return "[" + ",".join(map(str, numbers)) + "]"
 
 
-def format_array(value: Any, element: ColumnTypeCategory = ColumnTypeCategory.OTHER) -> str:
+def format_array(
+    value: Any,
+    element: ColumnTypeCategory = ColumnTypeCategory.OTHER,
+    format_element: Callable[[Any], str] | None = None,
+) -> str:
     """Format a list as a PostgreSQL array literal.
 
     Nested lists become a multidimensional array, except in an array of JSON values or vectors.
@@ -356,7 +275,9 @@ def format_array(value: Any, element: ColumnTypeCategory = ColumnTypeCategory.OT
         if each is None:
             parts.append("NULL")
         elif isinstance(each, list | tuple) and element not in _KINDS_OF_LISTS:
-            parts.append(format_array(each, element))
+            parts.append(format_array(each, element, format_element))
+        elif format_element is not None:
+            parts.append(quote_array_element(format_element(each)))
         else:
             parts.append(quote_array_element(format_column_value(element, each)))
     return "{" + ",".join(parts) + "}"
