@@ -22,7 +22,7 @@ _OPTIONS = {
     "key_order": {"in_order": "key", "concurrency": 4},
     "concurrent": {"concurrency": 4},
     "sorted": {"order": "time"},
-    "wait": {"on_error": "wait"},
+    "retry": {"on_error": "stop", "retries_max": 9},
 }
 
 
@@ -126,6 +126,12 @@ class _Play:
 
     def backlog(self):
         self.send(*[0, NEVER] * 20)
+
+    def late_change(self):
+        """The last load is recent, but older than the record."""
+        self.expect(self.send(NEVER, 0), 5)
+        self.catalog.version = 1
+        self.send(1)
 
     def own_change(self):
         self.send(NEVER, 0)

@@ -8,10 +8,11 @@ from simulation.rejected_rows import NEVER
 SHAPES = ("plain", "take", "stateful", "callback", "key_order", "concurrent", "sorted")
 REGULAR = ["lake plain slow", "outbox plain backlog", "two_phase plain own_change"]
 LONG = [
+    *(f"lake {shape} late_change" for shape in ("plain", "callback", "sorted")),
     *(f"lake {shape} {story}" for shape in SHAPES for story in ("backlog", "slow", "outage")),
     *(f"outbox {shape} own_change" for shape in SHAPES),
     *("two_phase plain backlog", "two_phase callback backlog", "lake plain crash"),
-    *("lake wait repair", "lake wait repair_quickly", "outbox wait repair_quickly"),
+    *("lake retry repair", "lake retry repair_quickly", "outbox retry repair_quickly"),
 ]
 
 

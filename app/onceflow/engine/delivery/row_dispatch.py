@@ -135,7 +135,7 @@ class RowDispatcher(EpochListener):
         if not loader.covers(origin, records.batch.run):
             return False
         action = self._intake.isolation.policy.get_options(reader.agent).action
-        is_retried = action is OnRetriesExhausted.STOP  # also with on_error="wait"
+        is_retried = action is OnRetriesExhausted.STOP  # Others do not retry a rejection.
         if loader.try_confirm_held(origin, is_callback=isinstance(records.batch, CallbackRowBatch)):
             if is_retried:
                 loader.request()

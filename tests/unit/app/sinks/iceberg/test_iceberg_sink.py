@@ -15,6 +15,7 @@ from pyiceberg.exceptions import CommitFailedException, CommitStateUnknownExcept
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, ParticipantUnavailable
 from onceflow.sinks import Iceberg
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.iceberg.connection import CatalogConnection
 from onceflow.sinks.outbox import BatchPolicy, ProgressMoved
 
 COLUMNS = {"id": pa.int64()}
@@ -79,6 +80,29 @@ def test_hung_call_times_out_and_the_sink_stays_usable(lake, monkeypatch):
     impatient.refresh_columns()
     lake.deliver(sink, {"id": 1})
     release.set()
+
+
+def test_refresh_does_not_use_the_client_of_a_commit(lake, monkeypatch):
+    sink, clients, load = lake.create(COLUMNS), [], SqlCatalog.load_table
+    monkeypatch.setattr(SqlCatalog, "load_table", lambda c, n: clients.append(c) or load(c, n))
+    sink.progress()
+    sink.refresh_columns()
+    assert clients[0] is not clients[-1]
+
+
+def test_abandoned_call_keeps_its_client_until_it_ends():
+    class Client(threading.Event):
+        close = threading.Event.set
+
+    connection, release = CatalogConnection(Client, str, "lake", 60), threading.Event()
+    first = connection.call_catalog(lambda client: client)
+    with pytest.raises(ParticipantUnavailable, match="no response in"):
+        connection.call(release.wait, 0.01)
+    second = connection.call_catalog(lambda client: client)
+    connection.close()
+    assert (first.is_set(), second.is_set()) == (False, True)
+    release.set()
+    assert first.wait(60)
 
 
 def test_rollback_keeps_the_progress_and_rejects_a_zombie(lake):
