@@ -38,6 +38,13 @@ def create_row_converter(
     fields = [*fields]
     converters = {e.name: create_converter(e, read_row, prefix + e.name, times) for e in fields}
     required = [each.name for each in fields if not each.nullable]
+    classes = [
+        (pa.large_string(), str),
+        (pa.int64(), int),
+        (pa.float64(), float),
+        (pa.bool_(), bool),
+    ]
+    plain = {e.name: next((cls for kind, cls in classes if kind == e.type), None) for e in fields}
 
     def convert(value: Any) -> dict[str, Any]:
         row = value if value.__class__ is dict else read_row(value, converters)
@@ -46,7 +53,17 @@ def create_row_converter(
             raise SerializationError(
                 f"there is no column {prefix + str(unknown)!r}, only {', '.join(converters)}"
             )
-        found = {name: converters[name](each) for name, each in row.items() if each is not None}
+        found: dict[str, Any] = {**row}
+        for name, each in row.items():
+            cls = plain[name]
+            if type(each) is cls and (
+                each.isascii() if cls is str else cls is not int or -(2**63) <= each < 2**63
+            ):
+                continue  # Most values fit as they are, and a call costs more than this test.
+            if each is None:
+                del found[name]
+            else:
+                found[name] = converters[name](each)
         for name in required:
             if name not in found:
                 converters[name](None)

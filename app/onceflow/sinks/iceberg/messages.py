@@ -81,7 +81,7 @@ def encode_messages(value: Any, schema_id: int, fitter: SchemaFitter) -> Encoded
     else:
         items: Any = value if is_row_collection(value) else [value]
         rows = [fitter.fit_row(e if e.__class__ is dict else to_row(e)) for e in items]
-    messages = [*_split_into_messages(schema_id, rows)] if rows else []
+    messages = _split_into_messages(schema_id, rows) if rows else []
     return EncodedRows(len(rows), sum(map(len, messages)), messages)
 
 
@@ -91,14 +91,13 @@ def pack_message(schema_id: int, rows: Any) -> bytes:
     return msgspec.msgpack.encode((_VERSION, schema_id, payload))
 
 
-def _split_into_messages(schema_id: int, rows: Any) -> Iterator[bytes]:
+def _split_into_messages(schema_id: int, rows: Any) -> list[bytes]:
     message = pack_message(schema_id, rows)
     if len(message) <= OUTBOX_MESSAGE_BYTES_MAX or len(rows) == 1:
-        yield message
-        return
+        return [message]
     step = -(-len(rows) // (len(message) // OUTBOX_MESSAGE_BYTES_MAX + 1))
-    for start in range(0, len(rows), step):
-        yield from _split_into_messages(schema_id, rows[start : start + step])
+    parts = [rows[start : start + step] for start in range(0, len(rows), step)]
+    return [each for part in parts for each in _split_into_messages(schema_id, part)]
 
 
 def _pack_table(table: ArrowTable) -> memoryview:
