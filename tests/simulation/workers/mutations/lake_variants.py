@@ -28,6 +28,12 @@ MUTATIONS = (
         scenario="merged_rows_outlast_failing_neighbours",
     ),
     Mutation(
+        "held-messages-miss-commit",
+        "An epoch commits without the messages that wait to be merged, against INV-OUTBOX-2.",
+        Edit("engine.delivery.outbox_sinks", "merger.flush()", "pass"),
+        scenario="merged_rows_outlast_failing_neighbours",
+    ),
+    Mutation(
         "held-message-is-no-effect",
         "A failed record is retried without an abort, although its row waits to be merged.",
         Edit(
