@@ -47,18 +47,20 @@ POLL_INTERVAL_S = 0.5
 class LakeRun:
     """An application with a new topic and table, whose catalog is behind ``proxy``.
 
+    The table is not created if its name is given as ``table``.
+
     Fields:
         workers: the workers that must be running, by name. Every wait fails if one has exited.
         sent: the number of input records. Their rows have the ids from 0.
         group: the consumer group of the active version.
     """
 
-    def __init__(self, kafka, directory, lake, proxy):
+    def __init__(self, kafka, directory, lake, proxy, source=SOURCE, table=None):
         self.lake, self.proxy = lake, proxy
         self.group = f"lake{uuid.uuid4().hex[:8]}"
         self.topic, self.partitions = f"{self.group}-in", 3
-        self.table = lake.create_table(SCHEMA, [("version", "identity")])
-        self.program = Program(directory, SOURCE, bootstrap=kafka.bootstrap, app_id=self.group)
+        self.table = table or lake.create_table(SCHEMA, [("version", "identity")])
+        self.program = Program(directory, source, bootstrap=kafka.bootstrap, app_id=self.group)
         self.environ = {
             "APP": self.group,
             "BROKER": f"onceflow://{kafka.bootstrap}",
@@ -108,11 +110,17 @@ class LakeRun:
         )
         assert done.returncode == 0, done.stdout + done.stderr + self.program.tails()
 
+    def build_value(self, number, padding_bytes):
+        return [number, padding_bytes]
+
     def feed(self, records=12, padding_bytes=0):
         """Produce records to all partitions."""
         numbers = range(self.sent, self.sent + records)
         rows = [
-            {"value": json.dumps([n, padding_bytes]), "partition": n % self.partitions}
+            {
+                "value": json.dumps(self.build_value(n, padding_bytes)),
+                "partition": n % self.partitions,
+            }
             for n in numbers
         ]
         produce(self.program.bootstrap, self.topic, rows)
@@ -178,6 +186,9 @@ class LakeRun:
         expected = Counter(range(self.sent))
         duplicated, missing = [*found - expected], [*expected - found]
         assert found == expected, f"{duplicated=}, {missing=}\n{self.program.tails()}"
+        self.verify_logs()
+
+    def verify_logs(self):
         for worker in self.program.workers:
             for line in worker.log().splitlines():
                 assert not any(text in line for text in FORBIDDEN_LOG_TEXTS), line

@@ -81,6 +81,22 @@ def batch_interval_outlasts_restarts(simulation: Simulation) -> None:
         assert len(loader.lake.commit_sizes) <= 1
 
 
+def dropped_table_is_not_created_again(simulation: Simulation) -> None:
+    """The first worker creates the table. Later ones exit until it is restored."""
+    loader = Loader(simulation, BatchPolicy(1))
+    loader.lake.exists = False
+    loader.process(4)
+    loader.expect_all_rows(10)
+    worker, loader.lake.exists = loader.worker, False
+    simulation.is_expected_exit = lambda ended: "has run before" in str(ended.error)
+    worker.kill()
+    assert simulation.wait_until(lambda: any(map(simulation.is_expected_exit, worker.exits)), 30)
+    assert not loader.lake.exists
+    loader.lake.exists = True
+    loader.process(4)
+    loader.expect_all_rows(10)
+
+
 def batches_after_outage(simulation: Simulation) -> None:
     """Processing goes on without the lake. The backlog then makes full batches, and no larger."""
     with override_capacities(
@@ -212,6 +228,7 @@ BATCH_SCENARIOS = {
         *(
             merged_rows_outlast_failing_neighbours,
             batch_flushed_at_shutdown,
+            dropped_table_is_not_created_again,
             batch_of_many_files_outlasts_timeout,
             bounded_run_inherits_outbox,
             bounded_run_waits_behind_open_transaction,

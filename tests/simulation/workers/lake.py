@@ -13,6 +13,7 @@ from onceflow.errors import ParticipantUnavailable
 from onceflow.simulation.sinks import SimulatedDatabase, _DatabaseRequest
 from onceflow.sinks.iceberg.protocol import SnapshotSink, format_progress, parse_progress
 from onceflow.sinks.merging import MergingSink
+from onceflow.sinks.missing_target import MissingTargetError
 from onceflow.sinks.outbox import BatchPolicy
 from onceflow.sinks.sql_outbox import decode_outbox_message, encode_outbox_messages
 
@@ -23,7 +24,7 @@ class SimulatedLake(SimulatedDatabase):
     def __init__(self, scheduler, policy: BatchPolicy, mishap_share: float = 0.3) -> None:
         super().__init__(scheduler, "outbox")
         self.policy, self.mishap_share = policy, mishap_share
-        self.snapshot_id = 0
+        self.snapshot_id, self.exists = 0, True
         self.table_partitions, self.uploads = 2, 0
         self.commit_sizes: list[int] = []
 
@@ -33,6 +34,9 @@ class SimulatedLake(SimulatedDatabase):
     def lose_last_commits(self, count: int) -> list:
         self.snapshot_id += 1
         return super().lose_last_commits(count)
+
+    def create(self) -> None:
+        self.exists = True
 
     def load(self) -> LakeVersion:
         properties = {}
@@ -112,6 +116,8 @@ class LakeSink(SnapshotSink, MergingSink):
         return message, []  # The lake has no constraints.
 
     def open(self, scope) -> str:
+        if not self._lake.exists:
+            raise MissingTargetError(self.where, self._lake.create)
         self._lake.connect(scope, self.name)
         self._scope = scope.scope
         return "identity-of-lake"

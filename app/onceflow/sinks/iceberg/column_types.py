@@ -6,12 +6,12 @@ raise `ValueError` if no column could store the values.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, Literal, cast, get_args
 from uuid import UUID
 
@@ -20,6 +20,7 @@ from pyiceberg.types import IcebergType
 
 from onceflow.columns.lazy_pyarrow import ArrowType, pa
 from onceflow.errors import SerializationError
+from onceflow.public_names import get_public_name
 from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
 from onceflow.serialization.libraries.registry import get_adapter
 from onceflow.serialization.libraries.type_annotations import (
@@ -63,8 +64,8 @@ def build_optional_field(name: str, kind: IcebergType) -> Any:
     return _types.NestedField(0, name, kind, required=False)
 
 
-def _build_struct(members: Mapping[str, IcebergType | None]) -> IcebergType | None:
-    fields = [build_optional_field(name, e) for name, e in members.items() if e is not None]
+def _build_struct(members: Mapping[str, IcebergType]) -> IcebergType | None:
+    fields = [build_optional_field(name, e) for name, e in members.items()]
     return _types.StructType(*fields) if fields else None  # Parquet has no empty struct.
 
 
@@ -106,32 +107,45 @@ def is_list_value(value: object) -> bool:
     return issubclass(cls, list | tuple | set | frozenset) and not is_named_tuple(cls)
 
 
-def infer_type(samples: Iterable[Any], depth: int = 0) -> IcebergType | None:
-    """Return the type for these values of one field."""
+def infer_type(
+    samples: Iterable[Any], count_field: Callable[[], None] = lambda: None, depth: int = 0
+) -> IcebergType | None:
+    """Return the values' type. ``count_field`` is called per nested field, and may raise."""
     values = [to_builtin_scalar(array_to_list(each)) for each in samples if each is not None]
     if not values:
         return None
-    depth, classes = _descend(depth), {each.__class__: each for each in values}
+    infer = partial(infer_type, count_field=count_field, depth=_descend(depth))
+    classes = {each.__class__: each for each in values}
     if all(map(is_list_value, classes.values())):
-        return _build_list(infer_type([item for each in values for item in each], depth))
+        return _build_list(infer([item for each in values for item in each]))
     if all(isinstance(each, datetime) and each.tzinfo is None for each in values):
         return _types.TimestampType()
     scalars = [kind for each in classes if (kind := _find_scalar_type(each)) is not None]
     if len(scalars) == len(classes):
         return _choose_common_type(scalars)
+    members = _collect_members(values)
+    if not all(isinstance(each, str) for each in members):
+        if (key := infer(members)) is None:
+            raise ValueError("it has a null or empty key")
+        return _build_map(key, infer([item for each in members.values() for item in each]))
+    declared, kinds = find_declared_types(values[0].__class__), dict[str, IcebergType]()
+    for name, each in members.items():
+        if (kind := declared[name] if name in declared else infer(each)) is not None:
+            count_field()
+            kinds[name] = kind
+    return _build_struct(kinds)
+
+
+def _collect_members(values: Sequence[Any]) -> dict[Any, list[Any]]:
     members: dict[Any, list[Any]] = {}
     try:
         for row in map(to_row, values):
             for name, each in row.items():
                 members.setdefault(to_builtin_scalar(name), []).append(each)
     except SerializationError:
-        names = " and ".join(sorted(each.__name__ for each in classes))
+        names = " and ".join(sorted({get_public_name(each.__class__) for each in values}))
         raise ValueError(f"no column type stores {names}") from None
-    if not all(isinstance(each, str) for each in members):
-        items = [item for each in members.values() for item in each]
-        return _build_map(infer_type(members, depth), infer_type(items, depth))
-    declared = find_declared_types(values[0].__class__)
-    return _build_struct({n: declared.get(n) or infer_type(e, depth) for n, e in members.items()})
+    return members
 
 
 def _read_annotations(kind: Any) -> dict[str, Any]:

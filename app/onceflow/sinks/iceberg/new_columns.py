@@ -29,6 +29,7 @@ from onceflow.environment import env
 from onceflow.errors import SerializationError
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.public_names import get_public_name
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 from onceflow.sinks.iceberg.column_types import build_optional_field, convert_arrow_type, infer_type
 from onceflow.sinks.iceberg.commits import send_commit
@@ -144,13 +145,18 @@ class ColumnAdder:
             samples.setdefault((each.parent_id, to_builtin_scalar(each.name)), []).append(each)
         added: dict[int, list[NestedField]] = {}
         ids, described, path = itertools.count(self._first_id), list[str](), ""
+        counts = itertools.count(1)
+
+        def count_field() -> None:  # A huge value must not block the event loop.
+            self._check_count(next(counts))
+
         try:
             for (parent_id, name), found in samples.items():
                 parent = self._schema.find_column_name(parent_id)
                 path = f"{parent}.{name}" if parent else str(name)
-                if (kind := _choose_type(found)) is not None:
+                if (kind := _choose_type(found, count_field)) is not None:
                     self._check_name(parent_id, name, path)
-                    self._check_count(len(described))
+                    count_field()
                     struct = StructType(build_optional_field(name, kind))
                     [new] = _schemas.assign_fresh_schema_ids(struct, ids.__next__).fields
                     added.setdefault(parent_id, []).append(new)
@@ -206,22 +212,28 @@ class ColumnAdder:
             if send_commit(table, conditions, _list_updates(table, plan)) is None:
                 return
         except Exception as error:
-            if type(error).__name__ not in _INVALID_REQUESTS:
+            if get_public_name(type(error)) not in _INVALID_REQUESTS:
                 raise
             now_s = env.monotonic()
             recent = {name: each for name, each in self._refusals.items() if each[0] > now_s}
-            self._refusals = recent | {plan.description: (now_s + _REFUSAL_S, type(error).__name__)}
+            self._refusals = recent | {
+                plan.description: (now_s + _REFUSAL_S, get_public_name(type(error)))
+            }
             return
         log.info(
             LogEvent.ICEBERG_COLUMNS_ADDED, table=".".join(table.name()), columns=plan.description
         )
 
 
-def _choose_type(found: Sequence[UnknownField]) -> IcebergType | None:
+def _choose_type(
+    found: Sequence[UnknownField], count_field: Callable[[], None]
+) -> IcebergType | None:
     first = found[0]
     if isinstance(first.sample, pa.Field):
         return convert_arrow_type(first.sample.type, is_declared=False)
-    return infer_type(e.sample for e in found) if first.declared is None else first.declared
+    if first.declared is not None:
+        return first.declared
+    return infer_type([each.sample for each in found], count_field)
 
 
 def _list_updates(table: Table, plan: _Plan) -> list[Any]:

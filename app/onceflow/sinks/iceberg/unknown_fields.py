@@ -67,7 +67,7 @@ class FieldFilter:
         if not is_row_collection(value):
             return self._filter(value, None, unknown), unknown
         if is_columnar(value):
-            return self._filter_table(value, unknown), unknown
+            return self._filter_table(value, unknown), unknown if len(value) else []
         return [self._filter(each, None, unknown) for each in value], unknown
 
     def _filter(self, value: Any, declared: object, unknown: list[UnknownField]) -> Any:

@@ -64,6 +64,7 @@ public class Lake {
       answer = route.answer(uri.getPath().split("/"), uri.getQuery(), body);
     } catch (Throwable error) {
       status = error instanceof CommitFailedException ? 409
+          : error instanceof AlreadyExistsException ? 409
           : error instanceof NoSuchTableException ? 404 : 500;
       if (status == 500) error.printStackTrace();
       var type = error.getClass().getSimpleName();

@@ -110,6 +110,7 @@ def test_empty_and_invalid_values_add_nothing(lake):
     cycle["again"] = cycle
     empty = {"a": None, "b": [], "c": {}, "d": [None], "e": {"f": [{}]}, "gone": None}
     assert sink.encode({"id": 1} | empty) == sink.encode({"id": 1})
+    assert not sink.encode(pa.table({"s": [{"new": 1}]}).slice(0, 0)).payload
     for value, reason in [
         ({"id": "text", "new": 1}, "column 'id'"),
         ([{"new": 1}, 5], "cannot convert"),
@@ -117,6 +118,7 @@ def test_empty_and_invalid_values_add_nothing(lake):
         ({"new": [1, "a"]}, "mixes the types long and string"),
         ({"new": [{}, [1]]}, "stores dict and list"),
         ({"new": object()}, "stores object"),
+        ({"new": {None: 1}}, "null or empty key"),
         (cycle, "levels deep"),
         ({"ID": 1}, "only by case"),
         ({"s": {"X": 1}}, "only by case"),
