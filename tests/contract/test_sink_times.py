@@ -168,7 +168,7 @@ def test_postgresql_reads_arrays_and_rounds_text_in_every_spelling(postgres_plac
     row = {
         "c": [
             [NANOS, None],
-            [f"2024-07-01T{e}" for e in ("08:00:00.1234559", "09:00:00.1234559+01")],
+            [f"2024-07-01T{e}" for e in ("08:00:00.1234559", "090000.1234559+01")],
         ]
     }
     with closing(sink):

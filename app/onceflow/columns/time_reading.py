@@ -179,12 +179,9 @@ class TimeReader:
     def read_nanoseconds(self, value: Any) -> int:
         """Return the nanoseconds, from 0 to 999, that `read` has dropped from a value."""
         value = to_builtin_scalar(value)
-        if isinstance(value, date | time):
-            return getattr(value, "nanosecond", 0)
-        if isinstance(value, str) and not _NUMBER.fullmatch(value.strip()):
-            found = _BELOW_MICROSECONDS.search(value)
-            return int(found[2][:3].ljust(3, "0")) if found else 0
-        return _count_nanoseconds(value, self.unit) % 1000 if self.unit else 0
+        if self.unit and not isinstance(value, date | time) and not _is_written_time(value):
+            return _count_nanoseconds(value, self.unit) % 1000
+        return int(find_digits_below_microseconds(value)[:3].ljust(3, "0"))
 
     def _parse(self, value: Any) -> Any:
         if value.__class__ is str:
@@ -316,6 +313,18 @@ _INSTANT: Final = TimeKind.INSTANT
 _LOCAL: Final = TimeKind.LOCAL
 _DATE: Final = TimeKind.DATE
 _TIME: Final = TimeKind.TIME
+
+
+def _is_written_time(value: object) -> bool:
+    return isinstance(value, str) and not _NUMBER.fullmatch(value.strip())
+
+
+def find_digits_below_microseconds(value: Any) -> str:
+    """Return the decimal places after the sixth of a written time or a pandas timestamp."""
+    if isinstance(value, str):
+        found = _BELOW_MICROSECONDS.search(value)
+        return found[2] if found and _is_written_time(value) else ""
+    return f"{getattr(value, 'nanosecond', 0):03}".rstrip("0")
 
 
 def _count_nanoseconds(number: float | Decimal | str, unit: str) -> int:

@@ -17,7 +17,12 @@ from datetime import datetime, time
 from functools import partial
 from typing import Any, Final
 
-from onceflow.columns.time_reading import TimeKind, TimeReader, UnknownSpellingError
+from onceflow.columns.time_reading import (
+    TimeKind,
+    TimeReader,
+    UnknownSpellingError,
+    find_digits_below_microseconds,
+)
 from onceflow.errors import SerializationError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 
@@ -72,11 +77,10 @@ def _read_and_format(reader: TimeReader, value: Any) -> str:
             f"{str(value)[:40]!r}: {error}"
         ) from error
     text = str(found)
-    is_written = isinstance(value, datetime) or (isinstance(value, str) and ":" in value)
-    if is_written and isinstance(found, datetime | time) and (ns := reader.read_nanoseconds(value)):
+    if isinstance(found, datetime | time) and (digits := find_digits_below_microseconds(value)):
         # The server rounds these digits in plain text. A key must not depend on its spelling.
         local, plus, offset = text.partition("+")
-        return f"{local.partition('.')[0]}.{found.microsecond:06}{ns:03}{plus}{offset}"
+        return f"{local.partition('.')[0]}.{found.microsecond:06}{digits}{plus}{offset}"
     return text
 
 
