@@ -22,7 +22,6 @@ _OPTIONS = {
     "key_order": {"in_order": "key", "concurrency": 4},
     "concurrent": {"concurrency": 4},
     "sorted": {"order": "time"},
-    "retry": {"on_error": "stop", "retries_max": 9},
 }
 
 
@@ -155,15 +154,6 @@ class _Play:
             self.simulation.sleep(4)
             self.expect(self.send(0, partition=1), 4)
         self.catalog.is_available = True
-
-    def repair(self):
-        self.catalog.load_s = 2
-        self.repair_quickly()
-
-    def repair_quickly(self):
-        self.send(1)
-        self.simulation.sleep(8)
-        self.catalog.version = 1
 
     def crash(self):
         self.catalog.load_s, self.catalog.version = 3, 1

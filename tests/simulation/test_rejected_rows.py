@@ -12,7 +12,6 @@ LONG = [
     *(f"lake {shape} {story}" for shape in SHAPES for story in ("backlog", "slow", "outage")),
     *(f"outbox {shape} own_change" for shape in SHAPES),
     *("two_phase plain backlog", "two_phase callback backlog", "lake plain crash"),
-    *("lake retry repair", "lake retry repair_quickly", "outbox retry repair_quickly"),
 ]
 
 

@@ -135,13 +135,13 @@ class RowDispatcher(EpochListener):
         if not loader.covers(origin, records.batch.run):
             return False
         action = self._intake.isolation.policy.get_options(reader.agent).action
-        is_retried = action is OnRetriesExhausted.STOP  # Others do not retry a rejection.
+        stops = action is OnRetriesExhausted.STOP
         if loader.try_confirm_held(origin, is_callback=isinstance(records.batch, CallbackRowBatch)):
-            if is_retried:
-                loader.request()
-        elif is_retried or not loader.is_recent:
+            if stops:
+                loader.request()  # This policy retries the row of a callback.
+        elif stops or not loader.is_recent:
             return False
-        if is_retried or records.culprits.records > 1:
+        if stops or records.culprits.records > 1:
             return True  # No record is given up yet.
         if loader.can_hold:
             loader.review_later()
