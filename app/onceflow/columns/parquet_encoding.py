@@ -512,31 +512,36 @@ def _build_equality_mask(column: Any, value: Any) -> Any:
     return pc.equal(column, value) if value.is_valid else pc.is_null(column)
 
 
+def _gather_row_groups(streams: Iterable[bytes]) -> Iterator[ArrowTable]:
+    """Join Arrow streams to tables. Only the last one can have fewer rows than a row group."""
+    gathered: list[ArrowTable] = []
+    rows = 0
+    for packed in streams:
+        gathered.append(pa.ipc.open_stream(packed).read_all())
+        rows += gathered[-1].num_rows
+        if rows >= ROW_GROUP_ROWS:
+            yield pa.concat_tables(gathered)
+            gathered, rows = [], 0
+    if gathered:
+        yield pa.concat_tables(gathered)
+
+
 def write_parquet(streams: Iterable[bytes], file: BinaryIO) -> None:
     """Write serialized Arrow streams to one Parquet file. All streams must have the same schema.
 
-    The streams are read twice, so those of an iterator are kept in memory.
+    The streams may be read twice, so those of an iterator are kept in memory.
     """
     streams = [*streams] if iter(streams) is streams else streams
     writer: Any = None
-    gathered: list[Any] = []
-    rows = 0
     try:
-        nan_columns = find_nan_columns(pa.ipc.open_stream(each).read_all() for each in streams)
-        for packed in streams:
-            table = pa.ipc.open_stream(packed).read_all()
+        for table in _gather_row_groups(streams):
             if writer is None:
-                statistics = select_statistics(table.schema, nan_columns)
+                tables = [table] if len(table) < ROW_GROUP_ROWS else _gather_row_groups(streams)
+                statistics = select_statistics(table.schema, find_nan_columns(tables))
                 writer = parquet.ParquetWriter(
                     file, table.schema, compression="zstd", write_statistics=statistics
                 )
-            gathered.append(table)
-            rows += table.num_rows
-            if rows >= ROW_GROUP_ROWS:
-                writer.write_table(pa.concat_tables(gathered), row_group_size=ROW_GROUP_ROWS)
-                gathered, rows = [], 0
-        if gathered:
-            writer.write_table(pa.concat_tables(gathered), row_group_size=ROW_GROUP_ROWS)
+            writer.write_table(table, row_group_size=ROW_GROUP_ROWS)
         if writer is not None:
             writer.close()
     except pa.ArrowException as error:

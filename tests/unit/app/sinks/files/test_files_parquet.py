@@ -55,8 +55,10 @@ def test_rows_of_several_epochs_become_one_file_per_value_with_their_types(tmp_p
     assert found["day=mon"].schema["at"] == pl.Datetime("us", "UTC")
 
 
-def test_filter_finds_a_nan_of_a_later_epoch(tmp_path):
-    written(tmp_path, [row()], [row(n=2, x=nan)])
+@pytest.mark.parametrize("group_rows", [2, 100])
+def test_filter_finds_a_nan_of_a_later_epoch(tmp_path, monkeypatch, group_rows):
+    monkeypatch.setattr("onceflow.columns.parquet_encoding.ROW_GROUP_ROWS", group_rows)
+    written(tmp_path, [row(), row()], [row(), row(n=2, x=nan)])
     [path] = visible_files(tmp_path / "out")
     assert pq.read_table(path, filters=[("x", "!=", 0.5)])["n"].to_pylist() == [2]
 
