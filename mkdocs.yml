@@ -93,6 +93,7 @@ nav:
           - sinks-sqlite.md
           - sinks-files.md
           - sinks-iceberg.md
+          - sinks-kafka.md
           - sinks-custom.md
           - schema-registry.md
           - debezium.md

@@ -622,12 +622,7 @@ class Settings(BaseModel):
     @field_validator("kafka")
     @classmethod
     def _check_numbers(cls, value: dict[str, object]) -> dict[str, object]:
-        return {
-            name: each
-            if each is None or not _NUMERIC_OPTION.search(name)
-            else _parse_kafka_number(name, each)
-            for name, each in value.items()
-        }
+        return parse_kafka_numbers(value)
 
     @field_validator(
         "memory_budget_bytes",
@@ -931,6 +926,16 @@ def _normalize_size(text: str) -> str:
     if re.fullmatch(r"\d*\.?\d+[eE]\d\d?", text):
         return str(int(float(text)))
     return f"{text}B" if re.fullmatch(r"(?i)[\d.]+\s*[kmgtpe]i", text) else text
+
+
+def parse_kafka_numbers(options: Mapping[str, object]) -> dict[str, object]:
+    """Convert the numbers among librdkafka options; raise ValueError for an invalid one."""
+    return {
+        name: each
+        if each is None or not _NUMERIC_OPTION.search(name)
+        else _parse_kafka_number(name, each)
+        for name, each in options.items()
+    }
 
 
 def _parse_kafka_number(name: str, value: object) -> object:

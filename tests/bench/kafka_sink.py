@@ -59,7 +59,10 @@ def write(sink, offset):
 
 def measure_sink(bootstrap, topic):
     before, scope = count_resources(), Scope("0" * 16)
-    with closing(Kafka(bootstrap, topic=topic)) as old, closing(Kafka(bootstrap, topic=topic)) as new:
+    with (
+        closing(Kafka(bootstrap, topic=topic)) as old,
+        closing(Kafka(bootstrap, topic=topic)) as new,
+    ):
         old.open(scope)
         write(old, 0)
         old.commit()

@@ -34,6 +34,7 @@ from harness.commands.operated_app import OperatedApp
 from harness.kafka.topics import read_committed_records
 from harness.waiting import until
 from harness.workers.app_workers import LONG_TIMEOUTS, Program, Worker
+from onceflow.errors import ConfigError
 from onceflow.localkafka import LocalKafka
 from onceflow.localkafka.cluster_config import (
     BrokerNode,
@@ -41,6 +42,9 @@ from onceflow.localkafka.cluster_config import (
     find_free_ports,
     save_cluster_layout,
 )
+from onceflow.sinks import Kafka
+from onceflow.sinks.gid import Scope
+from onceflow.sinks.outbox import OutboxRun
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -507,3 +511,35 @@ def test_the_printed_acls_suffice_for_every_start_and_every_command(
         }
         used = {(kind.lower(), *rest) for kind, *rest in rights_used(place[2], busy.app_id)}
         assert printed - used == set(), "nobody needs these"
+
+
+@pytest.mark.long
+def test_a_kafka_sink_needs_only_its_documented_rights(place, unique):
+    admin, topic = AdminClient({"bootstrap.servers": place[0]}), unique("far")
+    admin.create_topics([NewTopic(topic, 1, 1)])[topic].result()
+    progress, scope = f"onceflow-progress-{topic}", Scope("0" * 16)
+    options = {
+        name.removeprefix("ONCEFLOW_KAFKA__").lower().replace("_", "."): value
+        for name, value in (SECURITY | CERTIFICATE).items()
+        if "KAFKA" in name
+    } | {"sasl.username": "clerk"}
+    rights = [
+        ("topic", topic, "literal", ["WRITE", "DESCRIBE_CONFIGS"]),
+        ("topic", progress, "literal", ["READ", "WRITE", "DESCRIBE_CONFIGS", "CREATE"]),
+        ("transactional-id", f"{progress}-", "prefixed", ["WRITE"]),
+        ("group", progress, "literal", ["DESCRIBE"]),
+    ]
+    names = "resource", "name", "pattern", "operations"
+    allow(admin, "clerk", [dict(zip(names, each, strict=True)) for each in rights])
+    wrong = Kafka(place[1], topic=topic, client_config=options | {"sasl.password": "hunter22"})
+    with pytest.raises(ConfigError, match="credentials") as caught:
+        wrong.open(scope)
+    assert "hunter22" not in str(caught.value)
+    old, new = (Kafka(place[1], topic=topic, client_config=options) for _ in range(2))
+    with closing(old), closing(new):
+        for sink in (old, new):
+            sink.open(scope)
+            sink.take_over_partitions({0})
+            sink.write([OutboxRun(0, "id", None, 1, [0], sink.encode(1).payload)])
+        new.commit()
+    assert [each.value for each in read_committed_records(place[0], topic)] == [b"1"]

@@ -26,6 +26,7 @@ FEATURES = {
     "hopping_window": "requests",
     "iceberg_sink": "orders",
     "interactive_query": "orders",
+    "kafka_sink": "orders",
     "keyed_timers": "heartbeats",
     "repartitioning": "orders",
     "session_window": "clicks",

@@ -229,21 +229,18 @@ class OutboxSinkWriter(OutboxState):
 
         ``declared`` has the names of all outbox sinks of the application.
         """
-        if self._open_error and not self._tasks:
-            if not await self._checker.adopt_checkpointed_identity():
+        if self.sink.can_start_during_outage and not self._tasks:
+            # Other output must not wait for the target. Each delivery begins with the same check.
+            if await self.clients.retry_transient_errors(self._checker.adopt_checkpointed_identity):
+                return
+            if self._open_error:
                 raise self._open_error
-            self._record_sink_failure(self._open_error)
-            return
         while not self._tasks:
             try:
                 await self._checker.check_for_abandoned_outboxes(self.context.app.conf.id, declared)
                 await self._checker.read_checked_progress()
             except Unreachable as error:
                 await self._back_off(error)
-                with suppress(Unreachable):
-                    can_start = self.sink.can_start_during_outage
-                    if can_start and await self._checker.adopt_checkpointed_identity():
-                        return  # The progress is checked again before any delivery.
             else:
                 return
 
@@ -413,8 +410,6 @@ class OutboxSinkWriter(OutboxState):
             await self._seek_to_sink_offsets(numbers)
         reader = self._reader
         if reader is None:
-            if self._open_error:  # A worker without partitions does not try the sink again.
-                self._record_advance()
             self._answer_verifications(is_verified=True)
             await asyncio.sleep(OUTBOX_POLL_S)
             return

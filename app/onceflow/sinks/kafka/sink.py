@@ -36,12 +36,12 @@ from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
 from onceflow.observe.logs import get_librdkafka_logger
 from onceflow.observe.redaction import redact_text
 from onceflow.output_name_suffix import add_name_suffix
-from onceflow.settings import bootstrap_of
+from onceflow.settings import bootstrap_of, parse_kafka_numbers
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.kafka.messages import RecordEncoders, decode_message, serialize_record
 from onceflow.sinks.kafka.progress_log import ProgressLog
 from onceflow.sinks.kafka.target import TargetCluster
-from onceflow.sinks.kafka.topics import NotCompactedError, TopicReplacedError, check_size
+from onceflow.sinks.kafka.topics import NotCompactedError, TopicReplacedError
 from onceflow.sinks.outbox import (
     BatchPolicy,
     OutboxRun,
@@ -67,6 +67,9 @@ _TOPICS_CHECK_S: Final = 1.0
 """How long a write relies on the topics' ids and settings without reading them again."""
 
 _REASON_CHARS: Final = 2_000
+
+_DEAD_LETTER_BYTES: Final = 16_000
+"""A message stays this far below the size limit, to leave room for a dead letter's headers."""
 
 
 class _StoredProgress(msgspec.Struct):
@@ -132,7 +135,7 @@ class Kafka(OutboxSink):
         self.on_error = parse_on_error_policy(on_error)
         self._config = ClientConfig(
             _parse_broker(broker),
-            dict(client_config or {}),
+            _parse_options(client_config or {}),
             group=self._progress_topic,
             logger=get_librdkafka_logger(),
         )
@@ -145,7 +148,8 @@ class Kafka(OutboxSink):
             "value_serializer": value_serializer,
         }
         self.encoders = RecordEncoders(str.encode, msgspec.json.encode)
-        self._size_limit = RecordSizeLimit(self.label, self._config.options)
+        limits = [RecordSizeLimit(self.label, each) for each in (self._config.options, {})]
+        self._message_bytes_max = max(each.producer_bytes for each in limits) - _DEAD_LETTER_BYTES
         self._target: TargetCluster | None = None
         self._scope = ""
 
@@ -155,13 +159,20 @@ class Kafka(OutboxSink):
         try:
             for item in to_rows_or_deletions(value) if is_columnar(value) else items:
                 record = serialize_record(item, self.encoders)
-                check_size(record, self._size_limit)
-                messages.append(msgspec.msgpack.encode(record))
+                messages.append(self._check_size(msgspec.msgpack.encode(record)))
         except ConfigError:
             raise
         except Exception as error:
             raise SerializationError(f"cannot encode a record for {self.where}: {error}") from error
         return EncodedRows(len(messages), sum(map(len, messages)), messages)
+
+    def _check_size(self, message: bytes) -> bytes:
+        if len(message) > self._message_bytes_max:
+            raise SerializationError(
+                f"it has {len(message)} bytes, but the limit is {self._message_bytes_max} "
+                f"(message.max.bytes in the sink's client_config, less {_DEAD_LETTER_BYTES})"
+            )
+        return message
 
     def open(self, scope: Scope) -> str:
         self.close()
@@ -374,6 +385,16 @@ def _check_topic_name(argument: str, name: object, taken: str = "") -> str:
             "progress_topic as different strings of at most 249 letters, digits, '.', '_' and '-'."
         )
     return name
+
+
+def _parse_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    try:
+        return parse_kafka_numbers({k: v for k, v in options.items() if v is not None})
+    except (AttributeError, TypeError, ValueError) as error:
+        raise ConfigError(
+            f"The client_config of a Kafka sink is invalid ({error}). No records were processed. "
+            "Give a dict of librdkafka's options."
+        ) from None
 
 
 def _parse_broker(broker: object) -> str:

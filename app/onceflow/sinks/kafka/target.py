@@ -63,7 +63,7 @@ class TargetCluster:
     def connect_producer(self) -> TransactionalProducer:
         """Return the producer. A new one ends the transaction that the former has left open."""
         if self._producer is None:
-            topics, options = self.topics, dict(self._config.options)
+            topics, options = self.topics, {"linger.ms": "5", **self._config.options}
             batch_bytes = int(options.get("batch.size", topics.batch_bytes))
             record_bytes = topics.size_limit.producer_bytes + REJECTION_OVERHEAD_BYTES
             options["batch.size"] = str(min(batch_bytes, topics.batch_bytes))

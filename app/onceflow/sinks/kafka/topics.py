@@ -110,15 +110,8 @@ class TargetTopics:
             raise SerializationError("it has no key, but the topic is compacted")
         if record.partition is not None and record.partition >= self.partition_count:
             raise SerializationError(f"the topic has no partition {record.partition}")
-        check_size(record, self.size_limit)
+        if excess := self.size_limit.describe_excess(record.key, record.value, record.headers):
+            raise SerializationError("it has " + excess.replace("setting kafka.", "sink's option "))
 
     def close(self) -> None:
         self._admin.close()
-
-
-def check_size(record: SerializedRecord, limit: RecordSizeLimit) -> None:
-    """Raise `SerializationError` if a record is too large."""
-    if excess := limit.describe_excess(record.key, record.value, record.headers):
-        raise SerializationError(
-            "it has " + excess.replace("the setting kafka.", "the sink's client_config option ")
-        )
