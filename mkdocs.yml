@@ -141,6 +141,7 @@ nav:
           - Batches and aggregates: reference/api-batches.md
           - Sinks: reference/api-sinks.md
           - Custom sinks: reference/api-custom-sinks.md
+          - Debezium: reference/api-debezium.md
           - Testing: reference/api-testing.md
       - reference/exceptions.md
       - reference/diagnostics.md

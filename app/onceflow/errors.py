@@ -149,6 +149,13 @@ class SerializationError(RecordError):
     is_lasting = False
 
 
+class ChangeEventError(RecordError):
+    """A record is not a Debezium change event, or does not determine its row.
+
+    The message names the remedy.
+    """
+
+
 class Unanswered(OnceflowError):
     """An interactive query, such as ``table.lookup()``, failed.
 

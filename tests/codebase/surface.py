@@ -50,6 +50,7 @@ class Surface(TypedDict):
 KEPT = Path(__file__).with_name("surface.json")
 MODULES = (
     "onceflow",
+    "onceflow.debezium",
     "onceflow.errors",
     "onceflow.settings",
     "onceflow.sinks",

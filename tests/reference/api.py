@@ -185,6 +185,16 @@ PAGES = (
         ),
     ),
     Page(
+        "api-debezium.md",
+        "Debezium",
+        "onceflow.debezium",
+        (
+            Class("debezium:read_change"),
+            returned("debezium:Change", "to_upsert complete_row"),
+            Class("debezium:JsonText"),
+        ),
+    ),
+    Page(
         "api-testing.md",
         "Testing",
         "onceflow.testing",
@@ -284,6 +294,7 @@ def introduction(page: Page) -> list[str]:
 
 PUBLIC_MODULES = {
     "onceflow": "",
+    "onceflow.debezium": "",
     "onceflow.sinks": "",
     "onceflow.sinks.gid": "`Scope`, `gid_of`, `branch_of`",
     "onceflow.testing": "",

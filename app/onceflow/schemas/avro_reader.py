@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from decimal import Decimal
 from functools import partial
 from math import log10
 from struct import Struct
@@ -23,7 +23,8 @@ import fastavro
 import fastavro.read
 from fastavro.schema import SchemaParseException, UnknownType
 
-from onceflow.limits import AVRO_DECIMAL_BYTES_MAX, AVRO_EMPTY_VALUES_MAX, VALUES_PER_BYTE_MAX
+from onceflow.limits import AVRO_EMPTY_VALUES_MAX, VALUES_PER_BYTE_MAX
+from onceflow.schemas.decimals import decode_decimal
 from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition
 
 RECORD_TYPES: Final = ("record", "error")
@@ -40,8 +41,6 @@ AvroDecoder: TypeAlias = Callable[[bytes, int], tuple[Any, int]]
 It returns the value and the position after the value. If the data is truncated, the function may
 raise IndexError or return a position beyond the end of the data.
 """
-
-_EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 
 
 def parse_avro_schema(schema: SchemaDefinition) -> tuple[Any, Mapping[str, Any]]:
@@ -238,15 +237,6 @@ _PRIMITIVE_READERS: Final[Mapping[str, AvroDecoder]] = {
     "bytes": _read_bytes,
     "string": _read_string,
 }
-
-
-def decode_decimal(digits: bytes, scale: int) -> Decimal:
-    """Decode an Avro decimal without rounding, even if it exceeds the schema's precision."""
-    if len(digits) > AVRO_DECIMAL_BYTES_MAX:
-        raise ValueError(
-            f"a decimal has {len(digits):,} bytes; the limit is {AVRO_DECIMAL_BYTES_MAX:,}"
-        )
-    return Decimal(int.from_bytes(digits, "big", signed=True)).scaleb(-scale, _EXACT)
 
 
 def _convert_logical_decimal(digits: bytes, schema: Any) -> Decimal:

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from onceflow.limits import AVRO_DECIMAL_BYTES_MAX
 from onceflow.public_names import get_public_name
-from onceflow.schemas.avro_reader import decode_decimal
+from onceflow.schemas.decimals import decode_decimal
 from onceflow.schemas.proto_parser import load_decimal_scale_extension
 
 FieldEncoder: TypeAlias = Callable[[Any], Any]

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import struct
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from onceflow.errors import ConfigError, OnceflowError
@@ -63,6 +64,14 @@ _REASON_CHARS_MAX: Final = 500
 
 The message is truncated, because fastavro's error messages contain the whole schema.
 """
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ParsedAvroSchema:
+    """An Avro schema as fastavro has parsed it, and its named types. It is hashed by identity."""
+
+    schema: Any
+    named: Mapping[str, Any]
 
 
 class SchemaWriterSpec(NamedTuple):
@@ -155,6 +164,7 @@ class SchemaCache:
         registration: str = "refuse",
     ) -> None:
         self.readers: dict[bytes, Callable[[bytes], Any]] = {}
+        self.avro_schemas: dict[bytes, ParsedAvroSchema] = {}
         self.protobufs: dict[bytes, ProtobufSchema] = {}
         self.with_bytes: set[bytes] = set()
         self.subjects = subjects
@@ -222,6 +232,7 @@ class SchemaCache:
             from onceflow.schemas.avro_reader import create_value_reader, parse_avro_schema  # noqa: PLC0415 - quick starts
 
             parsed, named = parse_avro_schema(schema)
+            self.avro_schemas[prefix] = ParsedAvroSchema(parsed, named)
             self.readers[prefix] = create_value_reader(parsed, named, at)
         elif schema.kind == PROTOBUF:
             from onceflow.schemas.protobuf import ProtobufSchema  # noqa: PLC0415 - quick starts

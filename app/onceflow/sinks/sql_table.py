@@ -29,6 +29,7 @@ import msgspec
 from onceflow.errors import ConfigError, ParticipantUnavailable, SerializationError
 from onceflow.public_names import repr_error
 from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
+from onceflow.serialization.json_parsing import JsonText
 from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
@@ -257,6 +258,8 @@ def refit_optional_fields(
 
 def _tag(value: Any) -> object:
     """Return a value as msgpack can store it: unchanged, or as ``[type name, plain data]``."""
+    if value.__class__ is JsonText:
+        return ["json", str(value)]
     value = to_builtin_scalar(array_to_list(value))
     if value is None or isinstance(value, bool | float | str | bytes):
         return value
@@ -289,6 +292,7 @@ _TYPES: Final[dict[str, tuple[Any, Callable[[Any], object], Callable[[Any], obje
         lambda span: [span.days, span.seconds, span.microseconds],
         lambda parts: timedelta(*parts),
     ),
+    "json": (JsonText, str, JsonText),
     "uuid": (UUID, str, UUID),
     "list": ((list, tuple), _tag_all, _untag_all),
     "set": ((set, frozenset), _tag_all, lambda members: set(_untag_all(members))),

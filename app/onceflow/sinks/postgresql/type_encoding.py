@@ -33,6 +33,7 @@ from onceflow.serialization.builtin_scalar_conversion import (
     may_convert_to_builtin_scalar,
     to_builtin_scalar,
 )
+from onceflow.serialization.json_parsing import JsonText
 from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.postgresql.time_encoding import create_time_formatter, format_zoned_time_string
 from onceflow.sinks.row_conversion import prepare_for_msgspec, to_json_text_rejecting_nan
@@ -353,6 +354,8 @@ def find_text_converter(kind: ColumnTypeCategory, python: type) -> Callable[[Any
     """
     if kind in {ColumnTypeCategory.ARRAY, ColumnTypeCategory.VECTOR} and is_array_class(python):
         python = list
+    if python is JsonText and kind is ColumnTypeCategory.JSON:
+        return str.__str__
     if may_convert_to_builtin_scalar(python):
         return partial(_format_as_builtin_scalar, kind)
     if python is bool and kind is not ColumnTypeCategory.JSON:

@@ -1,0 +1,293 @@
+"""Decodes a Debezium change event, and rejects events that do not determine their row.
+
+The record's bytes are decoded here, because only they identify the schema. So the result does not
+depend on the topic's declared types, nor on what the agent has done to the event's value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from onceflow.debezium.connect_types import (
+    ConnectSchema,
+    Converter,
+    create_converter,
+    translate_avro_schema,
+)
+from onceflow.debezium.toast import is_null_when_unchanged, list_placeholders
+from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.execution.record_event import RecordEvent
+from onceflow.errors import ChangeEventError
+from onceflow.limits import ROW_SHAPES_MAX
+from onceflow.schemas.registered_schema import get_schema_prefix
+from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, ParsedAvroSchema
+from onceflow.sinks.row_conversion import Delete
+
+Operation: TypeAlias = Literal["snapshot", "insert", "update", "delete", "truncate"]
+
+_OPERATIONS: Final[Mapping[str, Operation]] = {
+    "r": "snapshot",
+    "c": "insert",
+    "u": "update",
+    "d": "delete",
+    "t": "truncate",
+}
+_OLD_KEY_HEADER: Final = "__debezium.oldkey"
+_SEND_WHOLE_ROWS: Final = (
+    "Run ALTER TABLE ... REPLICA IDENTITY FULL in the source database. Then skip this record, and "
+    "update its row or take a snapshot, so that Debezium sends the whole row."
+)
+_TRUNCATED: Final = (
+    "the source table was truncated. Debezium reports this in one partition, so it cannot be "
+    "applied in order with the changes in the others. Empty the copy and rebuild it from a new "
+    "snapshot, or pass allow_truncate=True and handle the operation 'truncate' in the agent."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A change to one row of a database table. `read_change` returns it.
+
+    Attributes:
+        key: The primary key, by column name. It is empty if the table has none, and for a truncate.
+        operation: `"snapshot"`, `"insert"`, `"update"`, `"delete"` or `"truncate"`.
+        row: The row after the change, without the `unchanged` columns. None for a delete or a
+            truncate.
+        unchanged: The columns whose large values an update has kept, and Debezium has not sent.
+        source: Debezium's metadata, such as `table`, `ts_ms` and `lsn`. Empty for a tombstone.
+        is_tombstone: Whether this is the record without a value that repeats a delete.
+    """
+
+    key: dict[str, Any]
+    operation: Operation
+    row: dict[str, Any] | None
+    unchanged: tuple[str, ...]
+    source: dict[str, Any]
+    is_tombstone: bool = False
+
+    def to_upsert(self) -> dict[str, Any] | Delete:
+        """Return the value to yield to a sink with `key`: the row, or a `Delete` of the key.
+
+        Raises:
+            ChangeEventError: the change is a truncate, or has no key.
+        """
+        if self.operation == "truncate":
+            raise ChangeEventError(_TRUNCATED)
+        if not self.key:
+            raise ChangeEventError(
+                "the change event has no key, so it identifies no row. Give the source table a "
+                "primary key, or set the connector's message.key.columns."
+            )
+        return Delete(self.key) if self.row is None else self.row
+
+    def complete_row(self, previous: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Return the whole row after the change, including the `unchanged` columns.
+
+        Args:
+            previous: The whole row before the change, or None if it is unknown.
+
+        Raises:
+            ChangeEventError: `previous` lacks an unchanged column, or the change has no row.
+        """
+        if self.row is None:
+            raise ChangeEventError(f"a {self.operation} has no row. Check change.row for None.")
+        known = previous or {}
+        if missing := [name for name in self.unchanged if name not in known]:
+            raise ChangeEventError(
+                f"an update omits the unchanged columns {missing}, and their earlier values are "
+                f"unknown. Compaction or retention may have removed them. {_SEND_WHOLE_ROWS}"
+            )
+        return self.row | {name: known[name] for name in self.unchanged}
+
+
+def read_change(
+    event: RecordEvent[Any],
+    *,
+    trust_defaults: bool = False,
+    trust_nulls: Collection[str] = (),
+    allow_truncate: bool = False,
+    placeholder: str = "__debezium_unavailable_value",
+) -> Change:
+    """Return the key, the operation and the row of a Debezium change event, with Python values.
+
+    Args:
+        event: An event from `stream.events()`, in Avro or in JSON with schemas.
+        trust_defaults: Accept a nullable column whose value equals its default. Kafka Connect's
+            converters send the default for NULL too, unless they are configured not to.
+        trust_nulls: The columns in which null always means NULL. For some types, such as
+            `float8[]`, Debezium also sends null for a large value that an update has kept.
+        allow_truncate: Return a truncate, instead of raising an error.
+        placeholder: The connector's `unavailable.value.placeholder`.
+
+    Raises:
+        ChangeEventError: the record is not a change event, or does not determine the row.
+    """
+    if not hasattr(event, "message"):
+        raise TypeError(
+            f"read_change() takes an event, not a {type(event).__name__}. Write "
+            "'async for event in stream.events()'."
+        )
+    if isinstance(trust_nulls, str | bool):
+        raise TypeError("trust_nulls takes a list of column names.")
+    try:
+        columns, envelope = _decode(event, "value", placeholder)
+        key_columns, sent_key = _decode(event, "key", placeholder)
+        key = {each.name: each.read(sent_key) for each in key_columns}
+        if envelope is None:
+            return Change(key, "delete", None, (), {}, is_tombstone=True)
+        operation, source = _OPERATIONS[envelope["op"]], envelope["source"]
+        if operation == "truncate" and not allow_truncate:
+            raise ChangeEventError(_TRUNCATED)
+        if operation in {"delete", "truncate"}:
+            return Change(key, operation, None, (), source)
+        after = envelope["after"]
+        unchanged = _find_unchanged_columns(columns, after, operation)
+        row = {each.name: each.read(after) for each in columns if each.name not in unchanged}
+        if not trust_defaults:
+            _reject_ambiguous_defaults(columns, row)
+        is_update = operation == "update" or _OLD_KEY_HEADER in (event.headers or ())
+        if is_update and envelope["before"] is None and source.get("connector") == "postgresql":
+            _reject_ambiguous_nulls(columns, after, trust_nulls)
+    except SCHEMA_READ_ERRORS as error:
+        raise ChangeEventError(f"the record is not a valid change event: {error!r}") from error
+    return Change(key, operation, row, unchanged, source)
+
+
+class _Column(NamedTuple):
+    name: str
+    convert: Converter
+    placeholders: list[object]
+    is_null_when_unchanged: bool
+    null_substitute: object
+    """The column's default if the column is nullable, and otherwise None."""
+
+    def read(self, row: Mapping[str, Any]) -> Any:
+        try:
+            return self.convert(row[self.name])
+        except SCHEMA_READ_ERRORS as error:
+            raise ChangeEventError(
+                f"column {self.name!r} cannot be converted to a Python value: {error!r}. Correct "
+                "the source row, or add the column to the connector's column.exclude.list."
+            ) from error
+
+
+class _JsonWithSchema(msgspec.Struct):
+    schema: msgspec.Raw
+    payload: Any
+
+
+_parse_with_schema: Final = msgspec.json.Decoder(_JsonWithSchema, float_hook=Decimal).decode
+_parse_schema: Final = msgspec.json.Decoder(float_hook=Decimal).decode
+
+
+def _decode(event: RecordEvent[Any], part: str, placeholder: str) -> tuple[list[_Column], Any]:
+    """Return the columns and the unconverted content of a record's "key" or "value"."""
+    raw: bytes | None = getattr(event.message, part)
+    if raw is None:
+        return [], None
+    if (prefix := get_schema_prefix(raw)) is not None:
+        schemas = get_context(event.app).schemas
+        if prefix not in schemas.avro_schemas:
+            raise ChangeEventError(
+                f"the record's {part} has a Schema Registry id, but no Avro schema was loaded for "
+                f'it. Declare the topic with {part}_serializer="avro", and use the Avro converter.'
+            )
+        return _list_columns(schemas.avro_schemas[prefix], part, placeholder), schemas.read(raw)
+    try:
+        found = _parse_with_schema(raw)
+    except msgspec.DecodeError as error:
+        raise ChangeEventError(
+            f"the record's {part} is neither Avro nor JSON with a schema, so its dates and "
+            "decimals cannot be told from numbers and strings. Use the Avro converter, or the JSON "
+            f"converter with {part}.converter.schemas.enable=true, and take a new snapshot. Call "
+            "read_change() before any group_by()."
+        ) from error
+    if found.payload is None:
+        return [], None
+    return _list_columns(bytes(found.schema), part, placeholder), found.payload
+
+
+@lru_cache(ROW_SHAPES_MAX)
+def _list_columns(written: ParsedAvroSchema | bytes, part: str, placeholder: str) -> list[_Column]:
+    if isinstance(written, bytes):
+        schema: ConnectSchema = _parse_schema(written)
+    else:
+        schema = translate_avro_schema(written.schema, written.named)
+        if schema["name"] is None:
+            raise ChangeEventError(
+                f"the Avro schema of the record's {part} lacks Kafka Connect's type names. Set "
+                f"{part}.converter.connect.meta.data=true, and take a new snapshot."
+            )
+    if part == "value":
+        fields: dict[str, Any] = {each["field"]: each for each in schema.get("fields", ())}
+        schema = fields["after"] if fields.keys() >= {"op", "before", "after", "source"} else {}
+    if "fields" not in schema:
+        raise ChangeEventError(
+            f"the record's {part} is not that of a change to a table's row. Read only the topics "
+            "of tables, and remove transformations such as ExtractNewRecordState and ExtractField."
+        )
+    return [_describe_column(each, placeholder) for each in schema["fields"]]
+
+
+def _describe_column(schema: ConnectSchema, placeholder: str) -> _Column:
+    convert = create_converter(schema)
+    return _Column(
+        schema["field"],
+        convert,
+        list_placeholders(schema, placeholder),
+        is_null_when_unchanged(schema),
+        convert(schema.get("default")) if schema.get("optional") else None,
+    )
+
+
+def _find_unchanged_columns(
+    columns: list[_Column], after: Mapping[str, Any], operation: Operation
+) -> tuple[str, ...]:
+    if operation == "snapshot":
+        return ()
+    names = [each.name for each in columns if after[each.name] in each.placeholders]
+    if names and operation == "insert":
+        raise ChangeEventError(
+            f"a new row has Debezium's placeholder instead of data in the columns {names}. This "
+            f"happens when the primary key of a row with large values changes. {_SEND_WHOLE_ROWS}"
+        )
+    return tuple(names)
+
+
+def _reject_ambiguous_defaults(columns: list[_Column], row: Mapping[str, Any]) -> None:
+    names = [
+        each.name
+        for each in columns
+        if each.null_substitute is not None and row.get(each.name) == each.null_substitute
+    ]
+    if names:
+        raise ChangeEventError(
+            f"the nullable columns {names} have their defaults, which Kafka Connect also "
+            "sends for NULL. Set value.converter.replace.null.with.default=false (JSON) or "
+            "value.converter.ignore.default.for.nullables=true (Confluent's Avro converter), "
+            "and take a new snapshot. Then, or if such columns are never NULL, pass "
+            "trust_defaults=True to read_change()."
+        )
+
+
+def _reject_ambiguous_nulls(
+    columns: list[_Column], after: Mapping[str, Any], trusted: Collection[str]
+) -> None:
+    names = [
+        each.name
+        for each in columns
+        if each.is_null_when_unchanged and after[each.name] is None and each.name not in trusted
+    ]
+    if names:
+        raise ChangeEventError(
+            f"an update has null in the columns {names}. For their types, Debezium also sends null "
+            f"for an unchanged large value. {_SEND_WHOLE_ROWS} If the table already has that "
+            f"setting, or its rows stay below 2 kB, pass trust_nulls={[*trusted, *names]} to "
+            "read_change()."
+        )

@@ -1,0 +1,191 @@
+"""Converts Kafka Connect's values to Python values, by the type names in their schema.
+
+Schemas have the form that Connect's JSON converter writes; Avro schemas are translated to it. Each
+converter accepts a value from either format. They differ in that JSON has bytes as base64, and that
+the Avro reader has already converted Avro's own logical types.
+
+A time that Python cannot represent, such as infinity, becomes a string, and is never rounded.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
+from struct import Struct
+from typing import Any, Final, TypeAlias, cast
+from uuid import UUID
+
+from onceflow.schemas.decimals import decode_decimal
+from onceflow.serialization.json_parsing import JsonText
+
+ConnectSchema: TypeAlias = dict[str, Any]
+Converter: TypeAlias = Callable[[Any], Any]
+
+_TYPES_OF_AVRO: Final = {"int": "int32", "long": "int64", "record": "struct", "enum": "string"}
+_EPOCH: Final = datetime.fromisoformat("1970-01-01")
+_MILLI_NS: Final = 1_000_000
+_MICRO_NS: Final = 1_000
+_DAY_NS: Final = 86_400 * 10**9
+_SINGLE: Final = Struct("<f")
+_UNREPRESENTABLE_TIME: Final = re.compile(r"^-?infinity$|^24:|\.\d{6}0*[1-9]")
+
+_INFINITE_DATES: Final = {
+    **dict.fromkeys((-622_191_234, -2_147_472_692), "infinity"),
+    **dict.fromkeys((-625_821_272, -2_147_472_691), "-infinity"),
+}
+"""Debezium's day numbers overflow for these dates, and differ between snapshots and the log."""
+
+_INFINITE_TIMESTAMPS: Final = {
+    9_223_372_036_825_200_000: "infinity",
+    -9_223_372_036_832_400_000: "-infinity",
+}
+
+
+def translate_avro_schema(avro: Any, named: Mapping[str, Any]) -> ConnectSchema:
+    """Return the Connect schema from which a converter has made a parsed Avro schema."""
+    if isinstance(avro, str):
+        return translate_avro_schema(named.get(avro, {"type": avro}), named)
+    if isinstance(avro, list):
+        [branch] = [each for each in cast("list[Any]", avro) if each != "null"]
+        return {**translate_avro_schema(branch, named), "optional": "null" in avro}
+    kind: str = avro["type"]
+    schema: ConnectSchema = {
+        "type": avro.get("connect.type", _TYPES_OF_AVRO.get(kind, kind)),
+        "name": avro.get("connect.name"),
+        "parameters": avro.get("connect.parameters", {}),
+    }
+    for part in avro.keys() & {"items", "values"}:
+        schema[part] = translate_avro_schema(avro[part], named)
+    if kind == "record":
+        schema["fields"] = [_translate_avro_field(each, named) for each in avro["fields"]]
+    return schema
+
+
+def _translate_avro_field(field: Mapping[str, Any], named: Mapping[str, Any]) -> ConnectSchema:
+    schema = translate_avro_schema(field["type"], named)
+    default = _read_avro_default(schema, field.get("default"))
+    return {**schema, "field": field["name"], "default": default}
+
+
+def _read_avro_default(schema: ConnectSchema, default: Any) -> Any:
+    if default is None:
+        return None
+    if schema["type"] == "array":
+        return [_read_avro_default(schema["items"], each) for each in default]
+    if schema["type"] == "struct":
+        fields = {each["field"]: each for each in schema["fields"]}
+        return {name: _read_avro_default(each, default.get(name)) for name, each in fields.items()}
+    return default.encode("latin-1") if schema["type"] == "bytes" else default
+
+
+def create_converter(schema: ConnectSchema) -> Converter:
+    """Return the function that converts a value of this schema, or None, to a Python value."""
+    convert = _create_value_converter(schema)
+    return lambda value: None if value is None else convert(value)
+
+
+def _create_value_converter(schema: ConnectSchema) -> Converter:
+    kind: str = schema["type"]
+    name: str = schema.get("name") or ""
+    if name == "org.apache.kafka.connect.data.Decimal":
+        return partial(_to_decimal, int(schema["parameters"]["scale"]))
+    if name in _CONVERTERS_BY_NAME:
+        return _CONVERTERS_BY_NAME[name]
+    if name.startswith("io.debezium.time."):
+        raise ValueError(f"{name} is not supported; use the default time.precision.mode")
+    if kind == "array":
+        item = create_converter(schema["items"])
+        return lambda value: list(map(item, value))
+    if kind == "map":
+        member = create_converter(schema["values"])
+        return lambda value: {key: member(each) for key, each in value.items()}
+    if kind == "struct":
+        fields = {each["field"]: create_converter(each) for each in schema["fields"]}
+        return lambda value: {field: convert(value[field]) for field, convert in fields.items()}
+    return _CONVERTERS_BY_TYPE.get(kind, _keep)
+
+
+def _keep(value: object) -> object:
+    return value
+
+
+def _to_bytes(value: str | bytes) -> bytes:
+    return value if isinstance(value, bytes) else b64decode(value, validate=True)
+
+
+def _to_decimal(scale: int, value: str | bytes | int | Decimal) -> Decimal:
+    if isinstance(value, int | Decimal):
+        return Decimal(value)
+    return decode_decimal(_to_bytes(value), scale)
+
+
+def _to_date(value: int | date) -> date | str:
+    if isinstance(value, date):
+        return value
+    return _INFINITE_DATES.get(value) or _EPOCH.date() + timedelta(days=value)
+
+
+def _to_datetime(unit_ns: int, value: int | datetime) -> datetime | str:
+    if isinstance(value, datetime):
+        return value.replace(tzinfo=None)
+    micros, nanos = divmod(value * unit_ns, _MICRO_NS)
+    if infinite := _INFINITE_TIMESTAMPS.get(value) or _INFINITE_TIMESTAMPS.get(micros):
+        return infinite
+    found = _EPOCH + timedelta(microseconds=micros)
+    return f"{found.isoformat(timespec='microseconds')}{nanos:03}" if nanos else found
+
+
+def _to_time(unit_ns: int, value: int | time) -> time | str:
+    if isinstance(value, time):
+        return value
+    total_ns = value * unit_ns
+    seconds, nanos = divmod(abs(total_ns), 10**9)
+    hour, minute, second = seconds // 3600, seconds // 60 % 60, seconds % 60
+    if 0 <= total_ns < _DAY_NS and not nanos % _MICRO_NS:
+        return time(hour, minute, second, nanos // _MICRO_NS)
+    fraction = f".{nanos:09}".rstrip("0") if nanos else ""
+    return f"{'-' if value < 0 else ''}{hour:02}:{minute:02}:{second:02}{fraction}"
+
+
+def _parse_zoned(kind: type[date | time], text: str) -> date | time | str:
+    return text if _UNREPRESENTABLE_TIME.search(text) else kind.fromisoformat(text)
+
+
+def _parse_local(kind: type[date | time], text: str) -> date | time | str:
+    return _parse_zoned(kind, text.removesuffix("Z"))
+
+
+_CONVERTERS_BY_TYPE: Final[Mapping[str, Converter]] = {
+    "bytes": _to_bytes,
+    "double": float,  # JSON has NaN and infinity as strings.
+    "float": lambda value: _SINGLE.unpack(_SINGLE.pack(float(value)))[0],
+}
+
+_CONVERTERS_BY_NAME: Final[Mapping[str, Converter]] = {
+    "io.debezium.data.Bits": lambda value: int.from_bytes(_to_bytes(value), "little"),
+    "io.debezium.data.Json": JsonText,
+    "io.debezium.data.Uuid": lambda value: UUID(str(value)),
+    "io.debezium.data.VariableScaleDecimal": lambda each: _to_decimal(each["scale"], each["value"]),
+    "io.debezium.time.Date": _to_date,
+    "io.debezium.time.Time": partial(_to_time, _MILLI_NS),
+    "io.debezium.time.MicroTime": partial(_to_time, _MICRO_NS),
+    "io.debezium.time.NanoTime": partial(_to_time, 1),
+    "io.debezium.time.Timestamp": partial(_to_datetime, _MILLI_NS),
+    "io.debezium.time.MicroTimestamp": partial(_to_datetime, _MICRO_NS),
+    "io.debezium.time.NanoTimestamp": partial(_to_datetime, 1),
+    "io.debezium.time.ZonedTime": partial(_parse_zoned, time),
+    "io.debezium.time.ZonedTimestamp": partial(_parse_zoned, datetime),
+    "io.debezium.time.IsoDate": partial(_parse_local, date),
+    "io.debezium.time.IsoTime": partial(_parse_local, time),
+    "io.debezium.time.IsoTimestamp": partial(_parse_local, datetime),
+    "io.debezium.time.MicroDuration": lambda value: timedelta(microseconds=value),
+    "io.debezium.time.Interval": _keep,
+    "io.debezium.time.Year": _keep,
+    "org.apache.kafka.connect.data.Date": _to_date,
+    "org.apache.kafka.connect.data.Time": partial(_to_time, _MILLI_NS),
+    "org.apache.kafka.connect.data.Timestamp": partial(_to_datetime, _MILLI_NS),
+}

@@ -1,0 +1,170 @@
+"""Debezium's recorded events give the values of the SQL in ``harness/debezium``, or an error."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from types import SimpleNamespace
+from uuid import UUID
+
+import pytest
+
+from harness.debezium.capture import encode_record, list_records
+from onceflow.debezium import JsonText, read_change
+from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow
+from onceflow.errors import ChangeEventError
+from onceflow.sinks import Delete
+from onceflow.sinks.postgresql.type_encoding import ColumnTypeCategory, format_column_value
+from onceflow.sinks.row_conversion import RowValidator
+from onceflow.sinks.sql_table import UncheckedRows
+
+
+def load_event(table, index, form="json"):
+    message = SimpleNamespace(**encode_record(list_records(table)[index], form))
+    return SimpleNamespace(message=message, headers=message.headers)
+
+
+def read(table, index, **options):
+    return read_change(load_event(table, index), **options)
+
+
+def read_column(schema, value):
+    """Read a value that the recording lacks, in place of a customer's columns."""
+    event = load_event("customers", 0)
+    sent = json.loads(event.message.value)
+    sent["schema"]["fields"][1]["fields"] = [{**schema, "field": "x"}]
+    sent["payload"]["after"] = {"x": value}
+    event.message.value = json.dumps(sent).encode()
+    return read_change(event).row["x"]
+
+
+def test_times_are_python_values():
+    change = read("times", 0)
+    assert (change.operation, change.source["table"]) == ("snapshot", "times")
+    assert change.row == {
+        "id": 1,
+        "day": date(2024, 2, 29),
+        "clock": time.max,
+        "clock3": time(1, 2, 3, 4000),
+        "zoned": time(10, 0, 0, 500_000, UTC),
+        "stamp": datetime.fromisoformat("2024-02-29 01:02:03.456789"),
+        "stamp3": datetime.fromisoformat("1969-12-31 23:59:59.999"),
+        "instant": datetime.fromisoformat("2024-02-29 01:02:03.456789+02"),
+        "period": timedelta(days=3, hours=4, minutes=5, seconds=6.789),
+    }
+
+
+def test_a_delete_and_its_tombstone_have_a_key_of_python_values():
+    uid = UUID("a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11")
+    expected = Delete({"day": date(2024, 2, 29), "uid": uid, "amount": Decimal("0.5")})
+    delete, tombstone = read("keyed", -2), read("keyed", -1)
+    assert delete.to_upsert() == tombstone.to_upsert() == expected
+    assert (delete.is_tombstone, tombstone.is_tombstone) == (False, True)
+
+
+def test_the_types_that_debezium_simplifies_are_as_documented():
+    row = read("lossy", 0).row
+    assert (row["free"], row["fixed"], row["period"]) == (None, None, timedelta(30.4375))
+    assert (row["one"], row["bits"], row["cash"]) == (True, 2, Decimal("1.5"))
+    assert (row["document"], row["pairs"], row["spot"]["y"]) == ("1.10", '{"a":"b"}', 2)
+
+
+def test_an_update_is_completed_from_the_previous_row():
+    first, update = read("toasted", 0).row, read("toasted", 2)
+    assert update.row == {"id": 1, "n": 1}
+    assert update.complete_row(first) == {**first, "n": 1}
+    with pytest.raises(ChangeEventError, match="earlier values are unknown"):
+        update.complete_row(None)
+
+
+def test_a_null_that_may_be_an_unchanged_value_is_rejected_unless_trusted():
+    names = ["floats", "smalls", "flags", "stamps", "instants", "amounts", "bits", "moods"]
+    with pytest.raises(ChangeEventError) as caught:
+        read("toasted_others", 1)
+    assert f"trust_nulls={names}" in str(caught.value)
+    change = read("toasted_others", 1, trust_nulls=names)
+    assert change.unchanged == ("pairs", "days", "blobs", "names")
+
+
+def test_every_null_that_became_a_default_is_rejected():
+    row = read("typed_defaults", 0, trust_defaults=True).row
+    replaced = [name for name, value in row.items() if value is not None and name != "id"]
+    with pytest.raises(ChangeEventError, match="trust_defaults=True") as caught:
+        read("typed_defaults", 0)
+    assert str(replaced) in str(caught.value)
+    assert read("defaults", 0).row == {"id": 1, "state": "paid", "n": 7}
+
+
+@pytest.mark.parametrize(
+    ("table", "remedy"),
+    [
+        ("moved", "REPLICA IDENTITY FULL"),
+        ("truncated", "allow_truncate"),
+        ("keyless", "message.key.columns"),
+    ],
+)
+def test_a_change_that_cannot_be_applied_names_the_remedy(table, remedy):
+    with pytest.raises(ChangeEventError, match=remedy):
+        read(table, -1).to_upsert()
+
+
+def test_a_truncate_is_returned_on_request_but_is_no_upsert():
+    change = read("truncated", -1, allow_truncate=True)
+    assert (change.operation, change.key, change.row) == ("truncate", {}, None)
+    with pytest.raises(ChangeEventError, match="was truncated"):
+        change.to_upsert()
+
+
+@pytest.mark.parametrize(
+    ("part", "edit", "remedy"),
+    [
+        ("key", lambda sent: sent["payload"], "key.converter.schemas.enable=true"),
+        ("value", lambda sent: sent["payload"], "value.converter.schemas.enable=true"),
+        ("value", lambda sent: sent | {"schema": sent["schema"]["fields"][1]}, "ExtractNewRecord"),
+        ("key", lambda _: {"schema": {"type": "int64"}, "payload": 1}, "ExtractField"),
+        ("value", lambda sent: sent | {"payload": {}}, "not a valid change event"),
+    ],
+)
+def test_other_json_names_the_remedy(part, edit, remedy):
+    event = load_event("customers", 0)
+    sent = json.loads(getattr(event.message, part))
+    setattr(event.message, part, json.dumps(edit(sent)).encode())
+    with pytest.raises(ChangeEventError, match=remedy):
+        read_change(event)
+
+
+def test_a_value_is_not_mistaken_for_its_event():
+    with pytest.raises(TypeError, match=r"stream\.events"):
+        read_change({"op": "c"})
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("io.debezium.time.NanoTimestamp", -1, "1969-12-31T23:59:59.999999999"),
+        ("io.debezium.time.NanoTime", 1000, time(0, 0, 0, 1)),
+        ("io.debezium.time.MicroTime", -90_000_500_000, "-25:00:00.5"),
+        ("io.debezium.time.ZonedTime", "01:02:03.0000001Z", "01:02:03.0000001Z"),
+        ("io.debezium.time.IsoDate", "2024-02-29Z", date(2024, 2, 29)),
+        ("org.apache.kafka.connect.data.Date", 1, date(1970, 1, 2)),
+        ("org.apache.kafka.connect.data.Decimal", 0.1, Decimal("0.1")),
+    ],
+)
+def test_other_encodings_lose_nothing(name, value, expected):
+    schema = {"type": "int64", "name": name, "parameters": {"scale": "1"}}
+    assert read_column(schema, value) == expected
+
+
+def test_a_date_beyond_pythons_range_names_its_column():
+    with pytest.raises(ChangeEventError, match="column 'x'"):
+        read_column({"type": "int32", "name": "io.debezium.time.Date"}, 3_000_000)
+
+
+def test_json_text_stays_a_document_on_every_way_to_postgresql():
+    row = {"x": JsonText("[1.10]"), "array": [JsonText("null")]}
+    [unpacked] = UncheckedRows.pack(row, RowValidator("t", row, (), ())).unpack(row)
+    for each in (row, unpacked, EncodedCallbackRow.from_row(row).decode()):
+        assert format_column_value(ColumnTypeCategory.JSON, each["x"]) == "[1.10]"
+        assert format_column_value(ColumnTypeCategory.JSON, each["array"][0]) == "null"
+        assert format_column_value(ColumnTypeCategory.TEXT, each["x"]) == "[1.10]"
