@@ -277,3 +277,21 @@ def test_parquet_keeps_nanoseconds_and_names_a_directory_by_its_date(tmp_path):
 def test_invalid_arguments_are_named(tmp_path, argument, value):
     with pytest.raises(ConfigError, match=f"{argument}="):
         Files(tmp_path, format="parquet", schema={"at": datetime}, **{argument: value})
+
+
+def test_iceberg_rejects_a_misspelled_column(tmp_path):
+    with pytest.raises(ConfigError, match=r"names 'c\.at'.*are: c\.element\.at"):
+        create_iceberg(
+            tmp_path,
+            pa.schema({"c": pa.list_(pa.struct({"at": INSTANT}))}),
+            time_unit={"c.at": "s"},
+        )
+
+
+def test_postgresql_finds_one_number_in_a_long_column_of_text(postgres_place):
+    place = postgres_place
+    sink = PostgreSQL(place.dsn(), table="t", create_table={"c": "timestamptz"}, time_unit="s")
+    with closing(sink):
+        sink.open(place.scope)
+        Writer(sink).write(pa.table({"c": [SPELLINGS[0]] * 200 + [str(SECONDS)]}))
+    assert place.sql("SELECT c FROM t") == [(AT,)] * 201

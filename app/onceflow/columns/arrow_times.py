@@ -25,7 +25,7 @@ def get_time_kind(kind: ArrowType) -> TimeKind | None:
 
 def drop_nanoseconds(array: ArrowArray) -> ArrowArray:
     """Round all times in an array down to microseconds."""
-    if not any(_has_nanoseconds(kind) for _, kind in _find_times(array.type, "")):
+    if not any(_has_nanoseconds(kind) for _, kind in find_times(array.type, "")):
         return array
     return _map_leaves(array, "", _floor_to_microseconds)
 
@@ -52,18 +52,18 @@ def _floor_to_microseconds(array: ArrowArray, _: str) -> ArrowArray:
     return floored.cast(pa.timestamp("us", kind.tz))
 
 
-def _find_times(kind: ArrowType, path: str) -> Iterator[tuple[str, ArrowType]]:
+def find_times(kind: ArrowType, path: str) -> Iterator[tuple[str, ArrowType]]:
     """Yield the path and the type of each date or time in a type."""
     if get_time_kind(kind):
         yield path, kind
     elif pa.types.is_struct(kind):
         for each in kind:
-            yield from _find_times(each.type, f"{path}.{each.name}")
+            yield from find_times(each.type, f"{path}.{each.name}")
     elif pa.types.is_map(kind):
-        yield from _find_times(kind.key_type, f"{path}.key")
-        yield from _find_times(kind.item_type, f"{path}.value")
+        yield from find_times(kind.key_type, f"{path}.key")
+        yield from find_times(kind.item_type, f"{path}.value")
     elif hasattr(kind, "value_field"):
-        yield from _find_times(kind.value_type, f"{path}.element")
+        yield from find_times(kind.value_type, f"{path}.element")
 
 
 def _map_leaves(array: Any, path: str, convert: Callable[[Any, str], Any]) -> ArrowArray:
@@ -98,7 +98,7 @@ class ParquetTimes:
     """
 
     def __init__(self, schema: ArrowSchema, options: TimeOptions) -> None:
-        found = {each.name: dict(_find_times(each.type, each.name)) for each in schema}
+        found = {each.name: dict(find_times(each.type, each.name)) for each in schema}
         self.columns = frozenset[str](name for name, times in found.items() if times)
         self._types = {path: kind for times in found.values() for path, kind in times.items()}
         self._readers = {

@@ -7,6 +7,7 @@ value.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -22,6 +23,9 @@ from onceflow.columns.lazy_pyarrow import (
     pc,
 )
 from onceflow.errors import SerializationError
+
+_ARROW_REGEX_ROWS_MIN: Final = 100
+"""Arrow compiles a pattern for every call, so Python is faster for fewer rows."""
 
 _SIMPLE_TYPES: Final = frozenset({bool, float, int, str})
 
@@ -130,6 +134,9 @@ def find_columns_with_nulls(table: ArrowTable) -> set[str]:
 
 def matches_everywhere(column: ArrowArray, pattern: str) -> bool:
     """Return whether all strings in a column match a regular expression in full."""
+    if len(column) < _ARROW_REGEX_ROWS_MIN:
+        matches = re.compile(pattern, re.ASCII).fullmatch
+        return all(each is None or matches(each) for each in column.to_pylist())
     found = pc.match_substring_regex(column.cast(pa.large_string()), f"^(?:{pattern})$")
     return pc.all(found).as_py() is not False
 

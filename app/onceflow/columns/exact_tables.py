@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from onceflow.columns.arrow_times import drop_nanoseconds
+from onceflow.columns.arrow_times import drop_nanoseconds, find_times
 from onceflow.columns.exact_values import RowReader, create_converter, create_row_converter
 from onceflow.columns.lazy_pyarrow import (
     ArrowArray,
@@ -65,6 +65,10 @@ class SchemaFitter:
         if not (names := self._repacked):
             return rows
         return [row | {n: self._converters[n](row[n]) for n in names if n in row} for row in rows]
+
+    def list_time_fields(self) -> list[str]:
+        """Return the paths of the dates and times, at any depth."""
+        return [path for each in self._plain_fields for path, _ in find_times(each.type, each.name)]
 
     def build_table(self, rows: Sequence[dict[str, Any]]) -> ArrowTable:
         """Return the results of `fit_row` as a table."""

@@ -42,7 +42,8 @@ _MONTHS: Final = {
 # So it gets only text that matches one of these patterns.
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?"
 _TIME_OF_DAY: Final = re.compile(_CLOCK)
-_USUAL: Final = re.compile(rf"\d{{4}}-\d\d-\d\d[T ]{_CLOCK}(?:Z|[+-]\d\d:\d\d)?")
+_USUAL_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
+_USUAL: Final = re.compile(rf"{_USUAL_DATE.pattern}[T ]{_CLOCK}(?:Z|[+-]\d\d(?::?\d\d)?)?")
 _AFTER_DATE: Final = (
     rf"(?:(?:T|\s+)(?P<clock>{_CLOCK}|\d{{6}}(?:[.,]\d+)?)\s*"
     r"(?P<offset>Z|UTC|GMT|[+-]\d\d(?::?\d\d){0,2})?(?P<zone>\[[\w/+-]+\])?)?"
@@ -168,11 +169,21 @@ class TimeReader:
         Raises:
             ValueError: The value is invalid or ambiguous, or the column would lose a part of it.
         """
+        kind, found = self.kind, value
+        if value.__class__ is str and self.pattern is None:
+            try:
+                if kind is _DATE and _USUAL_DATE.fullmatch(value):
+                    return date.fromisoformat(value)
+                if kind is _TIME and _TIME_OF_DAY.fullmatch(value):
+                    return time.fromisoformat(value)
+                if _USUAL.fullmatch(value):
+                    found = datetime.fromisoformat(value)
+            except ValueError as error:
+                raise UnknownSpellingError(str(error)) from None
         try:
-            found = value if value.__class__ is datetime else self._parse(value)
-            if self.kind is _INSTANT and found.__class__ is datetime and found.tzinfo is UTC:
-                return found
-            return self._fit(found)
+            if found.__class__ is not datetime:
+                return self._fit(self._parse(found))
+            return found if kind is _INSTANT and found.tzinfo is UTC else self._fit(found)
         except OverflowError:
             raise ValueError("it is out of range") from None
 
@@ -184,8 +195,6 @@ class TimeReader:
         return int(find_digits_below_microseconds(value)[:3].ljust(3, "0"))
 
     def _parse(self, value: Any) -> Any:
-        if value.__class__ is str:
-            return self._parse_text(value)
         if isinstance(value, datetime):
             return datetime.combine(value.date(), value.timetz())
         if isinstance(value, date | time):
@@ -198,11 +207,6 @@ class TimeReader:
         return self._parse_number(value)
 
     def _parse_text(self, text: str) -> date | time:
-        if self.pattern is None and _USUAL.fullmatch(text):
-            try:
-                return datetime.fromisoformat(text)
-            except ValueError as error:
-                raise UnknownSpellingError(str(error)) from None
         text = text.strip()
         if _NUMBER.fullmatch(text) and (self.unit or not self.pattern or text.isdigit()):
             return self._parse_number(text)

@@ -184,8 +184,18 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
                 "catalog's properties and credentials, and that the table exists. See "
                 "'onceflow docs sinks-iceberg'."
             ) from None
+        self._check_time_columns()
         self._identity = str(table.metadata.table_uuid)
         return self._identity
+
+    def _check_time_columns(self) -> None:
+        if (columns := self._schema) is None or columns.adder is not None:
+            return  # A column that the arguments name may be added later.
+        try:
+            self._times.check_columns(columns.fitter.list_time_fields(), self.where)
+        except ConfigError:
+            self.close()
+            raise
 
     def encode(self, value: object) -> EncodedRows:
         if (columns := self._schema) is None:

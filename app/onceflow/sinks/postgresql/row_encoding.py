@@ -100,7 +100,10 @@ class RowEncodingPlan:
 
     def estimate_bytes(self, values: tuple[Any, ...]) -> int:
         """Return the approximate size of a row."""
-        return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
+        size_bytes = 8 * len(values)
+        for index in self.string_indexes:
+            size_bytes += len(values[index])
+        return size_bytes
 
     def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return a copy of a row, with the ``conversions`` applied to its values.

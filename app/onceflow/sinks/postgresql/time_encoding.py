@@ -29,7 +29,7 @@ from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 _DAY: Final = r"\d{4}-\d\d-\d\d"
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
 PLAIN_TEXT: Final = {
-    TimeKind.INSTANT: r"\d{4}-[^,\[]*",
+    TimeKind.INSTANT: r"\d{4}-[-+./: \w]*",
     TimeKind.LOCAL: rf"{_DAY}(?:[T ]{_CLOCK})?",
     TimeKind.DATE: _DAY,
     TimeKind.TIME: _CLOCK,
