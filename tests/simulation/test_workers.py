@@ -129,6 +129,14 @@ def test_a_restored_savepoint_continues_exactly_at_its_cut(seeds: int):
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 
+@pytest.mark.parametrize(
+    "seeds", [4, pytest.param(400, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
+def test_a_kafka_sink_delivers_each_record_once_and_in_order(seeds: int):
+    outcomes = run_requests({"seed": e, "scenario": "kafka_sink"} for e in range(seeds))
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+
+
 def test_an_outage_changes_results_in_arrival_order():
     [outcome] = run_requests([{"seed": 9, "order": "arrival"}], OUTAGE_TARGET)
     assert "wrong result" in str(outcome.problems)

@@ -47,6 +47,8 @@ class SimulatedEnvironment(Environment):
         limits: Maps the name of an engine limit to the value that overrides it in the simulation.
         loses_buffered_writes: Whether killing a process may lose the unflushed writes of its state
             stores.
+        other_clusters: Maps bootstrap servers to clusters. Every other address leads to the
+            application's cluster.
     """
 
     def __init__(self, scheduler: Scheduler, kafka: Cluster) -> None:
@@ -63,6 +65,7 @@ class SimulatedEnvironment(Environment):
         self.on_database_opened: list[Callable[[LocalDatabase], None]] = []
         self.limits = {"sqlite_busy_ms": 0}  # SQLite would wait for a lock in real time
         self.loses_buffered_writes = True
+        self.other_clusters: dict[str, Cluster] = {}
         self._scheduler = scheduler
         self._kafka = kafka
         self._random = scheduler.get_random("environment")
@@ -102,7 +105,8 @@ class SimulatedEnvironment(Environment):
     def kafka_client(
         self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]
     ) -> Client:
-        return self._kafka.client(cast("type", kind), settings)
+        cluster = self.other_clusters.get(settings.get("bootstrap.servers", ""), self._kafka)
+        return cluster.client(cast("type", kind), settings)
 
     def lock_file(self, descriptor: int) -> None:
         super().lock_file(descriptor)

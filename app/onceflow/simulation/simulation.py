@@ -27,6 +27,9 @@ T = TypeVar("T")
 _POLL_S: Final = 0.05
 """How often `Simulation.wait_until` evaluates its condition."""
 
+_CLUSTER_NUMBER_STEP: Final = 100
+"""The distance between the numbers of clusters, which leaves room for `Cluster.replace`."""
+
 _WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
 _CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
 """The possible costs of reading the clock, in seconds of virtual time.
@@ -123,6 +126,14 @@ class Simulation:
         worker.on_exit.append(partial(self._report_unexpected_exit, worker))
         self.workers.append(worker)
         return worker
+
+    def add_cluster(self, bootstrap_servers: str) -> Cluster:
+        """Add a Kafka cluster with its own network, for the clients that have this address."""
+        others = self.environment.other_clusters
+        number = _CLUSTER_NUMBER_STEP * (len(others) + 1)
+        cluster = others[bootstrap_servers] = Cluster(self.scheduler, number)
+        cluster.on_commit.append(self._trace_commit)
+        return cluster
 
     def report_problem(self, kind: str, detail: str) -> None:
         """Record a `GuaranteeViolation` in ``problems``."""

@@ -53,6 +53,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--key-order", action="store_true", help="run agents in key order; see key_order.py")
     add("--rescales", action="store_true", help="add partitions under load; see rescales.py")
     add("--savepoints", action="store_true", help="cut and restore; see savepoints.py")
+    add("--kafka-sink", action="store_true", help="write to a second cluster; see kafka_sink.py")
     names = {"nargs": "+", "default": [], "choices": sorted(NAMES), "metavar": "NAME"}
     add("--with", dest="required", help="run only outage seeds with all of: %(choices)s", **names)
     add("--without", help="run only outage seeds with none of these routes and features", **names)
@@ -156,6 +157,7 @@ def sweep_property(options: argparse.Namespace, **engine) -> bool:
     request |= {"scenario": "key_order"} if options.key_order else {}
     request |= {"scenario": "rescales"} if options.rescales else {}
     request |= {"scenario": "savepoints"} if options.savepoints else {}
+    request |= {"scenario": "kafka_sink"} if options.kafka_sink else {}
     requests = [request | {"seed": seed} for seed in islice(seeds, options.log or options.seeds)]
     for outcome in run_requests(requests, jobs=options.jobs, **engine):
         print_problems(outcome)
@@ -195,7 +197,7 @@ def main(arguments: list[str]) -> int:
         return int(not mutations.hunt(options.mutations, options.first, options.jobs))
     if options.mutation:
         engine = mutations.subprocess_options(options.mutation)
-    if options.key_order or options.rescales or options.savepoints:
+    if options.key_order or options.rescales or options.savepoints or options.kafka_sink:
         return int(not sweep_property(options, **engine))
     run = repeat if options.log or options.plan or options.scenario else sweep
     return int(not run(options, engine))

@@ -17,17 +17,21 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
 from simulation.workers.directed_catalogue import SCENARIOS
+from simulation.workers.kafka_sink import KAFKA_SINK_SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
 from simulation.workers.rescales import rescales
 from simulation.workers.savepoints import savepoints
 from simulation.workers.scenario import run_plan
+
+GENERATED = {"rescales": rescales, "savepoints": savepoints, **KAFKA_SINK_SCENARIOS}
+"""The scenarios that draw their own programs and faults from the seed."""
 
 
 def run_request(request: dict) -> dict:
     """Run the plan of a seed; or a given plan or directed scenario, with the seed's timing."""
     seed = request["seed"]
     if name := request.get("scenario"):
-        scenario = (SCENARIOS | {"rescales": rescales, "savepoints": savepoints})[name]
+        scenario = (SCENARIOS | GENERATED)[name]
     else:
         plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
         scenario = partial(run_plan, plan)

@@ -31,7 +31,7 @@ from onceflow.simulation.scheduler import Scheduler
 class Cluster:
     """A simulated Kafka cluster with one broker, which tests can inspect and change directly.
 
-    Its methods take no virtual time and never block.
+    Its methods take no virtual time and never block. ``number`` determines the cluster's id.
 
     Attributes:
         on_commit: Callbacks that receive each committed transaction. When they run, the methods
@@ -39,10 +39,10 @@ class Cluster:
             transaction slightly later.
     """
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, number: int = 1) -> None:
         self.network = Network(scheduler)
         self._scheduler = scheduler
-        self._broker = Broker(self.network)
+        self._broker = Broker(self.network, number)
         self._random = scheduler.get_random("kafka.cluster")
         self._producers: list[tuple[object, Producer]] = []
         self.clients_created = 0

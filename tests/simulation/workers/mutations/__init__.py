@@ -16,6 +16,7 @@ from typing import NamedTuple
 from simulation.workers.mutations import (
     due_search_variants,
     growth_variants,
+    kafka_sink_variants,
     key_order_variants,
     lake_variants,
     past_faults,
@@ -35,6 +36,7 @@ MUTATIONS = {
     for module in (
         due_search_variants,
         growth_variants,
+        kafka_sink_variants,
         key_order_variants,
         lake_variants,
         past_faults,
