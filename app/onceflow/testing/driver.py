@@ -18,7 +18,7 @@ clock, which a test cannot advance.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
@@ -32,10 +32,12 @@ from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.offline_kafka_sink import OfflineRecordSerializer
 from onceflow.engine.serde.sink_row_codec import DisplayRowCodec
 from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable
 from onceflow.ids import Partition
 from onceflow.observe.diagnostics import Diagnostic
+from onceflow.sinks.kafka.sink import Kafka
 from onceflow.testing.idle_partitions import backdate_idle_partitions
 from onceflow.testing.memory_clients import (
     MemoryConsumer,
@@ -107,8 +109,8 @@ class TopologyDriver:
         directory: An empty directory for the state stores.
         settle_s: The timeout of `settle` and `until`, in seconds.
         sinks: With `"records"`, each row that is yielded to a sink becomes a JSON record in the
-            topic `sink-<table or directory name>`. With `"real"`, the sinks write to their
-            databases and files.
+            topic `sink-<table or directory name>`, and the records of a Kafka sink go to
+            `sink-<topic>`. With `"real"`, the sinks write to their databases, files and clusters.
         size_limits: With `"enforce"`, table entries and output records must fit Kafka's size
             limits, as far as the app's settings and topic declarations give them.
 
@@ -658,4 +660,21 @@ def _replace_sinks_with_topics(app: Any) -> None:
         agent.participants.clear()
         agent.outbox_sinks.clear()
         for sink in sinks:
-            agent.add_sink(app.topic(f"sink-{sink.label or sink.name}", value_serializer=rows))
+            name = f"sink-{sink.label or sink.name}"
+            if isinstance(sink, Kafka):
+                agent.add_sink(_create_record_forwarder(app, sink, name))
+            else:
+                agent.add_sink(app.topic(name, value_serializer=rows))
+
+
+def _create_record_forwarder(app: Any, sink: Kafka, name: str) -> Callable[[object], object]:
+    """Return a function that sends the records of a Kafka sink to the in-memory topic ``name``."""
+    serializer = OfflineRecordSerializer(app, sink)
+    topic = app.topic(name, key_serializer="raw", value_serializer="raw", partitions=1)
+
+    async def forward_records(value: object) -> None:
+        for each in serializer.serialize(value):
+            at_s = None if each.timestamp_ms is None else each.timestamp_ms / 1000
+            await topic.send(key=each.key, value=each.value, headers=each.headers, timestamp=at_s)
+
+    return forward_records

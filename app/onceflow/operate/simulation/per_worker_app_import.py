@@ -18,12 +18,14 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from onceflow.engine.adapter.worker import import_app
+from onceflow.engine.serde.offline_kafka_sink import OfflineRecordSerializer
 from onceflow.errors import SerializationError
 from onceflow.monkey_patching import Patch, find_import_spec_with_patch
 from onceflow.operate.simulation.source_line_attribution import UserCodeDetector
 from onceflow.operate.target_app import prepare_runtime
 from onceflow.simulation.scheduler import Scheduler, SimulatedProcess
-from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
+from onceflow.sinks.kafka.sink import Kafka
 from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.participant import EncodedRows, Participant
 
@@ -121,6 +123,22 @@ class _SimulatedCustomSinkDatabase(SimulatedDatabase):
             return super().encode({"value": value})
 
 
+class _SimulatedKafkaSink(SimulatedOutboxSink):
+    """Stores the records of a Kafka sink as rows, with the parts that are compared for topics."""
+
+    def __init__(
+        self, database: SimulatedDatabase, name: str, serializer: OfflineRecordSerializer
+    ) -> None:
+        super().__init__(database, name)
+        self._serializer = serializer
+
+    def encode(self, value: object) -> EncodedRows:
+        records = self._serializer.serialize(value)
+        return super().encode(
+            [{"key": each.key, "value": each.value, "headers": each.headers} for each in records]
+        )
+
+
 class SimulatedAppFactory:
     """Creates a fresh copy of the application for each simulated worker process.
 
@@ -150,11 +168,13 @@ class SimulatedAppFactory:
         for agent in app.agents.values():
             for sinks in (agent.participants, agent.outbox_sinks):
                 for sink in sinks:
-                    replacements.setdefault(id(sink), self._create_model_sink(sink))
+                    replacements.setdefault(id(sink), self._create_model_sink(app, sink))
                 sinks[:] = [replacements[id(sink)] for sink in sinks]
         return app
 
-    def _create_model_sink(self, sink: Participant | OutboxSink) -> Participant | OutboxSink:
+    def _create_model_sink(
+        self, app: Any, sink: Participant | OutboxSink
+    ) -> Participant | OutboxSink:
         if sink.name not in self.databases:
             is_custom = not type(sink).__module__.startswith("onceflow.")
             kind = _SimulatedCustomSinkDatabase if is_custom else SimulatedDatabase
@@ -162,6 +182,8 @@ class SimulatedAppFactory:
         database = self.databases[sink.name]
         if isinstance(sink, Participant):
             return database.sink("two_phase", sink.name)
+        if isinstance(sink, Kafka):
+            return _SimulatedKafkaSink(database, sink.name, OfflineRecordSerializer(app, sink))
         return database.sink("outbox", sink.name)
 
 
