@@ -13,7 +13,7 @@ from itertools import cycle, islice
 import pytest
 
 from harness.kafka.fault_rules import Fault
-from harness.kafka.health import heal, is_in_sync
+from harness.kafka.health import KAFKA_DEFAULTS, heal, is_in_sync
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.wire_format import Api
 from harness.programs.prerequisites import skip_or_fail
@@ -22,16 +22,6 @@ from onceflow.errors import ConfigError
 from onceflow.localkafka import LocalKafka
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(1_200)]
-
-KAFKA_DEFAULTS = {
-    "group.initial.rebalance.delay.ms": "3000",
-    "group.min.session.timeout.ms": "6000",
-    "group.consumer.session.timeout.ms": "45000",
-    "group.consumer.min.session.timeout.ms": "45000",
-    "group.consumer.heartbeat.interval.ms": "5000",
-    "group.consumer.min.heartbeat.interval.ms": "5000",
-}
-"""Kafka's own values for the only timeouts that a local cluster of three brokers shortens."""
 
 OUTAGE_S = 120
 """Longer than the session timeout and the transaction timeout together."""

@@ -7,6 +7,16 @@ from confluent_kafka.admin import AdminClient
 
 from harness.waiting import until
 
+KAFKA_DEFAULTS = {
+    "group.initial.rebalance.delay.ms": "3000",
+    "group.min.session.timeout.ms": "6000",
+    "group.consumer.session.timeout.ms": "45000",
+    "group.consumer.min.session.timeout.ms": "45000",
+    "group.consumer.heartbeat.interval.ms": "5000",
+    "group.consumer.min.heartbeat.interval.ms": "5000",
+}
+"""Kafka's own values for the only timeouts that a local cluster of three brokers shortens."""
+
 
 def heal(server):
     """Start stopped brokers, resume frozen ones, wait for all replicas, and return the server.
