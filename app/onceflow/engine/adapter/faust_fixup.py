@@ -170,7 +170,8 @@ def install_engine(app: AppT, conf: Any) -> None:
         raise ConfigError(
             f"The app consumes from {consumed or conf.broker} and produces to "
             f"{produced or conf.broker}, but a transaction cannot span two kinds of brokers. No "
-            "records were processed. Use a single onceflow:// URL as the broker."
+            "records were processed. Use a single onceflow:// URL as the broker. To write to "
+            "another cluster, use onceflow.sinks.Kafka. See 'onceflow docs sinks-kafka'."
         )
     record_replaced_settings(app, conf)
     conf.Agent, conf.Stream, conf.Topic = Agent, Stream, Topic

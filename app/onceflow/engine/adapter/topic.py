@@ -479,8 +479,9 @@ class Topic(SubscribedTopic[K, V]):
             raise OutsideRecord(
                 f"An agent of {app.conf.id} sends to {self} of the app {self.app.conf.id}, which "
                 "uses different brokers, and a transaction cannot span two clusters. Nothing was "
-                "sent. Send with delivery='at_least_once', which produces a duplicate if the "
-                "record is reprocessed."
+                "sent. Yield the record to an onceflow.sinks.Kafka, which writes it exactly once. "
+                "Or send with delivery='at_least_once', which produces a duplicate if the record "
+                "is reprocessed."
             )
         return get_sender(app)
 

@@ -46,12 +46,12 @@ async def check_producer_cluster(clients: AdminClientProvider, brokers: Separate
             error=reason,
             meaning=f"all records are written to {brokers.consumer}, but broker_producer is "
             f"{brokers.producer}, which may be another cluster",
-            action="set only broker; to get the output into another cluster, replicate its topics",
+            action="set only broker; to write to another cluster, use onceflow.sinks.Kafka",
         )
     elif own != other:
         raise ConfigError(
             f"broker_producer is the cluster {other} at {brokers.producer}, but broker_consumer is "
             f"the cluster {own} at {brokers.consumer}, and a transaction cannot span two clusters. "
-            "Nothing was written. Set only broker. To get the output into another cluster, "
-            "replicate its topics. See 'onceflow docs faust-settings'."
+            "Nothing was written. Set only broker. To write to another cluster exactly once, "
+            "yield the records to an onceflow.sinks.Kafka. See 'onceflow docs sinks-kafka'."
         )

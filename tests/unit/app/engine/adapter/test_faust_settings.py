@@ -172,7 +172,7 @@ async def test_nothing_is_sent_to_another_cluster_than_the_program_names(name):
     app = app_with(**{name: "onceflow://localhost:3"})
     clients_of(app)
     for _ in range(2):
-        with pytest.raises(ConfigError, match="cannot span two clusters"):
+        with pytest.raises(ConfigError, match=r"cannot span two clusters.*onceflow\.sinks\.Kafka"):
             await app.topic("out").send(value=1)
 
 
