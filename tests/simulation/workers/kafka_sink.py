@@ -28,8 +28,8 @@ MISSING_PARTITION = 99
 SESSION_S = 2.0
 FAILOVER_S = MARGIN_S + sum(failover_terms({}, SESSION_S).values())
 DELIVERY_S = FAILOVER_S + BACKOFF_S_MAX
-FENCED_S = 14
-"""Less than the timeout of a transaction in the target."""
+FENCED_S = 7
+"""Less than the timeouts of a sink's call and of a transaction in the target."""
 STEP_WAIT_S = 3.0
 """How long a fault waits for the step at which it is aimed."""
 WRITE_STEPS = (
@@ -102,7 +102,8 @@ class Run:
         for _ in range(rng.choice((2, 2, 3))):
             simulation.add_worker(partial(make_app, self.partitions, self.topics))
         simulation.is_expected_exit = lambda e: e.was_starting and isinstance(e.error, Unreachable)
-        self.source.network.session_s_max = SESSION_S
+        if self.faults != ["kill_in_transaction"]:  # A quick failover would hide a slow restart.
+            self.source.network.session_s_max = SESSION_S
         self.target.on_commit.append(lambda _: self.check_target())
         self.target.network.on_request.append(self.announce_step)
         simulation.environment.on_reach.append(
