@@ -427,7 +427,7 @@ class LogEvent(StrEnum):
     application reads from, and the cluster ids could not be compared. All records are written to
     the cluster of the input.
 
-    Action: Set only ``broker``. To get the output into another cluster, replicate its topics."""
+    Action: Set only ``broker``. To write to another cluster, use ``onceflow.sinks.Kafka``."""
 
     TOPIC_CREATED = "topic_created"
     """info: The worker created ``topic`` because it did not exist.
