@@ -25,6 +25,7 @@ from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent
 from onceflow.errors import ChangeEventError
 from onceflow.limits import ROW_SHAPES_MAX
+from onceflow.public_names import repr_error
 from onceflow.schemas.registered_schema import get_schema_prefix
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, ParsedAvroSchema
 from onceflow.sinks.row_conversion import Delete
@@ -155,7 +156,9 @@ def read_change(
         if is_update and envelope["before"] is None and source.get("connector") == "postgresql":
             _reject_ambiguous_nulls(columns, after, trust_nulls)
     except SCHEMA_READ_ERRORS as error:
-        raise ChangeEventError(f"the record is not a valid change event: {error!r}") from error
+        raise ChangeEventError(
+            f"the record is not a valid change event: {repr_error(error)}"
+        ) from error
     return Change(key, operation, row, unchanged, source)
 
 
@@ -172,8 +175,8 @@ class _Column(NamedTuple):
             return self.convert(row[self.name])
         except SCHEMA_READ_ERRORS as error:
             raise ChangeEventError(
-                f"column {self.name!r} cannot be converted to a Python value: {error!r}. Correct "
-                "the source row, or add the column to the connector's column.exclude.list."
+                f"column {self.name!r} cannot be converted to a Python value: {repr_error(error)}. "
+                "Correct the source row, or add the column to the connector's column.exclude.list."
             ) from error
 
 
