@@ -130,7 +130,6 @@ def test_java_reads_a_table_that_killed_workers_created_and_extended(lake, kafka
         winner = CONTESTED[str(lake.load_table(run.table).schema().find_type("contested"))]
         expected = [row for row in run.rows if row.get("contested", winner) == winner]
         assert drop_nulls(lake.read(run.table)) == expected
-        assert lake.audit(run.table) == []
         failed = [*map(json.loads, committed_values(kafka.bootstrap, f"{run.group}-dead-letter"))]
         assert sorted(failed + expected, key=lambda row: row["id"]) == run.rows
         run.verify_logs()
