@@ -133,8 +133,17 @@ class _Play:
         self.send(1)
 
     def own_change(self):
-        self.send(NEVER, 0)
+        self.send(0, NEVER)  # The first record is fetched alone, and the others together.
         self.send(1, 2, alters=True)
+
+    def unnoticed_change(self):
+        """A lake rejects the row, although its agent has altered the table for it. It must warn."""
+        lines = []
+        self.simulation.on_log.append(lambda record: lines.append(record.getMessage()))
+        self.send(0, NEVER)
+        self.send(NEVER, alters=True)
+        if not self.simulation.wait_until(lambda: "sink_table_changed" in "".join(lines), 15):
+            self.simulation.report_problem("log", "the change was not reported")
 
     def slow(self):
         """Loads outlast the record timeout, while bad rows and new columns keep coming."""

@@ -8,6 +8,7 @@ from simulation.rejected_rows import NEVER
 SHAPES = ("plain", "take", "stateful", "callback", "key_order", "concurrent", "sorted")
 REGULAR = ["lake plain slow", "outbox plain backlog", "two_phase plain own_change"]
 LONG = [
+    "lake plain unnoticed_change",
     *(f"lake {shape} late_change" for shape in ("plain", "callback", "sorted")),
     *(f"lake {shape} {story}" for shape in SHAPES for story in ("backlog", "slow", "outage")),
     *(f"outbox {shape} own_change" for shape in SHAPES),
