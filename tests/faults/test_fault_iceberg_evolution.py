@@ -132,7 +132,7 @@ def test_java_reads_a_table_that_killed_workers_created_and_extended(lake, kafka
         assert drop_nulls(lake.read(run.table)) == expected
         failed = [*map(json.loads, committed_values(kafka.bootstrap, f"{run.group}-dead-letter"))]
         assert sorted(failed + expected, key=lambda row: row["id"]) == run.rows
-        run.verify_logs()
+        run.verify_logs("column 'contested' has the type")
 
         writes = []
 

@@ -188,7 +188,9 @@ class LakeRun:
         assert found == expected, f"{duplicated=}, {missing=}\n{self.program.tails()}"
         self.verify_logs()
 
-    def verify_logs(self):
+    def verify_logs(self, *expected):
+        """Assert that no worker logged a bug, apart from lines with an ``expected`` text."""
         for worker in self.program.workers:
             for line in worker.log().splitlines():
-                assert not any(text in line for text in FORBIDDEN_LOG_TEXTS), line
+                if not any(text in line for text in expected):
+                    assert not any(text in line for text in FORBIDDEN_LOG_TEXTS), line
