@@ -256,6 +256,14 @@ async def test_iceberg_sink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert example.query_totals() == {"ann": 600, "bob": 300}
 
 
+async def test_kafka_sink(tmp_path: Path) -> None:
+    async with TopologyDriver(load("kafka_sink").app, tmp_path) as driver:
+        for cents in (300, 50_000):
+            await driver.feed("orders", {"cents": cents}, key="ann")
+        await driver.settle()
+        assert output(driver, "sink-large-orders") == [("ann", {"cents": 50_000})]
+
+
 async def test_interactive_query(tmp_path: Path) -> None:
     example = load("interactive_query")
     async with TopologyDriver(example.app, tmp_path) as driver:

@@ -20,10 +20,11 @@ pytestmark = [pytest.mark.kafka, pytest.mark.long]
 BODY = """
 from onceflow.sinks import Kafka, KafkaRecord
 
-far = Kafka({bootstrap!r}, topic=app.conf.id + "-far", name="far")
-near = app.topic(app.conf.id + "-near")
+first_id = app.conf.id.removesuffix("-v2")
+far = Kafka({bootstrap!r}, topic=first_id + "-far", name="far")
+near = app.topic(first_id + "-near")
 
-@app.agent(app.topic(app.conf.id + "-in", value_serializer="json"), sink=[far], name="copy")
+@app.agent(app.topic(first_id + "-in", value_serializer="json"), sink=[far], name="copy")
 async def copy(stream):
     async for fields in stream:
         await near.send(value=1)
@@ -113,3 +114,32 @@ def test_lost_progress_stops_workers_until_delivery_is_resumed(copier, admin):
         row = sink.progress()[0]
         sink.replace_progress(0, row, row._replace(offset=0))
     copier.assert_stops("four", "progress went back")
+
+
+def test_delivery_continues_after_a_savepoint_a_rescale_and_a_reset(copier, tmp_path):
+    copier.deliver("one", 1)
+    copier.operate("savepoint", "create", "APP", str(tmp_path / "savepoint"))
+    copier.operate("reset", "APP", "--to", "latest", "--execute")
+    copier.deliver("two", 2)
+    for _ in ("add the partitions", "finish"):
+        copier.operate("rescale", "APP", f"{copier.source}=2", "--settle", "0", "--execute")
+    copier.send(copier.source, [(None, b'{"value": 3}', 1, None)])
+    copier.wait_for(copier.program.start("three"), copier.far, 3)
+    assert committed_values(copier.bootstrap, copier.far) == [b"1", b"2", b"3"]
+
+
+def test_new_version_continues_at_the_cutover(copier, tmp_path):
+    new_version = {"APP": f"{copier.app_id}-v2", "ONCEFLOW_UPGRADE_FROM": copier.app_id}
+    copier.feed({"value": 1})
+    copier.wait_for(copier.program.start("old"), copier.far, 1)
+    new = copier.program.start("new", **new_version)
+    new.wait_log("task_running")
+    copier.feed({"value": 2})
+    module = tmp_path / f"{copier.module}.py"
+    module.write_text(
+        module.read_text().replace("App(APP,", "App(APP, version=2, upgrade_from=APP,")
+    )
+    until(lambda: copier.run("upgrade", "cutover", "APP", "--execute")[0] == 0, new.tail)
+    copier.feed({"value": 3})
+    copier.wait_for(new, copier.far, 3)
+    assert committed_values(copier.bootstrap, copier.far) == [b"1", b"2", b"3"]
