@@ -34,7 +34,7 @@ from onceflow.decisions.dataflow import (
     describe_processor,
 )
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.delivery.callback_rows import CallbackRowBatch
+from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator, has_timers_or_ttl
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch

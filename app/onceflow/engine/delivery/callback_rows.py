@@ -8,18 +8,19 @@ dead-lettered by itself, and ``onceflow dlq replay`` sends it to that topic, who
 to the sinks.
 
 If a row has to be retried, or has already reached another sink, the transaction is aborted. The
-callback then runs again, and its row is recognized by its `_RowId`.
+callback then runs again, and its row is recognized by its `CallbackRowId`.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from onceflow.decisions.error_policy import AbortAndRetry
+from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch, CallbackRowId
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
@@ -30,10 +31,7 @@ from onceflow.engine.execution.record_event import (
 from onceflow.engine.execution.side_effect_guard import SINK_ROWS, admit_send_or_write
 from onceflow.engine.execution.stream_reader import (
     DeliveredRecords,
-    FailureOffsetRange,
-    InFlightBatch,
     StreamReader,
-    SuspectedFailureRecords,
 )
 from onceflow.engine.failures.dead_letters import NO_OFFSET
 from onceflow.engine.failures.skip_without_abort import build_record_failure
@@ -42,7 +40,7 @@ from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable, ProcessingError, SerializationError
-from onceflow.ids import OnRetriesExhausted, Partition, TaskId
+from onceflow.ids import OnRetriesExhausted, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     DEAD_LETTER_HEADER_BYTES_MAX,
@@ -96,40 +94,6 @@ class RowsAgent(Protocol):
         """Pass a value to the sinks that are topics, agents or functions."""
 
 
-class _RowId(NamedTuple):
-    """Identifies a row across attempts, even if its content varies.
-
-    ``position`` counts the transaction's rows with the same key and time.
-    """
-
-    partition: Partition
-    key: bytes | None
-    time_ms: int | None
-    position: int
-
-
-class CallbackRowBatch(InFlightBatch):
-    """A synthetic record of a rows topic, which holds one row of a callback."""
-
-    __slots__ = ("agent", "callback", "row_id")
-
-    def __init__(self, run: RecordRun, callback: CallbackBatch, agent: str, row_id: _RowId) -> None:
-        super().__init__(run, callback.attempt_id, 1)
-        self.callback, self.agent, self.row_id = callback, agent, row_id
-
-    @property
-    def task(self) -> TaskId:
-        return TaskId(self.callback.table.partition_count, self.number)
-
-    @property
-    def suspected(self) -> SuspectedFailureRecords:
-        culprits = FailureOffsetRange.from_offset(self.partition, NO_OFFSET)
-        return SuspectedFailureRecords(self.agent, self.attempt_id, culprits)
-
-    def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
-        return f"{self.callback.format_record_id(origin, prefixes)}-{self.row_id.position}"
-
-
 class _RowFailure(NamedTuple):
     run: RecordRun
     error: Exception
@@ -150,8 +114,8 @@ class CallbackRowWriter(EpochListener):
     pauser: CallbackPauser
 
     def __post_init__(self) -> None:
-        self._failed: dict[_RowId, _RowFailure] = {}
-        self._awaited: set[_RowId] = set()
+        self._failed: dict[CallbackRowId, _RowFailure] = {}
+        self._awaited: set[CallbackRowId] = set()
         """The failed rows that this transaction has not come to yet."""
         self._positions: Counter[tuple[Partition, bytes | None, int | None]] = Counter()
         self._rows = self._size_bytes = 0
@@ -194,7 +158,7 @@ class CallbackRowWriter(EpochListener):
             run = RecordRun(
                 partition, [NO_OFFSET], [key], [row.value], times_ms, [row.headers], 0, 0
             )
-            row_id = _RowId(*call, self._positions[call])
+            row_id = CallbackRowId(*call, self._positions[call])
             batch = CallbackRowBatch(run, callback, agent.name, row_id)
             record = RecordEvent(topic, batch, 0, row.decode())
             token = current_event_ref.set(CurrentRecordWeakRef(record))

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn, TypeAlias, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.engine.delivery.callback_rows import CallbackRowBatch
+from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
 from onceflow.engine.delivery.column_loads import ColumnLoader
 from onceflow.engine.delivery.two_phase_participants import (
     ColumnKnowledge,

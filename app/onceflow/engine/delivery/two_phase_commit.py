@@ -40,7 +40,8 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.error_policy import PERMANENT_AFTER_FAILURES
-from onceflow.engine.delivery.callback_rows import CallbackRowBatch, CallbackRowWriter
+from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
+from onceflow.engine.delivery.callback_rows import CallbackRowWriter
 from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable, RowsRefused, Superseded
