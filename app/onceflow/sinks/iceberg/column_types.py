@@ -54,7 +54,8 @@ _SCALARS: Final[Mapping[type[Any], IcebergType]] = {
 _PYDANTIC_SCALARS: Final[Mapping[str, IcebergType]] = {
     "AwareDatetime": _SCALARS[datetime],
     "NaiveDatetime": _types.TimestampType(),
-    **dict.fromkeys(["EmailStr", "AnyUrl"], _SCALARS[str]),
+    "EmailStr": _SCALARS[str],
+    "AnyUrl": _SCALARS[str],
 }
 
 
@@ -196,7 +197,7 @@ def _convert_alternative(kind: Any, path: str, depth: int) -> IcebergType | None
         members = {n: convert_annotation(e, f"{path}.{n}", depth) for n, e in fields.items()}
         return members["root"] if get_adapter(cls).is_root_model else _build_struct(members)
     if not (arguments and issubclass(cls, Collection)):
-        return _find_scalar_type(cls)
+        return _find_scalar_type(cast("type[Any]", cls))
     items = [convert_annotation(each, f"an item of {path}", depth) for each in arguments]
     if issubclass(cls, Mapping):
         return _build_map(items[0], items[1] if items[1:] else None)

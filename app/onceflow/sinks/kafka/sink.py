@@ -148,7 +148,7 @@ class Kafka(OutboxSink):
             "value_serializer": value_serializer,
         }
         self.encoders = RecordEncoders(str.encode, msgspec.json.encode)
-        limits = [RecordSizeLimit(self.label, each) for each in (self._config.options, {})]
+        limits = RecordSizeLimit(self.label, self._config.options), RecordSizeLimit(self.label, {})
         self._message_bytes_max = max(each.producer_bytes for each in limits) - _DEAD_LETTER_BYTES
         self._target: TargetCluster | None = None
         self._scope = ""
