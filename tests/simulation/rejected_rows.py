@@ -15,7 +15,7 @@ from onceflow.errors import ParticipantUnavailable, SerializationError
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink, SimulatedTwoPhaseSink
-from onceflow.sinks.sql_table import SqlTableSink
+from onceflow.sinks.sql_table import RefreshNeededError, SqlTableSink
 
 NEVER = 1000
 _OPTIONS = {
@@ -31,13 +31,19 @@ class _Catalog:
     is_available: bool = True
     version: int = 0
     loads: int = 0
+    adds_columns: bool = False
+    plans: int = 0
 
 
-def _create_sink(kind, database, catalog):
+def _create_sink(kind, database, catalog):  # noqa: C901 - a class
     class Sink(SimulatedTwoPhaseSink if kind == "two_phase" else SimulatedOutboxSink, SqlTableSink):
         can_refresh_concurrently, _can_check_at_write, version = kind == "lake", kind != "lake", 0
+        plan = 0
 
         def encode(self, value):
+            if catalog.adds_columns and self.version < value["needs"] < NEVER:
+                self.plan = value["needs"]
+                raise RefreshNeededError("the column is being added")
             if value["needs"] > self.version and not self._is_unchecked:
                 raise SerializationError("there is no such column")
             return super().encode(value)
@@ -49,6 +55,18 @@ def _create_sink(kind, database, catalog):
             if not catalog.is_available:
                 raise ParticipantUnavailable("the catalog is down")
             self.version = version
+            if self.plan:
+                self._commit_plan()
+
+        def _commit_plan(self):
+            plan, self.plan = self.plan, 0
+            catalog.plans += 1
+            outcome = ("success", "conflict", "unknown")[catalog.plans % 3]
+            if outcome != "conflict":
+                catalog.version = max(catalog.version, plan)
+            if outcome == "unknown":
+                raise ParticipantUnavailable("the response was lost")
+            self.version = catalog.version
 
         def _get_columns_version(self):
             return self.version
@@ -136,13 +154,32 @@ class _Play:
         self.send(0, NEVER)  # The first record is fetched alone, and the others together.
         self.send(1, 2, alters=True)
 
+    def own_change_with_long_loads(self):
+        self.catalog.load_s = 0.8
+        self.own_change()
+
+    def own_changes_with_slow_loads(self):
+        self.catalog.load_s = 3
+        self.send(0, 1, 2, 3, alters=True)
+
+    def new_columns(self):
+        """The sink adds columns beside bad rows, through lost responses, slow loads and a kill."""
+        self.catalog.adds_columns = True
+        for load_s in (0.01, 3):
+            self.catalog.load_s, version = load_s, self.catalog.version
+            self.send(0, NEVER, version + 1, NEVER, version + 2, version + 3)
+            self.simulation.sleep(4)
+            self.expect(self.send(0, partition=1), 4)
+        self.worker.kill()
+        self.worker.start()
+
     def unnoticed_change(self):
-        """A lake rejects the row, although its agent has altered the table for it. It must warn."""
-        lines = []
+        """Loads are too slow to follow each rejection, so one misses a change. It must warn."""
+        lines, self.catalog.load_s = [], 3
         self.simulation.on_log.append(lambda record: lines.append(record.getMessage()))
         self.send(0, NEVER)
         self.send(NEVER, alters=True)
-        if not self.simulation.wait_until(lambda: "sink_table_changed" in "".join(lines), 15):
+        if not self.simulation.wait_until(lambda: "sink_table_changed" in "".join(lines), 25):
             self.simulation.report_problem("log", "the change was not reported")
 
     def slow(self):

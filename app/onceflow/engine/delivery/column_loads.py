@@ -38,9 +38,6 @@ log = EventLogger(__name__)
 _WAIT_SHARE: Final = 0.2
 """The share of the processing timeout that a record may spend waiting for tables' columns."""
 
-_HOLD_AFTER_S: Final = 0.5
-"""How long a record may delay a commit before its partition is held, which costs an abort."""
-
 _RECENT_S: Final = 10.0
 """How long a load confirms rejections, and how long none does after the table has changed."""
 
@@ -61,6 +58,8 @@ class _Hold:
     first_load: int
     """The number of the first load that begins after the rejection."""
     awaits_callback: bool
+    confirmed_to: int
+    """The end of the records that have waited under the partition's previous hold."""
     loaded_s: float = math.inf
     has_new_rejections: bool = False
 
@@ -84,12 +83,13 @@ class ColumnLoader:
         self._name, self._sink, self._load, self._intake = name, sink, load, intake
         self.can_hold = not can_check_at_write(sink)
         timeout_s = intake.context.settings.record_bound_s
-        self.wait_s = min(_WAIT_SHARE * timeout_s, _HOLD_AFTER_S if self.can_hold else FINISH_S_MAX)
+        self.wait_s = min(_WAIT_SHARE * timeout_s, FINISH_S_MAX)
         self.changes = 0
         self._pause_s = max(timeout_s, PARTICIPANT_RETRY_S_MAX)
         self._version = get_columns_version(sink)
         self._last = _Load(0, -math.inf, -math.inf, {})
         self._begun = self._wanted = 0
+        self._changed_load = -1
         self._is_running = False
         self._ended = asyncio.Event()
         self._changed_s = self._slow_until_s = -math.inf
@@ -112,7 +112,7 @@ class ColumnLoader:
     def is_recent(self) -> bool:
         """Whether the last load is recent, and nobody seems to be altering the table."""
         is_in_time = self._changed_s < env.monotonic() - _RECENT_S < self._last.ended_s
-        return is_in_time and (self.can_hold or not self._is_slow)
+        return is_in_time and not self._is_slow
 
     @property
     def _is_slow(self) -> bool:
@@ -137,7 +137,8 @@ class ColumnLoader:
         for each in origin:
             known = self._holds.get(each.partition)
             if known is None or known.first_load <= self._last.number:
-                self._holds[each.partition] = _Hold(each, self._begun + 1, is_callback)
+                end = MIN_OFFSET if known is None else known.records.end_offset
+                self._holds[each.partition] = _Hold(each, self._begun + 1, is_callback, end)
             elif each.offset < known.records.offset:
                 known.records = known.records._replace(offset=each.offset)
         self.request()
@@ -146,6 +147,13 @@ class ColumnLoader:
         """Return whether covered records have already waited for a load."""
         holds = [self._holds[each.partition] for each in origin if each.partition in self._holds]
         loaded = [each for each in holds if each.first_load <= self._last.number]
+        if holds and not is_callback:
+            end, hold = origin[0].end_offset, holds[0]
+            if end <= hold.confirmed_to:
+                return True
+            # The load before the hold's is the one that its record could not wait for.
+            if end > hold.records.end_offset and self._changed_load >= hold.first_load - 1:
+                return False  # The agent may be altering the table for one record after another.
         for each in loaded:
             each.has_new_rejections = True
             each.awaits_callback &= not is_callback
@@ -247,7 +255,7 @@ class ColumnLoader:
         if before == self._version:
             return
         self.changes += 1
-        self._changed_s = env.monotonic()
+        self._changed_s, self._changed_load = env.monotonic(), self._begun
         rejections, self._unreviewed = reviewed + self._unreviewed, 0
         if rejections:
             log.warning(

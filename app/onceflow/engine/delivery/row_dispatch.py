@@ -3,9 +3,9 @@
 A sink may reject a value only because its table was altered. So a load of the table's columns must
 confirm each rejection; see `column_loads`, and ``sinks/sql_table.py`` for the sinks' part.
 
-An earlier load misses a change that the agent itself has just made. For a SQL sink, such a
-confirmation is therefore *provisional*: one more load precedes the commit, and the transaction is
-aborted unless the columns are the same. Iceberg's loads cost too much for that, so it only warns.
+An earlier load misses a change that the agent itself has just made. Such a confirmation is
+therefore *provisional*: one more load precedes the commit, and the transaction is aborted unless
+the columns are the same. Only a held partition, whose loads are too slow for that, gets a warning.
 """
 
 from __future__ import annotations
@@ -136,14 +136,15 @@ class RowDispatcher(EpochListener):
             return False
         action = self._intake.isolation.policy.get_options(reader.agent).action
         stops = action is OnRetriesExhausted.STOP
-        if loader.try_confirm_held(origin, is_callback=isinstance(records.batch, CallbackRowBatch)):
+        is_callback = isinstance(records.batch, CallbackRowBatch)
+        if is_held := loader.try_confirm_held(origin, is_callback=is_callback):
             if stops:
                 loader.request()  # This policy retries the row of a callback.
         elif stops or not loader.is_recent:
             return False
         if stops or records.culprits.records > 1:
             return True  # No record is given up yet.
-        if loader.can_hold:
+        if is_held:
             loader.review_later()
         elif skips and records.record.has_no_sends_or_writes:
             self.provisional.setdefault(loader, loader.changes)
