@@ -56,6 +56,10 @@ class Shop(AppWithWorkers):
         with self.table.update_schema() as update:
             update.add_column("note", StringType())
 
+    def require_note(self, *, required):
+        with self.table.refresh().update_schema(allow_incompatible_changes=True) as update:
+            update.update_column("note", required=required)
+
     def check(self):
         """Return the exit code of ``onceflow check``, and its finding about the sink."""
         options = "--sinks", "--no-probe", "--timeout", "600", "-o", "json"
@@ -117,15 +121,17 @@ def test_a_row_that_does_not_fit_the_cached_schema_waits_during_an_outage(shop, 
 
 
 @pytest.mark.long
-def test_an_operator_discards_a_row_that_blocks_the_outbox_and_keeps_its_neighbours(shop):
+@pytest.mark.parametrize("how", ["--discard-rejected=0", "--offset=0={}"])
+def test_an_operator_discards_a_row_that_blocks_the_outbox_and_keeps_its_neighbours(shop, how):
     shop.add_note_column()
     kept = [{"id": n, "note": "kept"} for n in (0, 2)]
-    shop.send_rows(kept[0], {"id": 1}, kept[1])
+    shop.send_rows(first := {"id": -1, "note": "earlier"})
     worker = shop.program.start("one", INTERVAL_S="3600", ONCEFLOW_ON_STOP="leave")
     shop.program.wait_values(f"{shop.app_id}-lake-outbox", 1)
+    shop.send_rows([kept[0], {"id": 1}, kept[1]])  # A list gives the same message as a merge.
+    shop.program.wait_values(f"{shop.app_id}-lake-outbox", 2)
     until(lambda: shop.table.refresh().current_snapshot())
-    with shop.table.update_schema(allow_incompatible_changes=True) as update:
-        update.update_column("note", required=True)
+    shop.require_note(required=True)
     worker.stop()
 
     worker = shop.program.start("one", ONCEFLOW_ON_STOP="leave")
@@ -135,11 +141,15 @@ def test_an_operator_discards_a_row_that_blocks_the_outbox_and_keeps_its_neighbo
     assert '{"id":1}' in shown
     group = shop.app_id  # The failed worker remains a member until its session times out.
     until(lambda: not shop.admin.describe_consumer_groups([group])[group].result().members)
+    shop.require_note(required=False)
+    skip = "outbox", "resume", "APP", f"--offset=0={int(offset) + 1}"
+    assert [shop.run(*skip, each)[0] for each in ("--execute", "--discard-valid")] == [4, 0]
+    shop.require_note(required=True)
     for options, printed in [((), 1), (["--execute"], 1), (["--execute"], 0)]:
-        code, out, err = shop.run("outbox", "resume", "APP", "--discard-rejected=0", *options)
+        code, out, err = shop.run("outbox", "resume", "APP", how.format(int(offset) + 1), *options)
         assert (code, out.count('[{"id":1}]'), "kept" in out) == (0, printed, False), err
     shop.send_rows(last := {"id": 3, "note": "later"})
-    assert shop.wait_for_rows(shop.program.start("one"), 3) == [*kept, last]
+    assert shop.wait_for_rows(shop.program.start("one"), 4) == [first, *kept, last]
 
 
 def test_check_verifies_the_catalog_the_table_and_write_access(shop, tmp_path):

@@ -28,7 +28,7 @@ app = typer.Typer(
     "'onceflow docs disaster-recovery'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka or the database "
-    "is not reachable, 4 workers are running.",
+    "is not reachable, 4 workers are running, or valid rows would be lost.",
 )
 
 SinkOption = Annotated[
@@ -118,7 +118,7 @@ def read(
 
 
 @app.command()
-def resume(
+def resume(  # noqa: PLR0913 - the options of a command
     app_path: AppPath,
     *,
     to: Annotated[
@@ -148,6 +148,13 @@ def resume(
             "table rejects, and print those.",
         ),
     ] = None,
+    discard_valid: Annotated[
+        bool,
+        typer.Option(
+            "--discard-valid",
+            help="Let --offset skip undelivered rows that fit their Iceberg table.",
+        ),
+    ] = False,
     sink: SinkOption = None,
     execute: ExecuteOption = False,
     broker: BrokerOption = None,
@@ -159,8 +166,7 @@ def resume(
 
     Example: onceflow outbox resume shop:app --to latest --execute
     """
-    from onceflow.operate.outbox import execute_resume, plan_resume
-    from onceflow.sinks.merging import MergingSink
+    from onceflow.operate.outbox import plan_resume
 
     what = "partition offset (PARTITION=OFFSET, for example 0=1234)"
     pairs = [parse_argument_with_regex(each, r"([0-9]+)=([0-9]+)", what) for each in offsets or []]
@@ -181,6 +187,20 @@ def resume(
     if not any(plan for _, plan in plans):
         print_message("All partitions have usable progress. Nothing was changed.")
         return
+    _apply_plans(runtime, plans, {} if discard_valid else given, execute=execute)
+
+
+def _apply_plans(
+    runtime: EngineRuntime,
+    plans: list[tuple[OutboxStatus, dict[int, int]]],
+    checked_offsets: dict[int, int],
+    *,
+    execute: bool,
+) -> None:
+    from onceflow.operate.outbox import deliver_runs, execute_resume, split_skipped_messages
+
+    selected, _ = plans[0]  # With --offset, there is only one.
+    runs, rejected = split_skipped_messages(runtime, selected, checked_offsets)
     print_table(
         {
             "sink": outbox.sink.name,
@@ -191,14 +211,14 @@ def resume(
         for outbox, plan in plans
         for number, offset in plan.items()
     )
-    if given and isinstance(outboxes[0].sink, MergingSink):
-        print_message(
-            "A message of this sink can hold the rows of many records. To skip only rows that the "
-            "table rejects, use --discard-rejected instead of --offset."
-        )
+    if runs:
+        print_text("\n".join(rejected))
+        print_message("The plan discards these rows, and delivers the rows merged with them.")
     if not execute:
         print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
         return
+    if runs:
+        deliver_runs(selected, runs)
     for outbox, plan in plans:
         execute_resume(runtime, outbox, plan)
     print_message("The offsets are set.")

@@ -8,7 +8,7 @@ the checkpoints begins at their offsets, so this also works for sinks without `r
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -173,10 +173,7 @@ def _require_no_workers(status: OutboxStatus) -> None:
 def discard_rejected_rows(
     runtime: EngineRuntime, status: OutboxStatus, number: int, *, execute: bool
 ) -> list[str]:
-    """Deliver a partition's next message without the rows that the target rejects; return those.
-
-    It is an ordinary write of the sink, so the other rows and the progress commit together.
-    """
+    """Deliver a partition's next message without its rejected rows, and return those."""
     sink = status.sink
     if not isinstance(sink, MergingSink):
         raise ConfigError(
@@ -193,15 +190,63 @@ def discard_rejected_rows(
     offset, _, message = next(read_messages(runtime, status, number, start), (0, 0, None))
     if message is None:
         return []
-    bounds, row, _ = status.partitions[number]
-    topic_id, expected = row or (bounds.topic_id, None)
     with closing(sink):
         sink.open(status.scope)
         kept, rejected = sink.remove_rejected_rows(message)
-        if execute and rejected:
-            sink.write([OutboxRun(number, topic_id, expected, offset + 1, [offset], [kept])])
-            sink.commit()
+    if execute and rejected:
+        deliver_runs(status, [_build_run(status, number, offset + 1, {offset: kept})])
     return rejected
+
+
+def split_skipped_messages(
+    runtime: EngineRuntime, status: OutboxStatus, offsets: Mapping[int, int]
+) -> tuple[list[OutboxRun], list[str]]:
+    """Return the valid and the rejected rows of the merged messages that new offsets would skip.
+
+    Whoever skips a message to discard one record does not mean the records merged with it.
+    """
+    sink, runs, discarded = status.sink, list[OutboxRun](), list[str]()
+    if not (offsets and isinstance(sink, MergingSink)):
+        return runs, discarded
+    with closing(sink):
+        sink.open(status.scope)
+        for number, end in offsets.items():
+            start, kept = status.find_next_offset(number), dict[int, bytes]()
+            if isinstance(start, str):
+                continue  # The offset tells which messages the target has.
+            for offset, _, message in read_messages(runtime, status, number, start):
+                if offset >= end:
+                    break
+                if message is None or not sink.may_be_merged(message):
+                    continue
+                kept[offset], rejected = sink.remove_rejected_rows(message)
+                if not rejected:
+                    raise DataAtRisk(
+                        f"The message at offset {offset} of {status.topic}[{number}] is not "
+                        "delivered yet. All its rows fit, and they may belong to many records. "
+                        "Nothing was changed. Start a worker to deliver them, or add "
+                        "--discard-valid to skip them."
+                    )
+                discarded += rejected
+            if kept:
+                runs.append(_build_run(status, number, end, kept))
+    return runs, discarded
+
+
+def _build_run(
+    status: OutboxStatus, number: int, end: int, messages: Mapping[int, bytes]
+) -> OutboxRun:
+    bounds, row, _ = status.partitions[number]
+    topic_id, expected = row or (bounds.topic_id, None)
+    return OutboxRun(number, topic_id, expected, end, [*messages], [*messages.values()])
+
+
+def deliver_runs(status: OutboxStatus, runs: Sequence[OutboxRun]) -> None:
+    """Commit rows together with their progress, as a worker does."""
+    with closing(status.sink) as sink:
+        sink.open(status.scope)
+        sink.write(runs)
+        sink.commit()
 
 
 def execute_resume(

@@ -22,6 +22,15 @@ class MergingSink(OutboxSink):
             messages: Consecutive messages of one outbox partition.
         """
 
+    def may_be_merged(self, message: bytes) -> bool:
+        """Return whether a message may hold the rows of several yields.
+
+        Args:
+            message: A committed outbox message.
+        """
+        del message
+        return True
+
     @abstractmethod
     def remove_rejected_rows(self, message: bytes) -> tuple[bytes, list[str]]:
         """Return a message without the rows that the target rejects, and these rows as text.

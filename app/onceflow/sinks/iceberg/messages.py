@@ -133,6 +133,10 @@ def merge_messages(messages: Sequence[bytes]) -> Iterator[bytes]:
         yield from parts if schema_id is None else [pack_message(schema_id, parts)]
 
 
+def may_be_merged(message: bytes) -> bool:
+    return len(_split_message(message)[1]) > 1
+
+
 def _split_message(message: bytes) -> tuple[int | None, list[Any]]:
     """Return the schema id and the packed rows, or None and a message that cannot be merged."""
     try:

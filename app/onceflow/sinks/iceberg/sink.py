@@ -32,7 +32,12 @@ from onceflow.observe.redaction import HIDDEN, is_secret_name, redact_text
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.iceberg.connection import CallFailedError, CatalogConnection
-from onceflow.sinks.iceberg.messages import decode_message, encode_messages, merge_messages
+from onceflow.sinks.iceberg.messages import (
+    decode_message,
+    encode_messages,
+    may_be_merged,
+    merge_messages,
+)
 from onceflow.sinks.iceberg.protocol import SnapshotSink
 from onceflow.sinks.iceberg.table_options import TableOptions
 from onceflow.sinks.merging import MergingSink
@@ -237,6 +242,9 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
 
     def merge_messages(self, messages: Sequence[bytes]) -> Iterator[bytes]:
         return merge_messages(messages)
+
+    def may_be_merged(self, message: bytes) -> bool:
+        return may_be_merged(message)
 
     def remove_rejected_rows(self, message: bytes) -> tuple[bytes, list[str]]:
         from onceflow.sinks.iceberg.data_files import split_off_rejected_rows  # noqa: PLC0415
