@@ -17,6 +17,10 @@ from onceflow.cli import COMMANDS
 from simulation.advice.run import SCENARIOS
 
 ON_REAL_BROKERS = {
+    "All its rows fit": (
+        "test_sink_iceberg_worker.py",
+        "test_skipping_a_message_discards_valid_rows_only_on_request",
+    ),
     "If it stays open, it is a hanging transaction": (
         "test_hanging_transactions.py",
         "test_a_reset_succeeds_after_the_advised_repair_of_a_hanging_transaction",

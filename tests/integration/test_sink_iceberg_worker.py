@@ -121,8 +121,8 @@ def test_a_row_that_does_not_fit_the_cached_schema_waits_during_an_outage(shop, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("how", ["--discard-rejected=0", "--offset=0={}"])
-def test_an_operator_discards_a_row_that_blocks_the_outbox_and_keeps_its_neighbours(shop, how):
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_skipping_a_message_discards_valid_rows_only_on_request(shop, is_fixed):
     shop.add_note_column()
     kept = [{"id": n, "note": "kept"} for n in (0, 2)]
     shop.send_rows(first := {"id": -1, "note": "earlier"})
@@ -141,15 +141,19 @@ def test_an_operator_discards_a_row_that_blocks_the_outbox_and_keeps_its_neighbo
     assert '{"id":1}' in shown
     group = shop.app_id  # The failed worker remains a member until its session times out.
     until(lambda: not shop.admin.describe_consumer_groups([group])[group].result().members)
-    shop.require_note(required=False)
     skip = "outbox", "resume", "APP", f"--offset=0={int(offset) + 1}"
-    assert [shop.run(*skip, each)[0] for each in ("--execute", "--discard-valid")] == [4, 0]
-    shop.require_note(required=True)
-    for options, printed in [((), 1), (["--execute"], 1), (["--execute"], 0)]:
-        code, out, err = shop.run("outbox", "resume", "APP", how.format(int(offset) + 1), *options)
-        assert (code, out.count('[{"id":1}]'), "kept" in out) == (0, printed, False), err
+    if is_fixed:
+        shop.require_note(required=False)
+        code, _, err = shop.run(*skip, "--execute")
+        assert (code, "All its rows fit" in err) == (4, True), err
+        assert shop.run(*skip, "--execute", "--discard-valid")[0] == 0
+        kept.clear()
+    else:
+        for options, printed in [((), 1), (["--execute"], 1), (["--execute"], 0)]:
+            code, out, err = shop.run(*skip, *options)
+            assert (code, out.count('[{"id":1}]'), "kept" in out) == (0, printed, False), err
     shop.send_rows(last := {"id": 3, "note": "later"})
-    assert shop.wait_for_rows(shop.program.start("one"), 4) == [first, *kept, last]
+    assert shop.wait_for_rows(shop.program.start("one"), len(kept) + 2) == [first, *kept, last]
 
 
 def test_check_verifies_the_catalog_the_table_and_write_access(shop, tmp_path):

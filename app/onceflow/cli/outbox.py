@@ -118,7 +118,7 @@ def read(
 
 
 @app.command()
-def resume(  # noqa: PLR0913 - the options of a command
+def resume(
     app_path: AppPath,
     *,
     to: Annotated[
@@ -139,15 +139,6 @@ def resume(  # noqa: PLR0913 - the options of a command
     is_all: Annotated[
         bool, typer.Option("--all", help="Apply --to also to partitions with usable progress.")
     ] = False,
-    blocked: Annotated[
-        int | None,
-        typer.Option(
-            "--discard-rejected",
-            metavar="PARTITION",
-            help="Deliver the next message of this partition without the rows that its Iceberg "
-            "table rejects, and print those.",
-        ),
-    ] = None,
     discard_valid: Annotated[
         bool,
         typer.Option(
@@ -172,14 +163,6 @@ def resume(  # noqa: PLR0913 - the options of a command
     pairs = [parse_argument_with_regex(each, r"([0-9]+)=([0-9]+)", what) for each in offsets or []]
     given = {int(number): int(offset) for number, offset in pairs}
     runtime, outboxes = _load_outboxes(app_path, broker, sink)
-    if blocked is not None:
-        if to or given or is_all or len(outboxes) > 1:
-            raise ConfigError(
-                "--discard-rejected applies to one sink, and excludes --to, --offset and --all. "
-                "Nothing was changed. Remove these, and select a sink with --sink."
-            )
-        _discard_rejected(runtime, outboxes[0], blocked, execute=execute)
-        return
     if (given or is_all) and len(outboxes) > 1:
         names = ", ".join(each.sink.name for each in outboxes)
         raise ConfigError(f"--offset and --all need --sink, one of {names}. Nothing was changed.")
@@ -222,19 +205,3 @@ def _apply_plans(
     for outbox, plan in plans:
         execute_resume(runtime, outbox, plan)
     print_message("The offsets are set.")
-
-
-def _discard_rejected(
-    runtime: EngineRuntime, outbox: OutboxStatus, number: int, *, execute: bool
-) -> None:
-    from onceflow.operate.outbox import discard_rejected_rows
-
-    rejected = discard_rejected_rows(runtime, outbox, number, execute=execute)
-    for row in rejected:
-        print_text(row)
-    if not rejected:
-        print_message("No rejected row is next in this partition. Nothing was changed.")
-    elif execute:
-        print_message("These rows are discarded, and the message's other rows are delivered.")
-    else:
-        print_message("Dry run: nothing was changed. Add --execute to discard these rows.")

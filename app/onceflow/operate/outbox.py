@@ -170,34 +170,6 @@ def _require_no_workers(status: OutboxStatus) -> None:
         )
 
 
-def discard_rejected_rows(
-    runtime: EngineRuntime, status: OutboxStatus, number: int, *, execute: bool
-) -> list[str]:
-    """Deliver a partition's next message without its rejected rows, and return those."""
-    sink = status.sink
-    if not isinstance(sink, MergingSink):
-        raise ConfigError(
-            f"The sink {sink.name} does not support --discard-rejected. Nothing was changed. Skip "
-            "the message with --offset."
-        )
-    _require_no_workers(status)
-    start = status.find_next_offset(number) if number in status.partitions else "it does not exist"
-    if isinstance(start, str):
-        raise ConfigError(
-            f"{status.topic}[{number}] has no usable progress: {start}. Nothing was changed. See "
-            "'onceflow outbox status'."
-        )
-    offset, _, message = next(read_messages(runtime, status, number, start), (0, 0, None))
-    if message is None:
-        return []
-    with closing(sink):
-        sink.open(status.scope)
-        kept, rejected = sink.remove_rejected_rows(message)
-    if execute and rejected:
-        deliver_runs(status, [_build_run(status, number, offset + 1, {offset: kept})])
-    return rejected
-
-
 def split_skipped_messages(
     runtime: EngineRuntime, status: OutboxStatus, offsets: Mapping[int, int]
 ) -> tuple[list[OutboxRun], list[str]]:

@@ -36,5 +36,5 @@ class MergingSink(OutboxSink):
         """Return a message without the rows that the target rejects, and these rows as text.
 
         Args:
-            message: A committed outbox message.
+            message: A committed outbox message that `may_be_merged`.
         """

@@ -127,15 +127,14 @@ class _SchemaChooser:
 def split_off_rejected_rows(table: Table, message: bytes) -> tuple[bytes, list[bytes]]:
     """Return a message with the rows that can be written, and one for each other row."""
     (schema_id, rows), chooser = decode_message(message), _SchemaChooser(table)
-    kept, rejected = list[int](), list[bytes]()
-    for index in range(len(rows)):
+    kept, rejected = list[object](), list[bytes]()
+    for row in rows:
         try:
-            chooser.add(schema_id, rows[index : index + 1])
-            kept.append(index)
+            chooser.add(schema_id, [row])
+            kept.append(row)
         except SerializationError:
-            rejected.append(pack_message(schema_id, rows[index : index + 1]))
-    valid = rows.take(kept) if kept and rows.__class__ is not list else [rows[n] for n in kept]
-    return pack_message(schema_id, valid), rejected
+            rejected.append(pack_message(schema_id, [row]))
+    return pack_message(schema_id, kept), rejected
 
 
 def _collect_rows(table: Table, messages: Sequence[bytes]) -> list[_RowCollector]:
@@ -147,7 +146,7 @@ def _collect_rows(table: Table, messages: Sequence[bytes]) -> list[_RowCollector
             raise RowsRefused(
                 f"Committed rows do not fit the Iceberg table {'.'.join(table.name())}: {error}. "
                 "Change the table's schema so that they fit, or discard them with 'onceflow "
-                "outbox resume --discard-rejected', and start the worker again.",
+                "outbox resume --offset', and start the worker again.",
                 culprit=index,
             ) from error
     return [*chooser.earlier.values(), chooser.current]
