@@ -22,7 +22,7 @@ from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
 from onceflow.public_names import repr_error
 from onceflow.sinks.outbox import RefusedMessage
-from onceflow.sinks.sql_outbox import outbox_message_to_json
+from onceflow.sinks.sql_outbox import SqlOutbox, outbox_message_to_json
 from onceflow.text_sanitizing import encode_utf8
 
 if TYPE_CHECKING:
@@ -176,6 +176,12 @@ class OutboxDeadLetterSender:
             partition, message.offset, [(SINK, outbox.sink.name)], error
         )
         rows = outbox_message_to_json(message.message).decode()
-        headers.append((ROWS, encode_utf8(rows, slice(DEAD_LETTER_HEADER_BYTES_MAX))))
-        topic = self.context.dead_letter_topic
-        return self.sender.send(topic, outbox.identity, message.message, headers=headers)
+        topic, key, value = self.context.dead_letter_topic, outbox.identity, message.message
+        describe_excess = self.sender.size_limits[topic].describe_excess
+        whole = [*headers, (ROWS, encode_utf8(rows, slice(DEAD_LETTER_HEADER_BYTES_MAX)))]
+        if describe_excess(key, value, whole):
+            whole[-1] = ROWS, b""  # The header marks a letter that has the message.
+            # Other sinks may delete the message once it counts as copied.
+            if isinstance(outbox.sink, SqlOutbox) and describe_excess(key, value, whole):
+                return self.sender.send(topic, key, None, headers=headers)
+        return self.sender.send(topic, key, value, headers=whole)

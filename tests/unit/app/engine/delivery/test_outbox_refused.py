@@ -11,6 +11,7 @@ from onceflow.engine.delivery import outbox_dead_letters
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
 from onceflow.engine.delivery.outbox_dead_letters import OutboxDeadLetterSender
 from onceflow.errors import OutcomeUnknown, OutsideRecord, ParticipantUnavailable
+from onceflow.kafka.record_size import RecordSizeLimits
 from onceflow.sinks.outbox import RefusedMessage
 from onceflow.sinks.sql_outbox import encode_outbox_messages
 
@@ -29,6 +30,7 @@ class Target:
         self.looks = 0
         self.failure = None
         self.room = 1_000
+        self.size_limits = RecordSizeLimits({})
 
     def untold(self, numbers):
         self.looks += 1
