@@ -6,16 +6,18 @@ import asyncio
 import json
 import time
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
+from confluent_kafka import Producer
 
 from harness.kafka.fault_rules import Fault
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.wire_format import Api
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, RowsRefused
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.changelog_reader import ChangelogReader, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.sinks import Delete, Kafka, KafkaRecord
 from onceflow.sinks.gid import Scope
@@ -38,6 +40,11 @@ class KafkaTarget(TargetSystem):
     def create(self, topic=None, partitions=1, **config):
         config = {name.replace("_", "."): value for name, value in config.items()}
         asyncio.run(self.admin.create_topic(topic or self.topic, partitions, config=config))
+
+    def delete(self, topic):
+        asyncio.run(self.admin.delete_topics([topic]))
+        while asyncio.run(self.admin.describe_topics([topic])):
+            time.sleep(0.05)
 
     def sink(self, name="sink"):
         return Kafka(self.proxy.bootstrap, topic=self.topic, name=name)
@@ -173,9 +180,7 @@ def test_records_that_the_topic_rejects_are_named(bare):
 def test_recreated_topic_stops_the_sink_and_voids_the_progress(target, which):
     sink, name = target.open(), getattr(target, which)
     deliver(sink, 0)
-    asyncio.run(target.admin.delete_topics([name]))
-    while asyncio.run(target.admin.describe_topics([name])):
-        time.sleep(0.05)
+    target.delete(name)
     with pytest.raises(ParticipantUnavailable, match="does not exist"):
         sink.progress()
     target.create(name, cleanup_policy="compact")
@@ -201,3 +206,49 @@ def test_producer_is_replaced_after_its_commit_request_was_repeated(target):
     deliver(sink, 1)
     assert epochs.hits == 1
     assert target.visible() == [0, 1]
+
+
+@pytest.mark.parametrize("which", ["topic", "progress_topic"])
+def test_nothing_commits_after_a_topic_was_recreated_unnoticed(target, monkeypatch, which):
+    monkeypatch.setattr("onceflow.sinks.kafka.sink._TOPICS_CHECK_S", 3600)
+    sink, name = target.open(), getattr(target, which)
+    target.delete(name)
+    target.create(name, cleanup_policy="compact")
+    with pytest.raises(DataAtRisk, match="recreated"):
+        deliver(sink, 0, KafkaRecord({"id": 0}, key="a"))
+    assert target.visible() == []
+
+
+def test_long_progress_topic_is_read_in_one_call(target, monkeypatch):
+    writer, producer = target.open(), Producer({"bootstrap.servers": target.proxy.bootstrap})
+    for _ in range(15_000):
+        producer.produce(target.progress_topic, b"", b"another application")
+    assert producer.flush(30) == 0
+    deliver(writer, 0)
+    poll, counts = ChangelogReader.poll, []
+
+    def count_records(*arguments):
+        runs = poll(*arguments)
+        counts.extend(map(len, runs))
+        return runs
+
+    slow = SimpleNamespace(monotonic=lambda: time.monotonic() + sum(counts) / 500)
+    monkeypatch.setattr(ChangelogReader, "poll", count_records)
+    for module in ("sink", "target", "topics", "progress_log"):
+        monkeypatch.setattr(f"onceflow.sinks.kafka.{module}.env", slow)
+    command = target.open()
+    assert command.progress() == {0: ("outbox", 1)}
+    assert command.write_steps.completed
+
+
+@pytest.mark.parametrize("is_created_by_user", [True, False])
+def test_default_segments_of_the_progress_topic_are_reported(target, caplog, is_created_by_user):
+    if is_created_by_user:
+        target.create(target.progress_topic, cleanup_policy="compact")
+    target.open().progress()
+    assert caplog.text.count("progress_topic_config") == is_created_by_user
+
+
+def test_progress_topic_is_created_without_a_rejected_optional_setting(target, monkeypatch):
+    monkeypatch.setattr("onceflow.sinks.kafka.topics._OPTIONAL_CONFIG", {"unknown.setting": "1"})
+    assert target.open().progress() == {}

@@ -102,6 +102,19 @@ def test_worker_starts_during_an_outage_of_the_target(copier):
     assert committed_values(copier.bootstrap, copier.far) == [b"1", b"2"]
 
 
+def test_worker_that_started_during_an_outage_outlives_a_missing_topic(copier):
+    copier.deliver("one", 1)
+    copier.proxy.block()
+    copier.feed({"value": 2})
+    worker = copier.program.start("two")
+    copier.wait_for(worker, copier.near, 2)
+    copier.delete(copier.far)
+    copier.proxy.unblock()
+    worker.wait_log("participant_unavailable.*does not exist")
+    copier.feed({"value": 3})
+    copier.wait_for(worker, copier.near, 3)
+
+
 def test_lost_progress_stops_workers_until_delivery_is_resumed(copier, admin):
     copier.deliver("one", 1)
     copier.delete(f"onceflow-progress-{copier.far}")

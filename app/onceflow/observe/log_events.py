@@ -689,6 +689,12 @@ class LogEvent(StrEnum):
     Action: None for this sink. Check what other writers have lost in that database.
     """
 
+    PROGRESS_TOPIC_CONFIG = "progress_topic_config"
+    """warning: The progress ``topic`` of a Kafka sink has a ``segment.ms`` of more than a day. Its
+    newest segment is never compacted, and a starting worker reads all of it before it delivers.
+
+    Action: Set ``segment.ms=600000`` for the topic in the target cluster."""
+
     OUTBOX_ABANDONED = "outbox_abandoned"
     """warning: The outbox ``topic`` of a renamed or removed sink has undelivered rows.
 

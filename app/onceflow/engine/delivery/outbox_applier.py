@@ -216,7 +216,12 @@ class OutboxSinkWriter(OutboxState):
 
     async def _open_sink(self) -> None:
         timeout_s = max(SINK_OPEN_S_MAX, self.timeout_s)
-        identity = await self.call_sink(self.sink.open, Scope(self.scope), timeout_s=timeout_s)
+        try:
+            identity = await self.call_sink(self.sink.open, Scope(self.scope), timeout_s=timeout_s)
+        except ConfigError as error:
+            if self._open_error:  # A target that is coming back may still lack a topic or an ACL.
+                raise ParticipantUnavailable(str(error)) from error
+            raise
         if self._open_error and self.identity != identity.encode():
             raise ConfigError(
                 f"The rows in {self.topic} were produced for a different target than "

@@ -68,6 +68,11 @@ class ProgressLog:
         """Return whether the last known record of a key is one that this writer has committed."""
         return key in self._own and self._own[key][0] == self._last_offsets[key]
 
+    def count_unread(self, end: int) -> int:
+        """Return how many offsets before ``end`` the two readers have left, in total."""
+        readers = self._committed, self._uncommitted
+        return sum(max(0, end - each.position(self._partition)) for each in readers)
+
     def read_to(self, end: int, deadline_s: float) -> None:
         """Learn of all records before the offset ``end``, whether they are committed or not."""
         while self._poll_committed(0) and env.monotonic() < deadline_s:

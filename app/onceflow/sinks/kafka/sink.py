@@ -57,6 +57,7 @@ from onceflow.sinks.row_conversion import (
     is_row_collection,
     to_rows_or_deletions,
 )
+from onceflow.sinks.write_steps import SteppedSink
 
 T = TypeVar("T")
 
@@ -64,7 +65,7 @@ _TOPIC_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _PROGRESS_KEY: Final = re.compile(rb"progress/(\w+)/(\w+)/(-?\d+)")
 
 _TOPICS_CHECK_S: Final = 1.0
-"""How long a write relies on the topics' ids and settings without reading them again."""
+"""How long a write relies on the topics' settings without reading them again."""
 
 _REASON_CHARS: Final = 2_000
 
@@ -78,7 +79,7 @@ class _StoredProgress(msgspec.Struct):
     target_topic_id: str
 
 
-class Kafka(OutboxSink):
+class Kafka(OutboxSink, SteppedSink):
     """Writes the values that an agent yields to a topic of another Kafka cluster, exactly once.
 
     An agent yields a value, a `KafkaRecord`, a `Delete` for a tombstone, or a list of these. The
@@ -178,7 +179,9 @@ class Kafka(OutboxSink):
         self.close()
         self._scope = scope.scope
         try:
-            self._target = TargetCluster(self._config, self.label, self._progress_topic)
+            self._target = TargetCluster(
+                self._config, self.label, self._progress_topic, self.write_steps
+            )
             with self._use_target(permanent=ConfigError) as target:
                 target.deadline_s += PREPARE_S_MAX  # A new cluster creates its transaction log.
                 target.connect_producer()
@@ -239,6 +242,10 @@ class Kafka(OutboxSink):
             ) from error
 
     def write(self, runs: Sequence[OutboxRun]) -> None:
+        self.write_steps.begin_write()
+        self.write_steps.run(lambda: self._write(runs))
+
+    def _write(self, runs: Sequence[OutboxRun]) -> None:
         changes: dict[int, tuple[Progress | None, Progress]] = {}
         rejected: dict[bytes, bytes] = {}
         for run in runs:
@@ -260,6 +267,7 @@ class Kafka(OutboxSink):
                 raise
             except SerializationError as error:
                 raise self._build_rejection(error, None) from error
+            target.topics.check_ids(target.deadline_s)  # Producers address topics by name.
 
     def _list_records(self, target: TargetCluster, run: OutboxRun) -> list[OutgoingRecord]:
         records: list[OutgoingRecord] = []

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from onceflow.environment import env, token_hex
@@ -26,15 +27,20 @@ from onceflow.kafka.producer import (
     fence_transactional_id,
 )
 from onceflow.kafka.records import Headers
+from onceflow.limits import PREPARE_S_MAX
 from onceflow.sinks.kafka.progress_log import WRITER_HEADER, ProgressLog
 from onceflow.sinks.kafka.topics import REJECTION_OVERHEAD_BYTES, TargetTopics
 from onceflow.sinks.outbox import ProgressMoved
+from onceflow.sinks.write_steps import WriteSteps
 
 _TRANSACTION_TIMEOUT_MS: Final = 15_000
 """How long a dead worker's transaction blocks readers, unless a new owner fences it earlier."""
 
 _PRODUCER_IDLE_S: Final = 300.0
 """An unused producer is closed after this time, long before its transactional id expires."""
+
+_STEP_OFFSETS: Final = 1_000
+"""A read of the progress topic gets more time if it has advanced by this many offsets."""
 
 
 class TargetCluster:
@@ -44,10 +50,13 @@ class TargetCluster:
         deadline_s: The monotonic time at which the methods time out.
     """
 
-    def __init__(self, config: ClientConfig, topic: str, progress_topic: str) -> None:
+    def __init__(
+        self, config: ClientConfig, topic: str, progress_topic: str, steps: WriteSteps
+    ) -> None:
         self.topics = TargetTopics(config, topic, progress_topic)
         self.deadline_s = 0.0
-        self._config = config
+        self._config, self._steps = config, steps
+        self._high_watermark = 0
         self._partition = Partition(progress_topic, 0)
         self._id = f"{progress_topic}-{token_hex(8)}"
         self._log: ProgressLog | None = None
@@ -83,7 +92,7 @@ class TargetCluster:
         """Return the selected keys' values, with all commits before this call. Nobody is fenced."""
         log = self._read_to_high_watermark()
         keys = select(log)
-        log.resolve(keys, self.deadline_s)
+        self._read_in_steps(log, partial(log.resolve, keys))
         return {key: value for key in keys if (value := log.get(key)) is not None}
 
     def _read_to_high_watermark(self) -> ProgressLog:
@@ -98,9 +107,34 @@ class TargetCluster:
             lambda client, s: list_watermarks(client, [partition], s), self.deadline_s
         )[partition]
         log = self._log = self._log or ProgressLog(self._config, partition, marks)
-        log.read_to(marks.high, self.deadline_s)
+        self._high_watermark = marks.high
+        self._read_in_steps(log, partial(log.read_to, marks.high))
         self._has_failed = False
         return log
+
+    def _read_in_steps(self, log: ProgressLog, read: Callable[[float], None]) -> None:
+        """Call ``read`` with a deadline, which moves while a long topic is being read.
+
+        A command has no second attempt that could continue the read.
+        """
+        while True:
+            unread = log.count_unread(self._high_watermark)
+            try:
+                read(self.deadline_s)
+            except Unreachable:
+                if not self._extend_deadline(log, unread):
+                    raise
+            else:
+                self._extend_deadline(log, unread)
+                return
+
+    def _extend_deadline(self, log: ProgressLog, unread_before: int) -> bool:
+        advance = unread_before - log.count_unread(self._high_watermark)
+        if advance < _STEP_OFFSETS or self._left_s > PREPARE_S_MAX / 2:
+            return False
+        self._steps.completed += 1  # Otherwise the worker would consider the call stuck.
+        self.deadline_s = env.monotonic() + PREPARE_S_MAX
+        return True
 
     def fence_writers(self, keys: Collection[bytes]) -> None:
         """End the open transactions in which other workers have written any of these keys."""
@@ -125,7 +159,7 @@ class TargetCluster:
         is_current = log and not self._has_failed and all(map(log.is_own, changes))
         if log is None or not (is_current and is_expected(log)):
             log = self._read_to_high_watermark()
-            log.resolve(changes, self.deadline_s)
+            self._read_in_steps(log, partial(log.resolve, changes))
             if not is_expected(log):
                 return False
         producer = self.connect_producer()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from onceflow.environment import env
@@ -12,13 +13,18 @@ from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.blocking_admin_requests import (
     CONSUMER_OFFSETS_TOPIC,
     SharedAdminClient,
+    TopicDescription,
     describe_topics,
 )
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.errors import ConnectionMonitor
+from onceflow.kafka.errors import ConnectionMonitor, translate_kafka_errors
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimit
 from onceflow.limits import BATCH_BYTES
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 from onceflow.sinks.kafka.messages import SerializedRecord
+
+log = EventLogger(__name__)
 
 T = TypeVar("T")
 
@@ -27,6 +33,14 @@ REJECTION_OVERHEAD_BYTES: Final = 32 * 1024
 
 _PROGRESS_CONFIG: Final = {"cleanup.policy": "compact", "segment.ms": "600000"}
 """A starting worker reads the whole topic, whose newest segment is never compacted."""
+
+_OPTIONAL_CONFIG: Final = {"min.cleanable.dirty.ratio": "0.01"}
+"""By default, compaction waits until the new records outweigh a day's transaction markers.
+
+A shorter ``delete.retention.ms`` would remove markers that an offline replica has yet to copy.
+"""
+
+_SEGMENT_MS_MAX: Final = 24 * 3600 * 1000
 
 
 class TopicReplacedError(DataAtRisk):
@@ -61,6 +75,10 @@ class TargetTopics:
         self.request(self._refresh, deadline_s)
         self.refreshed_s = env.monotonic()
 
+    def check_ids(self, deadline_s: float) -> None:
+        """Raise an error unless both topics are still those that `refresh` has found."""
+        self._check(self.request(lambda c, s: describe_topics(c, [*self.ids], s), deadline_s))
+
     def _refresh(self, client: Any, timeout_s: float) -> None:
         names = [self.topic, self.progress_topic]
         if not self.ids:
@@ -70,10 +88,21 @@ class TargetTopics:
             size_bytes = self.size_limit.producer_bytes + REJECTION_OVERHEAD_BYTES
             config = _PROGRESS_CONFIG | {TOPIC_LIMIT_CONFIG: str(size_bytes)}
             replicas = found[self.topic].replication_factor
-            found[self.progress_topic] = KafkaAdmin.create_topic_blocking(
-                client, self.progress_topic, 1, replicas, config, timeout_s
+            create = partial(
+                KafkaAdmin.create_topic_blocking, client, self.progress_topic, 1, replicas
             )
-        for name in names:
+            try:
+                with translate_kafka_errors("create the progress topic"):
+                    found[self.progress_topic] = create(config | _OPTIONAL_CONFIG, timeout_s)
+            except ConfigError:  # A managed service may not allow the setting.
+                found[self.progress_topic] = create(config, timeout_s)
+        self._check(found)
+        self._adopt_configs(KafkaAdmin.describe_configs_blocking(client, names, timeout_s))
+        self.ids = {name: found[name].topic_id for name in names}
+        self.partition_count = found[self.topic].partition_count
+
+    def _check(self, found: Mapping[str, TopicDescription]) -> None:
+        for name in (self.topic, self.progress_topic):
             if name not in found:
                 raise ConfigError(f"the topic {name} does not exist")
             if not found[name].is_writable:
@@ -84,9 +113,6 @@ class TargetTopics:
                     "No more records will be written, because they could be duplicated or skipped. "
                     "See 'onceflow docs sinks-kafka#deleted-topics'."
                 )
-        self._adopt_configs(KafkaAdmin.describe_configs_blocking(client, names, timeout_s))
-        self.ids = {name: found[name].topic_id for name in names}
-        self.partition_count = found[self.topic].partition_count
 
     def _adopt_configs(self, configs: dict[str, dict[str, str]]) -> None:
         policy = configs[self.progress_topic].get("cleanup.policy", "compact")
@@ -95,6 +121,15 @@ class TargetTopics:
                 f"The progress topic {self.progress_topic} of a Kafka sink has cleanup.policy="
                 f"{policy}, so Kafka could delete the progress. No more records will be written. "
                 "Set cleanup.policy=compact for that topic in the target cluster."
+            )
+        segment_ms = int(configs[self.progress_topic].get("segment.ms", 0))
+        if segment_ms > _SEGMENT_MS_MAX and not self.ids:
+            log.warning(
+                LogEvent.PROGRESS_TOPIC_CONFIG,
+                topic=self.progress_topic,
+                meaning=f"with segment.ms={segment_ms}, the topic is rarely compacted, so a "
+                "starting worker may read it for minutes before it delivers",
+                action="Set segment.ms=600000 for the topic in the target cluster.",
             )
         limits = {name: int(each.get(TOPIC_LIMIT_CONFIG, 0)) for name, each in configs.items()}
         self.size_limit.set_topic_limit(limits[self.topic] or None)
