@@ -37,7 +37,7 @@ LEVELS_KEPT = {
         order_not_guaranteed partition_waiting
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
         changelog_truncated
-        value_changes_in_transit
+        value_changes_in_transit sink_time_suspicious
         private_fields_omitted broker_feature_missing authentication_failed token_refresh_failed
         rows_in_clear changelog_config table_wait_over table_keys_changed table_begins_late
         edge_observed_late subscribed_late repartition_topic_shared

@@ -295,3 +295,11 @@ def test_postgresql_finds_one_number_in_a_long_column_of_text(postgres_place):
         sink.open(place.scope)
         Writer(sink).write(pa.table({"c": [SPELLINGS[0]] * 200 + [str(SECONDS)]}))
     assert place.sql("SELECT c FROM t") == [(AT,)] * 201
+
+
+def test_postgresql_drops_a_date_in_the_servers_spelling_with_one_warning(postgres_place, caplog):
+    with closing(PostgreSQL(postgres_place.dsn(), table="t", create_table={"c": "time"})) as sink:
+        sink.open(postgres_place.scope)
+        Writer(sink).write(*[{"c": "30-Dec-1899 10:00"}] * 2)
+    assert postgres_place.sql("SELECT c FROM t") == [(time(10),)] * 2
+    assert caplog.text.count("sink_time_suspicious") == 1

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +16,7 @@ from harness.debezium.capture import (
     fill_source,
     list_records,
     load_recording,
+    read_guide_settings,
 )
 from onceflow.debezium import read_change
 from onceflow.errors import ChangeEventError
@@ -111,9 +114,9 @@ async def test_rows_of_every_type_fit_a_table_and_a_sink_under_test(tmp_path):
     @app.agent(topic, sink=[PostgreSQL("host=127.0.0.1 port=1", table="rows", key=["id"])])
     async def keep(stream):
         async for event in stream.events():
-            change = read_change(event)
+            change = read_change(event, json_as_text=True)
             rows[event.offset] = expected[event.offset] = [change.key, change.row]
-            yield change.to_upsert()
+            yield read_change(event).to_upsert()
 
     records = [each for table in (*TABLES, "lossy") for each in list_records(table)]
     async with TopologyDriver(app, tmp_path) as driver:
@@ -129,9 +132,15 @@ async def test_rows_of_every_type_fit_a_table_and_a_sink_under_test(tmp_path):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("placeholder", [None, "kept"])
 async def test_live_events_replicate_the_source(private_postgres, registry, tmp_path, placeholder):
-    settings = {"unavailable.value.placeholder": placeholder, "interval.handling.mode": "string"}
+    settings = {"unavailable.value.placeholder": placeholder, **read_guide_settings()}
     records = capture(private_postgres, settings if placeholder else {})
     options = {"placeholder": placeholder} if placeholder else {}
+    # Only the guide's settings tell a null in varchar[], which is NULL, from one in inet[].
+    message = SimpleNamespace(**encode_record(list_records("toasted_others", records)[1], "json"))
+    message.value = re.sub(rb'"names":\[.*?\]', b'"names":null', message.value)
+    with pytest.raises(ChangeEventError, match="'addresses'") as caught:
+        read_change(SimpleNamespace(message=message, headers={}), **options)
+    assert ("'names'" in str(caught.value)) == (placeholder is None)
     for form in ("json", "json_with_nulls", "avro"):
         await check_replicas(
             private_postgres.dsn(), tmp_path, form, registry=registry, records=records, **options

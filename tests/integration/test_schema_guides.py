@@ -14,7 +14,7 @@ import pyarrow as pa
 import pytest
 from pyiceberg.catalog import load_catalog
 
-from harness.debezium.capture import encode_record, list_records
+from harness.debezium.capture import encode_record, list_records, read_guide_settings
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.schemas.registered_schema import encode_schema_prefix
 from onceflow.schemas.registry import RegistryClient
@@ -25,7 +25,7 @@ CUSTOMERS = {
     1: {"id": 1, "name": "anna", "born": date(1990, 5, 1), "credit": Decimal("1.5")},
     4: {"id": 4, "name": "cy", "born": None, "credit": Decimal(0)},
 }
-AS_JSON = ('key_serializer="avro", value_serializer="avro"', 'key_serializer="json"')
+AS_AVRO = ('key_serializer="json"', 'key_serializer="avro", value_serializer="avro"')
 
 
 @pytest.fixture
@@ -72,20 +72,20 @@ async def test_the_program_of_the_guide_writes_what_it_reads(program, registry, 
         assert record.value.endswith(b"\x06ann\xa0\x9c\x01")
 
 
-async def feed_changes(driver, table="customers", form="json", registry=None):
+async def feed_changes(driver, table="customers", form="json_with_nulls", registry=None):
     for record in list_records(table):
         await driver.feed("crm.public.customers", **encode_record(record, form, registry))
     await driver.settle()
 
 
 async def test_a_table_follows_the_changes_of_a_database(program, registry, tmp_path):
-    async with TopologyDriver(program("debezium.md", block=2).app, tmp_path) as driver:
+    async with TopologyDriver(program("debezium.md", AS_AVRO, block=2).app, tmp_path) as driver:
         await feed_changes(driver, form="avro", registry=registry)
         assert driver.table("customers") == CUSTOMERS
 
 
 async def test_a_table_follows_database_changes_in_json(program, tmp_path):
-    async with TopologyDriver(program("debezium.md", AS_JSON, block=2).app, tmp_path) as driver:
+    async with TopologyDriver(program("debezium.md", block=2).app, tmp_path) as driver:
         await feed_changes(driver, "toasted")
         row = driver.table("customers")[1]
     assert (row["n"], row["words"], row["bytes"], row["ints"]) == (3, "W" * 3000, b"b" * 3000, None)
@@ -93,7 +93,7 @@ async def test_a_table_follows_database_changes_in_json(program, tmp_path):
 
 
 async def test_orders_are_joined_with_the_rows_of_the_database(program, tmp_path):
-    module = program("debezium.md", AS_JSON, block=3)
+    module = program("debezium.md", block=3)
     async with TopologyDriver(module.app, tmp_path) as driver:
         await feed_changes(driver)
         for customer in ("1", "2"):
@@ -108,11 +108,23 @@ async def test_changes_are_replicated_to_another_database(program, postgres_plac
         "CREATE TABLE customers (id bigint PRIMARY KEY, name text, born date, credit numeric)"
     )
     database = ("host=warehouse dbname=reports", postgres_place.dsn())
-    module = program("debezium.md", AS_JSON, database)
+    module = program("debezium.md", database)
     async with TopologyDriver(module.app, tmp_path, sinks="real") as driver:
         await feed_changes(driver)
     rows = postgres_place.sql("SELECT * FROM customers ORDER BY id")
     assert rows == [tuple(each.values()) for each in CUSTOMERS.values()]
+
+
+async def test_nullable_columns_with_defaults_are_replicated(program, postgres_place, tmp_path):
+    assert read_guide_settings()["value.converter.replace.null.with.default"] == "false"
+    postgres_place.sql(
+        "CREATE TABLE customers (id int PRIMARY KEY, state text DEFAULT 'new', n int)"
+    )
+    module = program("debezium.md", ("host=warehouse dbname=reports", postgres_place.dsn()))
+    async with TopologyDriver(module.app, tmp_path, sinks="real") as driver:
+        await feed_changes(driver, "defaults")
+    rows = postgres_place.sql("SELECT state FROM customers ORDER BY id")
+    assert rows == [("paid",), ("new",), (None,)]
 
 
 async def query_latest_rows(program, directory, table, columns):
@@ -120,7 +132,7 @@ async def query_latest_rows(program, directory, table, columns):
     properties = {"uri": f"sqlite:///{directory}/db", "warehouse": f"file://{directory}"}
     schema = pa.schema({**columns, "change_operation": pa.string(), "change_offset": pa.int64()})
     local = ('{"uri": "http://catalog:8181"}', repr(properties))
-    module = program("debezium.md", AS_JSON, local, block=4)
+    module = program("debezium.md", local, block=4)
     query = (GUIDES / "debezium.md").read_text("utf-8").split("```sql")[1].partition("```")[0]
     with load_catalog(**properties) as catalog, duckdb.connect() as database:
         catalog.create_namespace("crm")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import accumulate
@@ -10,8 +10,13 @@ from typing import Any, cast
 
 from onceflow.columns.bulk_load_encoding import to_python_type
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowSchema, ArrowType, is_columnar, pa, pc
-from onceflow.columns.time_reading import TimeKind, TimeOptions
+from onceflow.columns.time_reading import UNIT_NS, TimeKind, TimeOptions
+from onceflow.columns.timestamp_parsing import UNITS, is_plausible_time
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
+
+log = EventLogger(__name__)
 
 
 def get_time_kind(kind: ArrowType) -> TimeKind | None:
@@ -106,6 +111,27 @@ class ParquetTimes:
             for path, kind in self._types.items()
         }
         options.check_columns(self._types, "the Parquet schema")
+        self._has_options = options.is_set
+        self._assumed_units: dict[str, str] = {
+            path: getattr(kind, "unit", "d" if pa.types.is_date32(kind) else "ms")
+            for path, kind in self._types.items()
+            if not pa.types.is_time(kind) and not self._must_read(int, path)
+        }
+
+    def _check_assumed_unit(self, number: int | None, path: str) -> None:
+        """Warn once if an integer is a plausible time only in another unit than its column's."""
+        assumed = self._assumed_units.get(path)
+        if assumed is None or number is None:
+            return
+        units = (e for e in (assumed, *UNITS) if is_plausible_time(number * UNIT_NS[e] // 10**6))
+        if (likely := next(units, assumed)) != assumed:
+            del self._assumed_units[path]
+            log.warning(
+                LogEvent.SINK_TIME_SUSPICIOUS,
+                column=path,
+                meaning=f"an integer is stored as {assumed} since 1970, but looks like {likely}",
+                action=f"set the sink's time_unit=, as in time_unit={{{path!r}: {likely!r}}}",
+            )
 
     def read_value(self, value: Any, path: str) -> Any:
         """Return a Python value with its times converted."""
@@ -113,12 +139,16 @@ class ParquetTimes:
             return None
         if path in self._readers:
             value = to_builtin_scalar(value)
+            if value.__class__ is int:
+                self._check_assumed_unit(value, path)
             return self._read(value, path) if self._must_read(value.__class__, path) else value
         if isinstance(value, dict):
             fields = cast("dict[Any, Any]", value)
             return {name: self.read_value(each, f"{path}.{name}") for name, each in fields.items()}
         items, inner = array_to_list(value), f"{path}.element"
-        if isinstance(items, list | tuple | set) and any(e.startswith(inner) for e in self._types):
+        lists = Collection if self._has_options else list | tuple | set
+        is_list = isinstance(items, lists) and not isinstance(items, str | bytes | bytearray)
+        if is_list and any(e.startswith(inner) for e in self._types):
             return [self.read_value(each, inner) for each in cast("list[Any]", items)]
         return value
 
@@ -146,10 +176,22 @@ class ParquetTimes:
         span = found.replace(tzinfo=UTC) - datetime(1970, 1, 1, tzinfo=UTC)
         return span // timedelta(microseconds=1) * 1000 + reader.read_nanoseconds(value)
 
+    def _reject_map_for_list(self, path: str) -> None:
+        """Arrow casts a map to a list of structs, whose times would miss the sink's arguments."""
+        parent, _, name = path.rpartition(".")
+        if name == "key" and any(each.startswith(f"{parent}.element.") for each in self._types):
+            raise ValueError("expected a list, not a map")
+
     def _read_array(self, array: ArrowArray, path: str) -> ArrowArray:
         wanted = self._types.get(path)
+        if wanted is None and self._has_options:
+            self._reject_map_for_list(path)
         if wanted is None or array.type == wanted:
             return array
+        if path in self._assumed_units and to_python_type(array.type) is int:
+            numbers = array.cast(getattr(array.type, "value_type", array.type))
+            for each in pc.min_max(numbers).as_py().values():
+                self._check_assumed_unit(each, path)
         if not _has_nanoseconds(wanted):
             array = drop_nanoseconds(array)
         is_same_kind = get_time_kind(array.type) is get_time_kind(wanted)

@@ -28,7 +28,7 @@ from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 PerColumn: TypeAlias = str | Mapping[str, str] | None
 """One setting for all time columns, or settings by column name."""
 
-_UNIT_NS: Final = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1, "d": 86_400 * 10**9}
+UNIT_NS: Final = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1, "d": 86_400 * 10**9}
 _EXPONENT_MAX: Final = 400
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MONTH_NAMES: Final = (
@@ -41,7 +41,7 @@ _MONTHS: Final = {
 # Python's parser also takes a Unix time for a date, and a fraction of an hour for one of a second.
 # So it gets only text that matches one of these patterns.
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?"
-_TIME_OF_DAY: Final = re.compile(_CLOCK)
+_TIME_OF_DAY: Final = re.compile(rf"(?!24){_CLOCK}")  # Python 3.14 reads 24:00 as 00:00.
 _USUAL_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _USUAL: Final = re.compile(rf"{_USUAL_DATE.pattern}[T ]{_CLOCK}(?:Z|[+-]\d\d(?::?\d\d)?)?")
 _AFTER_DATE: Final = (
@@ -77,6 +77,10 @@ class UnknownSpellingError(ValueError):
     """A text is not a time in any known form. A database may still be able to read it."""
 
 
+class DateLostError(ValueError):
+    """A value for a time of day has a date."""
+
+
 class TimeOptions:
     """The arguments ``time_unit``, ``time_zone`` and ``time_format`` of a sink."""
 
@@ -89,10 +93,10 @@ class TimeOptions:
         self.is_set = bool(self._units or self._zones or self._patterns)
         self.named_columns = {*self._units, *self._zones, *self._patterns} - {""}
         for each in self._units.values():
-            if each not in _UNIT_NS:
+            if each not in UNIT_NS:
                 raise ConfigError(
                     f"Unknown time_unit={each!r}. No records were processed. Use one of "
-                    f"{', '.join(_UNIT_NS)}."
+                    f"{', '.join(UNIT_NS)}."
                 )
         for each in self._patterns.values():
             _check_pattern(each)
@@ -271,7 +275,7 @@ class TimeReader:
                 raise ValueError("its time zone would be lost")
             return time(found.hour, found.minute, found.second, found.microsecond)
         if kind is _TIME:
-            raise ValueError("its date would be lost")
+            raise DateLostError("its date would be lost")
         if not isinstance(found, datetime):
             if kind is _DATE or kind is TimeKind.UNTYPED:
                 return date(found.year, found.month, found.day)
@@ -334,12 +338,12 @@ def find_digits_below_microseconds(value: Any) -> str:
 def _count_nanoseconds(number: float | Decimal | str, unit: str) -> int:
     """Convert a number exactly, rounding down. A float counts as the digits that it prints."""
     if isinstance(number, int):
-        return number * _UNIT_NS[unit]
+        return number * UNIT_NS[unit]
     exact = Decimal(str(number))
     if abs(exact.adjusted()) > _EXPONENT_MAX:
         raise OverflowError
     numerator, denominator = exact.as_integer_ratio()
-    return numerator * _UNIT_NS[unit] // denominator
+    return numerator * UNIT_NS[unit] // denominator
 
 
 def _parse_unambiguous_text(text: str) -> date | time | None:

@@ -7,6 +7,6 @@ Avro from a Schema Registry, and JSON with schemas.
 from __future__ import annotations
 
 from onceflow.debezium.change_events import Change, read_change
-from onceflow.serialization.json_parsing import JsonText
+from onceflow.sinks.row_conversion import JsonText
 
 __all__ = ["Change", "JsonText", "read_change"]

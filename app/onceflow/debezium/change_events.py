@@ -18,6 +18,7 @@ from onceflow.debezium.connect_types import (
     ConnectSchema,
     Converter,
     create_converter,
+    parse_document,
     translate_avro_schema,
 )
 from onceflow.debezium.toast import is_null_when_unchanged, list_placeholders
@@ -28,7 +29,10 @@ from onceflow.limits import ROW_SHAPES_MAX
 from onceflow.public_names import repr_error
 from onceflow.schemas.registered_schema import get_schema_prefix
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, ParsedAvroSchema
-from onceflow.sinks.row_conversion import Delete
+from onceflow.sinks.row_conversion import (
+    Delete,
+    Unchanged,
+)
 
 Operation: TypeAlias = Literal["snapshot", "insert", "update", "delete", "truncate"]
 
@@ -75,6 +79,9 @@ class Change:
     def to_upsert(self) -> dict[str, Any] | Delete:
         """Return the value to yield to a sink with `key`: the row, or a `Delete` of the key.
 
+        The `unchanged` columns hold a marker. The sink keeps their stored values, and rejects the
+        row if it has none with this key.
+
         Raises:
             ChangeEventError: the change is a truncate, or has no key.
         """
@@ -85,7 +92,9 @@ class Change:
                 "the change event has no key, so it identifies no row. Give the source table a "
                 "primary key, or set the connector's message.key.columns."
             )
-        return Delete(self.key) if self.row is None else self.row
+        if self.row is None:
+            return Delete(self.key)
+        return self.row | dict.fromkeys(self.unchanged, Unchanged())
 
     def complete_row(self, previous: Mapping[str, Any] | None) -> dict[str, Any]:
         """Return the whole row after the change, including the `unchanged` columns.
@@ -112,6 +121,7 @@ def read_change(
     *,
     trust_defaults: bool = False,
     trust_nulls: Collection[str] = (),
+    json_as_text: bool = False,
     allow_truncate: bool = False,
     placeholder: str = "__debezium_unavailable_value",
 ) -> Change:
@@ -123,6 +133,8 @@ def read_change(
             converters send the default for NULL too, unless they are configured not to.
         trust_nulls: The columns in which null always means NULL. For some types, such as
             `float8[]`, Debezium also sends null for a large value that an update has kept.
+        json_as_text: Return JSON columns as `str`, for text columns. By default, they are a
+            `dict` or `list`, or a `JsonText` if neither can hold the document.
         allow_truncate: Return a truncate, instead of raising an error.
         placeholder: The connector's `unavailable.value.placeholder`.
 
@@ -136,9 +148,10 @@ def read_change(
         )
     if isinstance(trust_nulls, str | bool):
         raise TypeError("trust_nulls takes a list of column names.")
+    read_json = str if json_as_text else parse_document
     try:
-        columns, envelope = _decode(event, "value", placeholder)
-        key_columns, sent_key = _decode(event, "key", placeholder)
+        columns, envelope = _decode(event, "value", placeholder, read_json)
+        key_columns, sent_key = _decode(event, "key", placeholder, read_json)
         key = {each.name: each.read(sent_key) for each in key_columns}
         if envelope is None:
             return Change(key, "delete", None, (), {}, is_tombstone=True)
@@ -189,7 +202,9 @@ _parse_with_schema: Final = msgspec.json.Decoder(_JsonWithSchema, float_hook=Dec
 _parse_schema: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
-def _decode(event: RecordEvent[Any], part: str, placeholder: str) -> tuple[list[_Column], Any]:
+def _decode(
+    event: RecordEvent[Any], part: str, placeholder: str, read_json: Converter
+) -> tuple[list[_Column], Any]:
     """Return the columns and the unconverted content of a record's "key" or "value"."""
     raw: bytes | None = getattr(event.message, part)
     if raw is None:
@@ -201,7 +216,9 @@ def _decode(event: RecordEvent[Any], part: str, placeholder: str) -> tuple[list[
                 f"the record's {part} has a Schema Registry id, but no Avro schema was loaded for "
                 f'it. Declare the topic with {part}_serializer="avro", and use the Avro converter.'
             )
-        return _list_columns(schemas.avro_schemas[prefix], part, placeholder), schemas.read(raw)
+        return _list_columns(
+            schemas.avro_schemas[prefix], part, placeholder, read_json
+        ), schemas.read(raw)
     try:
         found = _parse_with_schema(raw)
     except msgspec.DecodeError as error:
@@ -213,11 +230,13 @@ def _decode(event: RecordEvent[Any], part: str, placeholder: str) -> tuple[list[
         ) from error
     if found.payload is None:
         return [], None
-    return _list_columns(bytes(found.schema), part, placeholder), found.payload
+    return _list_columns(bytes(found.schema), part, placeholder, read_json), found.payload
 
 
 @lru_cache(ROW_SHAPES_MAX)
-def _list_columns(written: ParsedAvroSchema | bytes, part: str, placeholder: str) -> list[_Column]:
+def _list_columns(
+    written: ParsedAvroSchema | bytes, part: str, placeholder: str, read_json: Converter
+) -> list[_Column]:
     if isinstance(written, bytes):
         schema: ConnectSchema = _parse_schema(written)
     else:
@@ -235,11 +254,11 @@ def _list_columns(written: ParsedAvroSchema | bytes, part: str, placeholder: str
             f"the record's {part} is not that of a change to a table's row. Read only the topics "
             "of tables, and remove transformations such as ExtractNewRecordState and ExtractField."
         )
-    return [_describe_column(each, placeholder) for each in schema["fields"]]
+    return [_describe_column(each, placeholder, read_json) for each in schema["fields"]]
 
 
-def _describe_column(schema: ConnectSchema, placeholder: str) -> _Column:
-    convert = create_converter(schema)
+def _describe_column(schema: ConnectSchema, placeholder: str, read_json: Converter) -> _Column:
+    convert = create_converter(schema, read_json)
     return _Column(
         schema["field"],
         convert,
@@ -292,5 +311,6 @@ def _reject_ambiguous_nulls(
             f"an update has null in the columns {names}. For their types, Debezium also sends null "
             f"for an unchanged large value. {_SEND_WHOLE_ROWS} If the table already has that "
             f"setting, or its rows stay below 2 kB, pass trust_nulls={[*trusted, *names]} to "
-            "read_change()."
+            "read_change(). For text[] and varchar[], the connector's setting "
+            "datatype.propagate.source.type=.+[.]_.+ is enough."
         )

@@ -9,6 +9,7 @@ A time that Python cannot represent, such as infinity, becomes a string, and is 
 
 from __future__ import annotations
 
+import json
 import re
 from base64 import b64decode
 from collections.abc import Callable, Mapping
@@ -20,7 +21,9 @@ from typing import Any, Final, TypeAlias, cast
 from uuid import UUID
 
 from onceflow.schemas.decimals import decode_decimal
-from onceflow.serialization.json_parsing import JsonText
+from onceflow.sinks.row_conversion import (
+    JsonText,
+)
 
 ConnectSchema: TypeAlias = dict[str, Any]
 Converter: TypeAlias = Callable[[Any], Any]
@@ -82,31 +85,59 @@ def _read_avro_default(schema: ConnectSchema, default: Any) -> Any:
     return default.encode("latin-1") if schema["type"] == "bytes" else default
 
 
-def create_converter(schema: ConnectSchema) -> Converter:
+def create_converter(schema: ConnectSchema, read_json: Converter) -> Converter:
     """Return the function that converts a value of this schema, or None, to a Python value."""
-    convert = _create_value_converter(schema)
+    convert = _create_value_converter(schema, read_json)
     return lambda value: None if value is None else convert(value)
 
 
-def _create_value_converter(schema: ConnectSchema) -> Converter:
+def _create_value_converter(schema: ConnectSchema, read_json: Converter) -> Converter:
     kind: str = schema["type"]
     name: str = schema.get("name") or ""
     if name == "org.apache.kafka.connect.data.Decimal":
         return partial(_to_decimal, int(schema["parameters"]["scale"]))
-    if name in _CONVERTERS_BY_NAME:
-        return _CONVERTERS_BY_NAME[name]
+    if name in _CONVERTERS_BY_NAME or name == "io.debezium.data.Json":
+        return _CONVERTERS_BY_NAME.get(name, read_json)
     if name.startswith("io.debezium.time."):
         raise ValueError(f"{name} is not supported; use the default time.precision.mode")
     if kind == "array":
-        item = create_converter(schema["items"])
+        item = create_converter(schema["items"], read_json)
         return lambda value: list(map(item, value))
     if kind == "map":
-        member = create_converter(schema["values"])
+        member = create_converter(schema["values"], read_json)
         return lambda value: {key: member(each) for key, each in value.items()}
     if kind == "struct":
-        fields = {each["field"]: create_converter(each) for each in schema["fields"]}
+        fields = {each["field"]: create_converter(each, read_json) for each in schema["fields"]}
         return lambda value: {field: convert(value[field]) for field, convert in fields.items()}
     return _CONVERTERS_BY_TYPE.get(kind, _keep)
+
+
+def parse_document(text: str) -> object:
+    """Return a JSON document as a dict or list if that is equal to it, and else as `JsonText`.
+
+    As plain values, JSON's null could not be told from NULL, nor a string from JSON text.
+    """
+    try:
+        return _parse_exactly(text) if text.lstrip().startswith(("{", "[")) else JsonText(text)
+    except (ValueError, ArithmeticError, RecursionError):
+        return JsonText(text)
+
+
+def _to_exact_float(digits: str) -> float:
+    if Decimal(repr(number := float(digits))) != Decimal(digits):
+        raise ValueError(digits)
+    return number
+
+
+def _to_exact_dict(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(found := dict(members)) < len(members):
+        raise ValueError("a name is repeated")
+    return found
+
+
+_parse_exactly: Final = json.JSONDecoder(
+    parse_float=_to_exact_float, object_pairs_hook=_to_exact_dict
+).decode
 
 
 def _keep(value: object) -> object:
@@ -167,7 +198,6 @@ _CONVERTERS_BY_TYPE: Final[Mapping[str, Converter]] = {
 
 _CONVERTERS_BY_NAME: Final[Mapping[str, Converter]] = {
     "io.debezium.data.Bits": lambda value: int.from_bytes(_to_bytes(value), "little"),
-    "io.debezium.data.Json": JsonText,
     "io.debezium.data.Uuid": lambda value: UUID(str(value)),
     "io.debezium.data.VariableScaleDecimal": lambda each: _to_decimal(each["scale"], each["value"]),
     "io.debezium.time.Date": _to_date,

@@ -15,8 +15,10 @@ from uuid import UUID
 from onceflow.debezium.connect_types import ConnectSchema
 from onceflow.serialization.json_parsing import encode_simple_json
 
-_ITEMS_WITH_PLACEHOLDER: Final = frozenset(
-    {"string", "bytes", "int32", "int64", "Json", "Uuid", "Date"}
+_ITEMS_WITH_PLACEHOLDER: Final = frozenset({"bytes", "int32", "int64", "Json", "Uuid", "Date"})
+"""Strings are not among them, because ``inet[]`` and others have the same schema as ``text[]``."""
+_SOURCE_TYPES_WITH_PLACEHOLDER: Final = frozenset(
+    {"_TEXT", "_VARCHAR", "_BYTEA", "_INT4", "_INT8", "_JSON", "_JSONB", "_UUID", "_DATE"}
 )
 _LARGE_STRUCTS: Final = frozenset({"Geometry", "Geography", "SparseVector", "SparseDoubleVector"})
 _INLINE_BITS: Final = 128
@@ -52,6 +54,8 @@ def list_placeholders(schema: ConnectSchema, setting: str) -> list[object]:
 def is_null_when_unchanged(schema: ConnectSchema) -> bool:
     """Return whether a column can have large values, but has no placeholder for them."""
     if schema["type"] == "array":
+        if source_type := schema.get("parameters", {}).get("__debezium.source.column.type"):
+            return source_type.upper() not in _SOURCE_TYPES_WITH_PLACEHOLDER
         return _get_type_name(schema["items"]) not in _ITEMS_WITH_PLACEHOLDER
     if _get_type_name(schema) == "Bits":
         return int(schema["parameters"]["length"]) > _INLINE_BITS

@@ -772,6 +772,15 @@ class LogEvent(StrEnum):
     Action: None, if the change is intended, as with a serializer that rounds. Otherwise declare the
     topic with a class that reads what it writes."""
 
+    SINK_TIME_SUSPICIOUS = "sink_time_suspicious"
+    """warning: A sink has accepted a value for ``column`` that it may not store as intended. Either
+    an integer for Parquet looks like a Unix time in another unit than the column's, or a text for
+    PostgreSQL's ``time`` has a date, which is dropped. It is logged once per column.
+
+    Action: For Parquet, set the sink's ``time_unit``. For PostgreSQL, yield only the time of day,
+    or use a timestamp column.
+    """
+
     PRIVATE_FIELDS_OMITTED = "private_fields_omitted"
     """warning: A value was sent to ``topic`` without its private fields, which are listed in
     ``fields``. A field is private if its name begins with an underscore. Private fields are

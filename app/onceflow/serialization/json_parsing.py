@@ -61,16 +61,6 @@ def read_json(text: bytes | str, not_finite: Callable[[str], Any] = float) -> An
         return _parse_json_leniently(text, _parse_finite_float, not_finite)
 
 
-class JsonText(str):
-    """A string that holds a JSON document, such as the value of a `jsonb` column.
-
-    The PostgreSQL sink writes it to a JSON column as that document, whereas a plain `str` becomes a
-    JSON string. Everywhere else it is a string, and tables and topics return it as a plain `str`.
-    """
-
-    __slots__ = ()
-
-
 class FloatWithSourceDigits(float):
     """A float that remembers how it was written in JSON.
 

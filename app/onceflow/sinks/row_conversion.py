@@ -19,7 +19,7 @@ import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast
 
 import msgspec
 
@@ -78,6 +78,67 @@ class Delete:
     """
 
     key: Any
+
+
+class JsonText:
+    """A JSON document that the PostgreSQL, MySQL and SQLite sinks write as it is.
+
+    JSON tables, topics and the other sinks reject it, because they would return a plain string,
+    which PostgreSQL stores as a JSON string.
+
+    Args:
+        text: The document. It is also the attribute `text`.
+    """
+
+    def __init__(self, text: str) -> None:
+        self.text = str.__str__(text)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, JsonText) and other.text == self.text
+
+    def __hash__(self) -> int:
+        return hash(self.text)
+
+    def __repr__(self) -> str:
+        return f"JsonText({self.text!r})"
+
+    def __json__(self) -> NoReturn:
+        raise TypeError(
+            "only a column of an SQL sink accepts a JsonText. Use its .text, or pass "
+            "json_as_text=True to read_change()"
+        )
+
+
+class Unchanged:
+    """Stands for a column's stored value in an upsert, which therefore must not insert its row."""
+
+    def __repr__(self) -> str:
+        return "<unchanged>"
+
+    def __json__(self) -> NoReturn:
+        raise TypeError(_NEEDS_UPSERT_SINK)
+
+
+_NEEDS_UPSERT_SINK: Final = (
+    "only an SQL sink with key= can keep an unchanged value. Use complete_row(), not to_upsert()"
+)
+MISSING_ROW: Final = (
+    "an update leaves large values unchanged, but the table has no row with its key. Skip it, and "
+    "take a snapshot of the source table. REPLICA IDENTITY FULL on that table prevents this."
+)
+
+
+def has_unchanged(item: Row | Delete) -> bool:
+    return not isinstance(item, Delete) and Unchanged in map(type, item.values())
+
+
+def show_sql_only_values(value: Any) -> Any:
+    """Return a column's value for display, with `JsonText` and `Unchanged` as strings."""
+    if value.__class__ is list:
+        return [*map(show_sql_only_values, value)]
+    if isinstance(value, JsonText):
+        return value.text
+    return repr(value) if isinstance(value, Unchanged) else value
 
 
 class ModelRow(dict[str, Any]):
@@ -319,6 +380,12 @@ class RowValidator:
                 raise SerializationError(
                     f"a row for table {self.table} has no value in column {name!r}, which {why}."
                 )
+
+    def omit_unchanged(self, row: Row) -> Row:
+        """Return a row without its `Unchanged` columns; raise if the sink has no key."""
+        if not self.key:
+            raise SerializationError(f"table {self.table}: {_NEEDS_UPSERT_SINK}.")
+        return {name: each for name, each in row.items() if not isinstance(each, Unchanged)}
 
     def extract_delete_key(self, delete: Delete) -> tuple[Any, ...]:
         """Return the key values of a `Delete`.

@@ -42,6 +42,7 @@ from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
     OptionalFields,
     resolve_key_columns,
+    show_sql_only_values,
 )
 from onceflow.sinks.sql_table import (
     SqlTableSink,
@@ -161,7 +162,10 @@ def decode_outbox_message(message: bytes) -> Sequence[OutboxRowGroup]:
     if found.pieces is not None:
         return found.pieces
     rows = found.unchecked_rows.unpack_values()
-    return [OutboxRowGroup(columns, is_delete, [row]) for columns, is_delete, row in rows]
+    return [
+        OutboxRowGroup(columns, is_delete, [tuple(map(show_sql_only_values, row))])
+        for columns, is_delete, row in rows
+    ]
 
 
 def read_outbox_message(message: bytes) -> OutboxMessage:

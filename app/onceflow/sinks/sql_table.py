@@ -29,17 +29,18 @@ import msgspec
 from onceflow.errors import ConfigError, ParticipantUnavailable, SerializationError
 from onceflow.public_names import repr_error
 from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
-from onceflow.serialization.json_parsing import JsonText
 from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
     Delete,
+    JsonText,
     ModelRow,
     OptionalFields,
     Row,
     RowConvertingSink,
     RowsWithOptionalFields,
     RowValidator,
+    Unchanged,
     extract_key_values,
     omit_optional_fields,
     prepare_for_msgspec,
@@ -258,8 +259,6 @@ def refit_optional_fields(
 
 def _tag(value: Any) -> object:
     """Return a value as msgpack can store it: unchanged, or as ``[type name, plain data]``."""
-    if value.__class__ is JsonText:
-        return ["json", str(value)]
     value = to_builtin_scalar(array_to_list(value))
     if value is None or isinstance(value, bool | float | str | bytes):
         return value
@@ -292,7 +291,8 @@ _TYPES: Final[dict[str, tuple[Any, Callable[[Any], object], Callable[[Any], obje
         lambda span: [span.days, span.seconds, span.microseconds],
         lambda parts: timedelta(*parts),
     ),
-    "json": (JsonText, str, JsonText),
+    "json": (JsonText, lambda document: document.text, JsonText),
+    "unchanged": (Unchanged, lambda _: None, lambda _: Unchanged()),
     "uuid": (UUID, str, UUID),
     "list": ((list, tuple), _tag_all, _untag_all),
     "set": ((set, frozenset), _tag_all, lambda members: set(_untag_all(members))),

@@ -17,21 +17,16 @@ This module must never import Faust.
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import sqlite3
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
-from uuid import UUID
-
-import msgspec
+from typing import Any, Final, NamedTuple
 
 from onceflow.columns.arrow_times import drop_table_nanoseconds
 from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeKind, TimeOptions, TimeReader
@@ -50,12 +45,11 @@ from onceflow.limits import (
     ROW_SHAPES_MAX,
     SINK_OPEN_S_MAX,
 )
-from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
-from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxRun
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
+    MISSING_ROW,
     Delete,
     OptionalFields,
     Row,
@@ -63,10 +57,8 @@ from onceflow.sinks.row_conversion import (
     apply_kept_row_form,
     build_sink_not_open_error,
     format_column_definitions,
-    needs_json_storage,
-    prepare_for_msgspec,
+    has_unchanged,
     quote_identifier,
-    to_json_text_rejecting_nan,
 )
 from onceflow.sinks.sql_outbox import (
     OutboxRowGroup,
@@ -82,9 +74,7 @@ from onceflow.sinks.sql_table import (
     refit_optional_fields,
     set_aside_optional_fields,
 )
-
-_INTEGER_MAX: Final = 2**63 - 1
-
+from onceflow.sinks.sqlite_values import INTEGER_MAX, to_sqlite_value
 
 _TEXT_DIGITS: Final = 15
 """The number of significant digits that SQLite keeps when it converts a float to text."""
@@ -109,6 +99,10 @@ class SqliteColumn(NamedTuple):
     is_primary: bool = False
 
 
+class _StoredRowUpdate(OutboxRowGroup, frozen=True):
+    """A row that had `Unchanged` values, and so may only update a stored row."""
+
+
 class SqliteRowEncoder:
     """Converts yielded values to outbox messages for one table."""
 
@@ -127,6 +121,10 @@ class SqliteRowEncoder:
 
     def encode(self, value: object) -> EncodedRows:
         rows, optional = set_aside_optional_fields(value, self._affinities)
+        if any(map(has_unchanged, rows)):  # Only unchecked messages can express this.
+            for row in rows:
+                self._to_row_group(row)
+            return encode_unchecked_messages(self.pack_unchecked(value))
         return encode_outbox_messages(self._check_and_convert_rows(rows), optional=optional)
 
     def pack_unchecked(self, value: object) -> UncheckedRows:
@@ -137,14 +135,20 @@ class SqliteRowEncoder:
         """Return a message's rows; raise `SerializationError` if they do not fit the columns."""
         found = read_outbox_message(message)
         if found.pieces is None:
-            rows = self._check_and_convert_rows(found.unchecked_rows.unpack(self._affinities))
-            return [OutboxRowGroup(columns, is_delete, [row]) for columns, is_delete, row in rows]
+            return [*map(self._to_row_group, found.unchecked_rows.unpack(self._affinities))]
         pieces = found.pieces
         if found.optional and not is_fitted(found.optional, self._affinities):
             pieces = [*self._refit(pieces, found.optional)]
         for piece in pieces:
             self._validator.check_columns_remain(piece.columns)
         return pieces
+
+    def _to_row_group(self, row: Row | Delete) -> OutboxRowGroup:
+        kind = OutboxRowGroup
+        if not isinstance(row, Delete) and has_unchanged(row):
+            kind, row = _StoredRowUpdate, self._validator.omit_unchanged(row)
+        [(columns, is_delete, values)] = self._check_and_convert_rows([row])
+        return kind(columns, is_delete, [values])
 
     def _refit(
         self, pieces: Sequence[OutboxRowGroup], optional: Mapping[int, OptionalFields]
@@ -193,7 +197,7 @@ class SqliteRowEncoder:
         converted: list[Any] = []
         for name, value in zip(columns, values, strict=True):
             try:
-                plain = _to_sqlite_value(value)
+                plain = to_sqlite_value(value)
             except SerializationError as error:
                 raise SerializationError(
                     f"column {name!r} of table {self._validator.table} {error} Convert the value "
@@ -296,77 +300,11 @@ def _is_text_preserved(affinity: ColumnAffinity, text: str, value: object) -> bo
     if _NUMBER.fullmatch(text.strip()) is None:
         return True
     number, stored = Decimal(text), repr(float(text))
-    if abs(float(text)) < _INTEGER_MAX and number == number.to_integral_value():
+    if abs(float(text)) < INTEGER_MAX and number == number.to_integral_value():
         stored = str(int(number))
         if affinity is ColumnAffinity.REAL and int(float(text)) != number:
             return False
     return Decimal(stored) == number and (isinstance(value, Decimal) or stored == text)
-
-
-def _to_sqlite_value(value: Any) -> Any:
-    """Convert a value to a type that msgpack and SQLite store unchanged."""
-    value = to_builtin_scalar(value)
-    kind = cast("type[object]", type(value))
-    if value is None or kind is str or kind is bytes:
-        return value
-    if kind is int:
-        if -_INTEGER_MAX - 1 <= value <= _INTEGER_MAX:
-            return value
-        raise SerializationError(f"does not accept integers larger than 64 bits ({value}).")
-    if kind is float:
-        if math.isnan(value):
-            raise SerializationError("does not accept NaN, which SQLite would store as NULL.")
-        return value
-    convert = next((each for base, each in _CONVERSIONS if isinstance(value, base)), None)
-    if convert is not None:
-        return convert(value)
-    if not needs_json_storage(value):
-        raise SerializationError(f"does not accept {kind.__name__} values.")
-    return _encode_json(value)
-
-
-_JSON: Final = msgspec.json.Encoder(enc_hook=json_default, order="deterministic").encode
-
-
-def _encode_json(value: object) -> str:
-    try:
-        value = prepare_for_msgspec(value)
-        try:
-            return to_json_text_rejecting_nan(value, _JSON(value))
-        except TypeError:  # msgspec sorts only keys that are strings
-            value = msgspec.to_builtins(value, str_keys=True, enc_hook=json_default)
-            return to_json_text_rejecting_nan(value, _JSON(value))
-    except (TypeError, ValueError, SerializationError) as error:
-        raise SerializationError(
-            f"accepts a list or dict only if it can be serialized as JSON: {error}."
-        ) from error
-
-
-def _timedelta_to_seconds(value: timedelta) -> float:
-    seconds = value.total_seconds()
-    if timedelta(seconds=seconds) != value:
-        raise SerializationError(f"cannot store the timedelta {value} without losing precision.")
-    return seconds
-
-
-def _format_datetime(value: datetime) -> str:
-    return value.isoformat(" ")
-
-
-_CONVERSIONS: Final[tuple[tuple[Any, Callable[[Any], Any]], ...]] = (
-    (bool, int),
-    (datetime, _format_datetime),
-    (date | time, lambda value: value.isoformat()),
-    (timedelta, _timedelta_to_seconds),
-    (Decimal | UUID, str),
-    (list, _encode_json),
-    (tuple, _encode_json),
-    (Mapping, _encode_json),
-)
-"""The converters for Python types that SQLite cannot store directly.
-
-A converter also applies to subclasses of its type. The first converter that matches is used.
-"""
 
 
 _VERSION_MIN: Final = (3, 24)
@@ -760,13 +698,16 @@ class SQLite(SqlOutbox):
         lookup, update = _build_lookup_and_update(
             self._table, self._key, self._key_collations, piece.columns
         )
+        must_exist = isinstance(piece, _StoredRowUpdate)
         may_insert = all(name in piece.columns for name in self._get_encoder().required)
         for row in piece.rows:
-            if may_insert and _try_upsert(connection, upsert, row):
+            if may_insert and not must_exist and _try_upsert(connection, upsert, row):
                 continue
             values = dict(zip(piece.columns, row, strict=True))
             key = [values.pop(name, None) for name in self._key]
             if not connection.execute(lookup, key).fetchall():
+                if must_exist:
+                    raise SerializationError(MISSING_ROW)
                 connection.execute(upsert, row)
             elif values:
                 connection.execute(update, [*values.values(), *key])

@@ -38,6 +38,13 @@ SETTINGS = {
 }
 
 
+def read_guide_settings() -> dict[str, str]:
+    """Return the connector settings that the guide gives for its examples."""
+    guide = (HERE.parents[2] / "app" / "docs" / "debezium.md").read_text("utf-8")
+    lines = guide.split("```properties\n")[1].partition("```")[0].splitlines()
+    return dict(line.split("=", 1) for line in lines)
+
+
 def run_script(dsn: str, name: str, base: int = 0) -> None:
     run_sql(dsn, (HERE / f"{name}.sql").read_text("utf-8").replace(":base", str(base)))
 

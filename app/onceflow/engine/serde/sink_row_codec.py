@@ -19,7 +19,7 @@ from faust.serializers.codecs import Codec
 from onceflow.decisions.compatibility import Compatibility
 from onceflow.errors import SerializationError
 from onceflow.serialization.builtin_scalar_conversion import array_to_list
-from onceflow.serialization.json_parsing import JsonText, bytes_to_json_value, read_json
+from onceflow.serialization.json_parsing import bytes_to_json_value, read_json
 from onceflow.serialization.libraries.external_form import SerializedFieldSet
 from onceflow.serialization.models.plain_data_conversion import (
     PlainDataConverter,
@@ -37,6 +37,7 @@ from onceflow.sinks.row_conversion import (
     ModelRow,
     apply_kept_row_form,
     is_row_collection,
+    show_sql_only_values,
     to_rows_or_deletions,
 )
 
@@ -54,9 +55,6 @@ _KAFKA_RECORD = "record"
 OPTIONAL_FIELDS_HEADER = "onceflow-optional-fields"
 """Lists the optional fields of a `ModelRow`, as a JSON array."""
 
-JSON_TEXT_HEADER = "onceflow-json-text"
-"""Lists where a row has `JsonText`: each place is a column name, and an index if in a list."""
-
 
 class EncodedCallbackRow(NamedTuple):
     """The value and headers of the record for one row or deletion."""
@@ -69,31 +67,13 @@ class EncodedCallbackRow(NamedTuple):
         encoded = cls(_CODEC.dumps(row), [])
         if isinstance(row, ModelRow):
             encoded.headers.append((OPTIONAL_FIELDS_HEADER, write_json(sorted(row.optional))))
-        if places := _find_json_text(row):
-            encoded.headers.append((JSON_TEXT_HEADER, write_json(places)))
         return encoded
 
     def decode(self) -> Any:
         return restore_row(_CODEC.loads(self.value), dict(self.headers))
 
 
-def _find_json_text(row: object) -> list[tuple[str, int | None]]:
-    places: list[tuple[str, int | None]] = []
-    if isinstance(row, Mapping):
-        for name, value in cast("Mapping[str, Any]", row).items():
-            if value.__class__ is JsonText:
-                places.append((name, None))
-            elif value.__class__ in {list, tuple}:
-                places += [(name, at) for at, each in enumerate(value) if type(each) is JsonText]
-    return places
-
-
 def restore_row(row: Any, headers: Mapping[str, bytes]) -> Any:
-    for name, at in read_json(headers.get(JSON_TEXT_HEADER, b"[]")):
-        if at is None:
-            row[name] = JsonText(row[name])
-        else:
-            row[name] = [*row[name][:at], JsonText(row[name][at]), *row[name][at + 1 :]]
     optional = headers.get(OPTIONAL_FIELDS_HEADER)
     return row if optional is None else ModelRow(row, read_json(optional))
 
@@ -181,4 +161,4 @@ def format_nested_bytes(value: Any) -> Any:
         return {name: format_nested_bytes(each) for name, each in members}
     if isinstance(value, list | tuple):
         return [format_nested_bytes(each) for each in cast("list[Any]", value)]
-    return value
+    return show_sql_only_values(value)

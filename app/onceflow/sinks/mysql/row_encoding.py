@@ -45,10 +45,13 @@ from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
     Delete,
+    JsonText,
     OptionalFields,
     Row,
     RowsWithOptionalFields,
     RowValidator,
+    Unchanged,
+    has_unchanged,
     needs_json_storage,
     to_json_text_rejecting_nan,
 )
@@ -105,6 +108,8 @@ def format_literal(column: MySQLColumn, value: object) -> str:
     if value is None:
         return "NULL"
     value = to_builtin_scalar(value)
+    if type(value) is int and value.bit_length() > sys.float_info.max_exp:
+        raise SerializationError(f"the integer for column {column.name!r} is too large.")
     text = column.write(column, value)
     if text is None:
         raise SerializationError(
@@ -189,8 +194,8 @@ def _format_json(column: MySQLColumn, value: object) -> str | None:
 
 
 def _to_json_text(column: MySQLColumn, value: object) -> str | None:
-    if isinstance(value, str):
-        return value
+    if isinstance(value, str | JsonText):
+        return value if isinstance(value, str) else value.text
     if not needs_json_storage(value):
         return None
     try:
@@ -299,6 +304,8 @@ class StatementColumns:
     columns: tuple[str, ...]
     encoder: MySQLRowEncoder | None = field(default=None, compare=False)
     """The encoder that made the row's literals, for the columns that the table had then."""
+    unchanged: tuple[str, ...] = ()
+    """The `Unchanged` columns. A row with any may only update a stored row."""
 
 
 DELETION = StatementColumns(())
@@ -391,6 +398,10 @@ class MySQLRowEncoder:
         return attach_optional_fields(EncodedRows(len(payload), size_bytes, payload), optional)
 
     def _encode_row(self, row: Row) -> EncodedRow:
+        if has_unchanged(row):
+            shape, text, values = self._encode_row(self._validator.omit_unchanged(row))
+            unchanged = tuple([name for name in row if name not in shape.columns])
+            return replace(shape, unchanged=unchanged), text, values
         names = tuple(row)
         shape = self._shapes.get(names)
         if shape is None:
@@ -438,7 +449,7 @@ class MySQLRowEncoder:
             named = zip(shape.columns, values, strict=True)
             row = refit_optional_fields(named, optional.get(index, {}), self._columns)
             self._validator.check_columns_remain([*row])
-            items.append(row)
+            items.append(row | dict.fromkeys(shape.unchanged, Unchanged()))
         return self.encode(items)
 
     def is_partial_update(self, row: EncodedRow) -> bool:

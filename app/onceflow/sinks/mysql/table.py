@@ -39,7 +39,10 @@ from onceflow.sinks.mysql.session import (
 )
 from onceflow.sinks.mysql.startup_checks import MySQLTableValidator
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.row_conversion import DroppedColumnError
+from onceflow.sinks.row_conversion import (
+    MISSING_ROW,
+    DroppedColumnError,
+)
 from onceflow.sinks.sql_table import build_unsuitable_table_error
 
 _PACKET_RESERVE_BYTES: Final = 65_536
@@ -171,6 +174,9 @@ class MySQLTable:
         return None
 
     def _write_batch(self, rows: Sequence[EncodedRow]) -> None:
+        for row in rows if rows[0][0].unchanged else ():
+            if not self._execute(self.encoder.build_update_and_lookup(row)[1]):
+                raise SerializationError(MISSING_ROW)
         try:
             self._execute(self.encoder.build_statement(rows))
         except MySQLError as error:

@@ -122,6 +122,8 @@ class PostgreSQLOutbox(SqlOutbox):
         payload = encoder.encode(value).payload
         if isinstance(payload, ValidatedArrowTable):
             payload = arrow_to_text_rows(payload.columns, payload.table)
+        elif any(shape.must_exist for shape, _ in payload):  # Text rows cannot express this.
+            return encode_unchecked_messages(encoder.pack_unchecked(value))
         return encode_outbox_messages(
             _to_text_rows(cast("list[ShapedRow]", payload)),
             lambda pieces: (pieces, [encoder.get_type_codes(each.columns) for each in pieces]),

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date, datetime, time
 from functools import lru_cache, partial
 from typing import Any, Final, TypeAlias, cast
@@ -46,6 +46,7 @@ from onceflow.sinks.row_conversion import (
     Row,
     RowsWithOptionalFields,
     RowValidator,
+    has_unchanged,
 )
 from onceflow.sinks.sql_table import (
     UncheckedRows,
@@ -64,6 +65,9 @@ The sink writes each of these columns only if its table has a column with that n
 _FORMATTED_BY_ARROW: Final = frozenset(
     {(ColumnTypeCategory.LOCAL_TIMESTAMP, datetime), (ColumnTypeCategory.TIME, time)}
 )
+
+_SHORT_INTEGER_BITS: Final = 2048
+"""Python's limit for the digits of an integer cannot be set below this length."""
 
 _ESCAPES: Final = str.maketrans(
     {"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r", "\b": "\\b", "\f": "\\f", "\v": "\\v"}
@@ -97,6 +101,10 @@ class RowEncodingPlan:
 
     It is empty if the values are arbitrary text, which only the server can check.
     """
+    integer_indexes: tuple[int, ...] = ()
+    """The positions of the integers that ``str()`` formats, which it does only up to a length."""
+    must_exist: bool = False
+    """Whether the row had `Unchanged` values, and so may only update a stored row."""
 
     def estimate_bytes(self, values: tuple[Any, ...]) -> int:
         """Return the approximate size of a row."""
@@ -203,7 +211,8 @@ class PostgreSQLRowEncoder:
             row = refit_optional_fields(typed, fields, self._columns, self._encode_typed_value)
             texts = tuple([None if value is None else str(value) for _, value in row.values()])
             codes = "".join([code for code, _ in row.values()])
-            fitted[index] = build_text_row(tuple(row), texts, codes, is_delete=False)
+            plan, _ = build_text_row(tuple(row), texts, codes, is_delete=False)
+            fitted[index] = _require_stored_row(plan) if shape.must_exist else plan, texts
         return fitted
 
     def _encode_typed_value(self, name: str, value: object) -> tuple[str, object]:
@@ -225,7 +234,8 @@ class PostgreSQLRowEncoder:
             ]
         except (ValueError, TypeError, OverflowError, IndexError) as error:
             raise self._build_unwritable_value_error(error) from error
-        return build_text_row(shape.columns, tuple(texts), is_delete=shape.is_delete)
+        plan, values = build_text_row(shape.columns, tuple(texts), is_delete=shape.is_delete)
+        return _require_stored_row(plan) if shape.must_exist else plan, values
 
     def pack_unchecked(self, value: object) -> UncheckedRows:
         """Copy a yielded value without checking it against the columns."""
@@ -260,11 +270,15 @@ class PostgreSQLRowEncoder:
         else:
             names, values = tuple(item), tuple(item.values())
             found = self._shapes.get((names, tuple(map(type, values))))
+            if found is None and has_unchanged(item):
+                shape, values = self._encode_row_or_deletion(self._validator.omit_unchanged(item))
+                return _require_stored_row(shape), values
             shape = self._check_row_and_cache_plan(names, values) if found is None else found
-        if not shape.conversions:
-            return shape, values
         try:
-            return shape, shape.convert_values(values)
+            for index in shape.integer_indexes:
+                if values[index].bit_length() > _SHORT_INTEGER_BITS:
+                    str(values[index])  # If this fails, it must not wait until the commit.
+            return shape, shape.convert_values(values) if shape.conversions else values
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
             raise self._build_unwritable_value_error(error) from error
 
@@ -344,6 +358,7 @@ class PostgreSQLRowEncoder:
         parts: list[str] = []
         conversions: list[tuple[int, Callable[[Any], str]]] = []
         texts: list[int] = []
+        integers: list[int] = []
         for index, (name, value) in enumerate(zip(names, values, strict=True)):
             parts.append("\\N%.0s" if value is None else "%s")
             if value is None:
@@ -355,6 +370,8 @@ class PostgreSQLRowEncoder:
                 texts.append(index)
             elif python is str:
                 texts.append(index)
+            elif python is int:
+                integers.append(index)
         return RowEncodingPlan(
             names,
             is_delete,
@@ -363,6 +380,7 @@ class PostgreSQLRowEncoder:
             tuple(conversions),
             tuple(texts),
             self.get_type_codes(names),
+            tuple(integers),
         )
 
     def _get_converter_or_raise(self, name: str, python: type) -> Callable[[Any], str]:
@@ -409,6 +427,11 @@ class PostgreSQLRowEncoder:
             raise self._build_unwritable_value_error(error) from error
         validated = ValidatedArrowTable(names, fitted, self.get_type_codes(names))
         return EncodedRows(len(table), int(fitted.nbytes), validated)
+
+
+@lru_cache(maxsize=ROW_SHAPES_MAX)
+def _require_stored_row(plan: RowEncodingPlan) -> RowEncodingPlan:
+    return replace(plan, must_exist=True)
 
 
 def build_text_row(

@@ -14,17 +14,22 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime, time
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from onceflow.columns.time_reading import (
+    DateLostError,
     TimeKind,
     TimeReader,
     UnknownSpellingError,
     find_digits_below_microseconds,
 )
 from onceflow.errors import SerializationError
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
+
+log = EventLogger(__name__)
 
 _DAY: Final = r"\d{4}-\d\d-\d\d"
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
@@ -47,7 +52,8 @@ _WORDS_WITHOUT_SUFFIX: Final = _WORDS_WITHOUT_ZONE | {"now", "allballs"}
 
 def create_time_formatter(reader: TimeReader) -> Callable[[Any], str]:
     """Return a function that formats a value of any type, or raises `SerializationError`."""
-    read = partial(_read_and_format, replace(reader, assumes_utc=True))
+    warn_once = cache(partial(_warn_of_dropped_date, reader.path))
+    read = partial(_read_and_format, replace(reader, assumes_utc=True), warn_once)
     if reader.zone or reader.pattern:
         return read
     is_plain = re.compile(PLAIN_TEXT[reader.kind], re.ASCII).fullmatch
@@ -62,7 +68,16 @@ def create_time_formatter(reader: TimeReader) -> Callable[[Any], str]:
     return format_value
 
 
-def _read_and_format(reader: TimeReader, value: Any) -> str:
+def _warn_of_dropped_date(column: str) -> None:
+    log.warning(
+        LogEvent.SINK_TIME_SUSPICIOUS,
+        column=column,
+        meaning="a text has a date, which a time column does not store",
+        action="yield only the time of day, or use a timestamp column",
+    )
+
+
+def _read_and_format(reader: TimeReader, warn: Callable[[], None], value: Any) -> str:
     value = to_builtin_scalar(value)
     try:
         found = reader.read(value)
@@ -70,6 +85,8 @@ def _read_and_format(reader: TimeReader, value: Any) -> str:
         if isinstance(value, str) and _is_left_to_server(reader, value.strip().lower(), error):
             if reader.kind is TimeKind.TIME:
                 format_zoned_time_string(value)
+            if isinstance(error, DateLostError):
+                warn()
             is_word = value.strip().lower() in _WORDS_WITHOUT_SUFFIX
             return value if is_word else value + _SUFFIXES.get(reader.kind, "")
         raise SerializationError(
@@ -88,7 +105,7 @@ def _is_left_to_server(reader: TimeReader, text: str, error: ValueError) -> bool
     if reader.zone or reader.pattern:  # The server would ignore them.
         return text in _WORDS_WITHOUT_ZONE or text == "24:00:00"
     digits = _TIME_DIGITS if reader.kind is TimeKind.TIME else _DATE_DIGITS
-    if digits.fullmatch(text):
+    if digits.fullmatch(text) or (isinstance(error, DateLostError) and not _DATED.match(text)):
         return reader.unit is None
     # The server has the years before 1 and after 9999, which an offset can lead to.
     is_beyond = reader.kind is TimeKind.INSTANT and isinstance(error.__context__, OverflowError)

@@ -33,10 +33,13 @@ from onceflow.serialization.builtin_scalar_conversion import (
     may_convert_to_builtin_scalar,
     to_builtin_scalar,
 )
-from onceflow.serialization.json_parsing import JsonText
 from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.postgresql.time_encoding import create_time_formatter, format_zoned_time_string
-from onceflow.sinks.row_conversion import prepare_for_msgspec, to_json_text_rejecting_nan
+from onceflow.sinks.row_conversion import (
+    JsonText,
+    prepare_for_msgspec,
+    to_json_text_rejecting_nan,
+)
 
 format_local_timestamp: Final = create_time_formatter(TimeReader("timestamp", TimeKind.LOCAL))
 format_date_string: Final = create_time_formatter(TimeReader("date", TimeKind.DATE))
@@ -329,7 +332,7 @@ _CONVERTERS: Final[dict[ColumnTypeCategory, tuple[tuple[type, Callable[[Any], st
     ColumnTypeCategory.TIME: ((time, format_naive_time), (str, format_time_string)),
     ColumnTypeCategory.ZONED_TIME: ((time, _format_iso_8601), (str, format_zoned_time_string)),
     ColumnTypeCategory.INTERVAL: ((timedelta, _format_interval),),
-    ColumnTypeCategory.JSON: ((object, _format_json),),
+    ColumnTypeCategory.JSON: ((JsonText, lambda each: each.text), (object, _format_json)),
     ColumnTypeCategory.ARRAY: ((list, format_array), (tuple, format_array)),
     ColumnTypeCategory.VECTOR: ((list, format_vector), (tuple, format_vector)),
 }
@@ -354,8 +357,6 @@ def find_text_converter(kind: ColumnTypeCategory, python: type) -> Callable[[Any
     """
     if kind in {ColumnTypeCategory.ARRAY, ColumnTypeCategory.VECTOR} and is_array_class(python):
         python = list
-    if python is JsonText and kind is ColumnTypeCategory.JSON:
-        return str.__str__
     if may_convert_to_builtin_scalar(python):
         return partial(_format_as_builtin_scalar, kind)
     if python is bool and kind is not ColumnTypeCategory.JSON:

@@ -54,7 +54,10 @@ from onceflow.sinks.postgresql.type_encoding import (
     ColumnTypeCategory,
     PostgreSQLColumn,
 )
-from onceflow.sinks.row_conversion import quote_identifier
+from onceflow.sinks.row_conversion import (
+    MISSING_ROW,
+    quote_identifier,
+)
 
 BEGIN: Final = (
     "BEGIN ISOLATION LEVEL READ COMMITTED;"
@@ -177,12 +180,28 @@ class TableWriter:
             self._upsert(
                 batch.columns, bulk_load_encoding.encode_array_literals(batch.tables, bare), []
             )
-        elif self._required.issubset(batch.columns):
+        elif self._required.issubset(batch.columns) and not any(
+            shape.must_exist for shape, _ in batch.rows
+        ):
             self._apply_last_row_of_each_key(batch.columns, batch.rows)
         else:
             # A later deletion must not hide that a row was missing when it was to be updated.
-            for _, rows in groupby(batch.rows, lambda row: row[0].is_delete):
-                self._apply_last_row_of_each_key(batch.columns, list(rows))
+            for _, group in groupby(batch.rows, lambda row: (row[0].is_delete, row[0].must_exist)):
+                rows = list(group)
+                if rows[0][0].must_exist:
+                    self._lock_stored_rows(batch.columns, rows)
+                self._apply_last_row_of_each_key(batch.columns, rows)
+
+    def _lock_stored_rows(self, columns: Sequence[str], rows: Sequence[ShapedRow]) -> None:
+        """Keep the stored rows with these keys from being deleted; raise if one is missing."""
+        keys, same = self._format_key_join()
+        literals = dict(zip(columns, self._build_array_literals(columns, rows), strict=True))
+        if self._session.execute(
+            f"SELECT 1 FROM {keys} WHERE NOT EXISTS"
+            f" (SELECT FROM {_escape_percent(self._table)} AS t WHERE {same} FOR KEY SHARE)",
+            [literals[name] for name in self._key],
+        ):
+            raise MissingRowError(MISSING_ROW)
 
     def _apply_last_row_of_each_key(self, columns: Sequence[str], rows: list[ShapedRow]) -> None:
         deletions = [row for row in rows if row[0].is_delete]
@@ -212,17 +231,21 @@ class TableWriter:
             for kind, values in zip(kinds, zip(*plain, strict=True), strict=True)
         ]
 
-    def _delete_by_keys(self, deletions: Sequence[ShapedRow]) -> None:
+    def _format_key_join(self) -> tuple[str, str]:
+        """Return a FROM item with one parameter per key column, and its join with ``t``."""
         arrays = ", ".join(f"%s::{self._get_array_type(name)}" for name in self._key)
         names = ", ".join(map(_quote_for_query, self._key))
         same = " AND ".join(
             f"t.{_quote_for_query(name)} = {self._format_unnested_column(name)}"
             for name in self._key
         )
+        return f"unnest({arrays}) AS u ({names})", same
+
+    def _delete_by_keys(self, deletions: Sequence[ShapedRow]) -> None:
+        keys, same = self._format_key_join()
         literals = self._build_array_literals(self._key, deletions)
         self._session.execute(
-            f"DELETE FROM {_escape_percent(self._table)} AS t USING unnest({arrays}) AS u ({names})"
-            f" WHERE {same}",
+            f"DELETE FROM {_escape_percent(self._table)} AS t USING {keys} WHERE {same}",
             literals,
         )
 

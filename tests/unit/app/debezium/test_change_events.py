@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from types import SimpleNamespace
@@ -10,10 +11,15 @@ from uuid import UUID
 
 import pytest
 
-from harness.debezium.capture import encode_record, list_records
+import onceflow
+from harness.debezium.capture import encode_record, list_records, load_recording
 from onceflow.debezium import JsonText, read_change
 from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow
 from onceflow.errors import ChangeEventError
+from onceflow.serialization.tables.type_preserving_json import (
+    decode_typed_value,
+    encode_typed_value,
+)
 from onceflow.sinks import Delete
 from onceflow.sinks.postgresql.type_encoding import ColumnTypeCategory, format_column_value
 from onceflow.sinks.row_conversion import RowValidator
@@ -67,7 +73,7 @@ def test_the_types_that_debezium_simplifies_are_as_documented():
     row = read("lossy", 0).row
     assert (row["free"], row["fixed"], row["period"]) == (None, None, timedelta(30.4375))
     assert (row["one"], row["bits"], row["cash"]) == (True, 2, Decimal("1.5"))
-    assert (row["document"], row["pairs"], row["spot"]["y"]) == ("1.10", '{"a":"b"}', 2)
+    assert (row["document"], row["pairs"], row["spot"]["y"]) == (JsonText("1.10"), {"a": "b"}, 2)
 
 
 def test_an_update_is_completed_from_the_previous_row():
@@ -80,6 +86,7 @@ def test_an_update_is_completed_from_the_previous_row():
 
 def test_a_null_that_may_be_an_unchanged_value_is_rejected_unless_trusted():
     names = ["floats", "smalls", "flags", "stamps", "instants", "amounts", "bits", "moods"]
+    names.append("addresses")
     with pytest.raises(ChangeEventError) as caught:
         read("toasted_others", 1)
     assert f"trust_nulls={names}" in str(caught.value)
@@ -161,10 +168,54 @@ def test_a_date_beyond_pythons_range_names_its_column():
         read_column({"type": "int32", "name": "io.debezium.time.Date"}, 3_000_000)
 
 
-def test_json_text_stays_a_document_on_every_way_to_postgresql():
-    row = {"x": JsonText("[1.10]"), "array": [JsonText("null")]}
-    [unpacked] = UncheckedRows.pack(row, RowValidator("t", row, (), ())).unpack(row)
-    for each in (row, unpacked, EncodedCallbackRow.from_row(row).decode()):
-        assert format_column_value(ColumnTypeCategory.JSON, each["x"]) == "[1.10]"
-        assert format_column_value(ColumnTypeCategory.JSON, each["array"][0]) == "null"
-        assert format_column_value(ColumnTypeCategory.TEXT, each["x"]) == "[1.10]"
+JSON = {"type": "string", "name": "io.debezium.data.Json"}
+PLAIN = ['{"a": [1.10, null, "[]", 1e23]}', " []", "[123456789012345678901234]"]
+SPECIAL = ["null", '"[1]"', "5", "[0.12345678901234567890123]", "[1e400]", '{"a": 1, "a": 2}']
+
+
+@pytest.mark.parametrize("text", PLAIN + SPECIAL)
+def test_a_document_reaches_postgresql_unchanged_or_not_at_all(text):
+    def parse(text):
+        return json.loads(text, parse_float=Decimal, object_pairs_hook=tuple)
+
+    row = {"x": read_column(JSON, text)}
+    topic = onceflow.App("crm").topic("rows", value_serializer="json")
+    arrived = [row, *UncheckedRows.pack(row, RowValidator("t", row, (), ())).unpack(row)]
+    for way in (
+        lambda: json.loads(topic.codecs.encode_value(row)),
+        lambda: decode_typed_value(encode_typed_value(row)[0]),
+        lambda: EncodedCallbackRow.from_row(row).decode(),
+    ):
+        if text in PLAIN:
+            arrived.append(way())
+        else:
+            with pytest.raises(Exception, match="json_as_text=True"):
+                way()
+    for each in arrived:
+        assert parse(format_column_value(ColumnTypeCategory.JSON, each["x"])) == parse(text)
+
+
+def test_damaged_events_raise_only_change_event_errors():
+    rng, rejected = random.Random(1), 0
+    junk = [None, True, -1, 2**63, 1e300, "", "[", "array", "struct", "bytes", [], [[]], {}]
+    records = [each for each in load_recording() if each["value"]]
+    for _ in range(500):
+        message = SimpleNamespace(**encode_record(rng.choice(records), "json"))
+        sent = json.loads(message.value)
+        inner = rng.choice(
+            [sent, sent["schema"]["fields"][1]["fields"], sent["payload"]["after"] or sent]
+        )
+        while True:
+            outer, at = (
+                inner,
+                rng.choice([*inner] if isinstance(inner, dict) else range(len(inner))),
+            )
+            if not (inner := outer[at]) or not isinstance(inner, dict | list) or rng.random() < 0.2:
+                break
+        outer[at] = rng.choice(junk)
+        message.value = json.dumps(sent).encode()
+        try:
+            read_change(SimpleNamespace(message=message, headers=message.headers)).to_upsert()
+        except ChangeEventError:
+            rejected += 1
+    assert 100 < rejected < 400

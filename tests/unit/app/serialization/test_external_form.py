@@ -298,7 +298,7 @@ def test_an_object_has_the_same_json_in_topics_and_in_sinks(value, form):
         app.topic("untyped").codecs.encode_value(row),
         app.topic("typed", value_type=dict[str, list[type(value)]]).codecs.encode_value(row),
         format_column_value(ColumnTypeCategory.JSON, row),
-        f'{{"inside":[{sqlite._to_sqlite_value(value)}]}}',
+        f'{{"inside":[{sqlite.to_sqlite_value(value)}]}}',
         '{{"inside":[{}]}}'.format(row_encoding._format_json(None, value).strip("'")),
         *part.pieces,
     ]
