@@ -6,12 +6,18 @@ import importlib
 import json
 import sys
 import time
+from types import ModuleType
 
+import pyarrow as pa
 import pytest
+from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from onceflow import App
 from onceflow.cli import main
+from onceflow.engine.clients.topic_creation import outbox_topic_name
 from onceflow.kafka.cluster_inspection import PROBE_PREFIX
+from onceflow.sinks import Iceberg
 
 pytestmark = pytest.mark.kafka
 
@@ -96,3 +102,32 @@ def test_host_checks_are_reported_even_if_kafka_is_unreachable(capsys, unused_tc
     assert (code, document["outcome"], document["cluster_id"]) == (3, "unreachable", None)
     assert "no response within 1 s" in findings["kafka", "failure"][0]["message"]
     assert any(name == "disk" for name, _ in findings)
+
+
+def test_a_missing_iceberg_table_fails_once_its_outbox_was_used(
+    kafka, unique, capsys, monkeypatch, tmp_path
+):
+    app_id = unique("lake")
+    catalog = {"uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": tmp_path.as_uri()}
+
+    def check_sink(name):
+        module = ModuleType("lake_app")
+        module.app = app = App(app_id, broker=f"onceflow://{kafka.bootstrap}", datadir=tmp_path)
+        sink = Iceberg("a.b", catalog=catalog, create_table=pa.schema({"n": "int64"}), name=name)
+
+        @app.agent(app.topic(f"{app_id}-in"), sink=[sink])
+        async def copy(stream):
+            async for row in stream:
+                yield row
+
+        monkeypatch.setitem(sys.modules, "lake_app", module)
+        code, document, _ = check(capsys, "lake_app:app", "--sinks", "--no-probe")
+        return code, "has run before" in str(document)
+
+    config, outbox = {"bootstrap.servers": kafka.bootstrap}, outbox_topic_name(app_id, "used")
+    admin, producer = AdminClient(config), Producer(config)
+    admin.create_topics([NewTopic(outbox, 1)])[outbox].result()
+    producer.produce(outbox, b"row")
+    producer.flush()
+    assert check_sink("used") == (1, True)
+    assert check_sink("renamed") == (0, False)

@@ -161,7 +161,7 @@ def test_stopping_leaves_the_record_first_for_the_next_start(program):
     send(running, [*VALUES[:3], "poison", *VALUES[3:]])
     worker = running.start("w", POISON_JSON="poison", ONCEFLOW_ON_ERROR="stop")
     assert worker.wait() != 0
-    assert "processed first after a restart" in worker.tail()
+    assert "a restart processes this record again" in worker.tail()
     running.start("w")
     assert outputs(running, len(VALUES) + 1) == expected([*VALUES[:3], "poison", *VALUES[3:]])
 
@@ -195,7 +195,7 @@ def test_a_record_that_crashes_its_process_gets_the_failure_action_without_an_ex
         ends.append(worker.wait())
     assert len(ends) == 4, running.tails()
     assert "crashed the worker on" in worker.tail()
-    assert "processed first after a restart" in worker.tail()
+    assert "a restart processes this record again" in worker.tail()
     # The stop has reset the count, so that a fixed agent would get the record.
     environ["ONCEFLOW_ON_RETRIES_EXHAUSTED"] = "dead_letter"
     assert [running.start("w", **environ).wait() for _ in range(3)] == ends[:3]

@@ -118,7 +118,7 @@ def test_worker_that_started_during_an_outage_outlives_a_missing_topic(copier):
 def test_lost_progress_stops_workers_until_delivery_is_resumed(copier, admin):
     copier.deliver("one", 1)
     copier.delete(f"onceflow-progress-{copier.far}")
-    copier.assert_stops("two", "no progress row")
+    copier.assert_stops("two", "the target has no progress for its topic")
     copier.operate("outbox", "resume", "APP", "--to", "latest", "--execute")
     copier.deliver("three", 2)
 
@@ -156,3 +156,16 @@ def test_new_version_continues_at_the_cutover(copier, tmp_path):
     copier.feed({"value": 3})
     copier.wait_for(new, copier.far, 3)
     assert committed_values(copier.bootstrap, copier.far) == [b"1", b"2", b"3"]
+
+
+def test_check_fails_for_a_recreated_topic_until_delivery_is_resumed(copier):
+    check = "check", "APP", "--sinks", "--no-probe", "--timeout", "600", "-o", "json"
+    copier.deliver("one", 1)
+    copier.delete(copier.far)
+    copier.topic(copier.far)
+    code, out, _ = copier.run(*check)
+    assert (code, "sinks-kafka#deleted-topics" in str(out)) == (1, True)
+    copier.assert_stops("two", "the target has no progress for its topic")
+    copier.operate("outbox", "resume", "APP", "--to", "earliest", "--execute")
+    copier.operate(*check)
+    copier.deliver("three", 2)

@@ -45,7 +45,8 @@ _OPERATIONS: Final[Mapping[str, Operation]] = {
 }
 _OLD_KEY_HEADER: Final = "__debezium.oldkey"
 _SEND_WHOLE_ROWS: Final = (
-    "Run ALTER TABLE ... REPLICA IDENTITY FULL in the source database. Then skip this record, and "
+    "Run ALTER TABLE ... REPLICA IDENTITY FULL in the source database. Then make the agent skip "
+    "this record by its partition and offset ('onceflow docs error-handling#skip-one-record'), and "
     "update its row or take a snapshot, so that Debezium sends the whole row."
 )
 _TRUNCATED: Final = (

@@ -857,10 +857,15 @@ def _compute_backoff_s(options: FailureOptions, tried: int) -> float:
     return min(options.backoff_s * 2 ** min(tried - 1, 32), options.backoff_s_max)
 
 
+STOP_ADVICE = (
+    "The transaction was not committed, so a restart processes this record again, and possibly "
+    "earlier ones. A reset past this offset would lose those. Fix the agent, make it skip this "
+    "record, or choose another on_error. See 'onceflow docs error-handling#skip-one-record'."
+)
+
+
 def _format_stop_message(failure: RecordFailure) -> str:
     return (
         f"{failure.agent} failed on {failure.partition.topic}[{failure.partition.number}] offset "
-        f"{failure.offset}: {failure.error}. Nothing was committed for this record, and it is "
-        "processed first after a restart. Fix the agent or the record, or choose another on_error. "
-        "See 'onceflow docs error-handling'."
+        f"{failure.offset}: {failure.error.removesuffix('.')}. {STOP_ADVICE}"
     )

@@ -183,7 +183,7 @@ _REACTION = _map_error_codes_to_classes(
 _MEANING: dict[type[OnceflowError], str] = {
     SerializationError: (
         "Kafka rejects this record and would reject it on every retry, so its transaction cannot "
-        "commit. Make the record smaller, or give it a timestamp that the topic accepts"
+        "commit. Make the record smaller, or raise the size limit"
     ),
     CorruptedInTransit: (
         "the records were corrupted on their way. If this persists, check the network and the "
@@ -225,6 +225,14 @@ _MEANING: dict[type[OnceflowError], str] = {
 
 
 _MEANING_OF_CODE: dict[int, str] = {
+    _K.INVALID_TIMESTAMP: (
+        "the record's timestamp is too far from the broker's clock. Correct it, or raise the "
+        "topic's message.timestamp.after.max.ms or message.timestamp.before.max.ms"
+    ),
+    _K.INVALID_RECORD: (
+        "the topic does not accept this record, or another one in its batch. Check the timestamp, "
+        "and give the record a key if the topic is compacted"
+    ),
     _K._UNSUPPORTED_FEATURE: (
         "the brokers lack a feature that this operation needs. 'onceflow check' lists the missing "
         "features; see 'onceflow docs reference/kafka'"

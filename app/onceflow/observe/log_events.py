@@ -775,10 +775,11 @@ class LogEvent(StrEnum):
     SINK_TIME_SUSPICIOUS = "sink_time_suspicious"
     """warning: A sink has accepted a value for ``column`` that it may not store as intended. Either
     an integer for Parquet looks like a Unix time in another unit than the column's, or a text for
-    PostgreSQL's ``time`` has a date, which is dropped. It is logged once per column.
+    PostgreSQL's ``time`` has a date, which is dropped, or a date for PostgreSQL has a two-digit
+    year, which the server expects first. It is logged once per column.
 
     Action: For Parquet, set the sink's ``time_unit``. For PostgreSQL, yield only the time of day,
-    or use a timestamp column.
+    or use a timestamp column; for a two-digit year, set ``time_format``.
     """
 
     PRIVATE_FIELDS_OMITTED = "private_fields_omitted"

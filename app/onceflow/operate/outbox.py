@@ -24,6 +24,7 @@ from onceflow.engine.clients.topic_creation import outbox_topic_name
 from onceflow.engine.delivery.outbox_checkpoints import (
     encode_dead_letter_cutoff,
 )
+from onceflow.engine.delivery.outbox_progress_check import KAFKA_PROGRESS_MISSING
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA
@@ -36,6 +37,7 @@ from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, Outgoing
 from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
 from onceflow.operate.reset.execute import find_store_directories
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.kafka.sink import Kafka
 from onceflow.sinks.merging import MergingSink
 from onceflow.sinks.outbox import OutboxRun, OutboxSink
 
@@ -71,7 +73,10 @@ class OutboxStatus:
         if row is None and at is not None and not at.has_row:
             row = Progress(at.topic_id, at.offset)
         if row is None:
-            return 0 if at is None and not bounds.high else "the database has no progress row"
+            if at is None and not bounds.high:
+                return 0
+            is_kafka = isinstance(self.sink, Kafka)
+            return KAFKA_PROGRESS_MISSING if is_kafka else "the database has no progress row"
         return find_progress_mismatch(row, bounds) or row.offset
 
 

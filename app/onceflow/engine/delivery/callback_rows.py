@@ -244,7 +244,8 @@ class CallbackRowWriter(EpochListener):
             failures.context.fail(
                 ProcessingError(
                     f"A sink rejected a row that {table.callback} of table {table.name} yielded: "
-                    f"{reason}. The current transaction was not committed, and the callback is "
+                    f"{reason.removesuffix('.')}. "
+                    "The current transaction was not committed, and the callback is "
                     "called again when the worker restarts. Fix the callback or the sink, or "
                     "choose another on_error. See 'onceflow docs sinks'."
                 )

@@ -25,6 +25,7 @@ from onceflow.ids import Partition, is_same_topic
 from onceflow.limits import ADMIN_S_MAX, OUTBOX_POLL_S, PREPARE_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.sinks.kafka.sink import Kafka
 
 if TYPE_CHECKING:
     from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
@@ -36,6 +37,18 @@ log = EventLogger(__name__)
 RECOVERY_ADVICE: Final = (
     "Run 'onceflow outbox status MODULE:APP', and follow 'onceflow docs disaster-recovery'."
 )
+
+KAFKA_PROGRESS_MISSING: Final = (
+    "the target has no progress for its topic: that topic or the progress topic was deleted and "
+    "recreated"
+)
+
+
+def get_recovery_advice(problem: str) -> str:
+    """Return what to do about a problem with an outbox's progress."""
+    if problem.endswith(KAFKA_PROGRESS_MISSING):
+        return "Stop the workers, and follow 'onceflow docs sinks-kafka#deleted-topics'."
+    return RECOVERY_ADVICE
 
 
 class OutboxProgressChecker:
@@ -90,7 +103,7 @@ class OutboxProgressChecker:
             f"{outbox.sink.where}: {problem}. No more rows will be written, because they could be "
             "duplicated or skipped. "
             + (f"This worker had delivered up to these offsets: {known}. " if known else "")
-            + RECOVERY_ADVICE
+            + get_recovery_advice(problem)
         )
 
     async def _fetch_bounds(self, name: str) -> dict[int, OutboxPartitionBounds]:
@@ -164,12 +177,13 @@ class OutboxProgressChecker:
             return f"the rows were produced for a different target, with the identity {at.identity}"
         if at is not None and not at.has_row and number not in self._seen_rows:
             return find_progress_mismatch(Progress(at.topic_id, at.offset), bounds)
-        return find_progress_mismatch(None, bounds) or (
+        problem = find_progress_mismatch(None, bounds) or (
             "the database has no progress row, but it may have rows from this topic: the progress "
             "row was deleted or lost, or the topic is a copy from another Kafka cluster"
             if bounds.high and await self._can_restart_duplicate(number, found)
             else None
         )
+        return KAFKA_PROGRESS_MISSING if problem and isinstance(outbox.sink, Kafka) else problem
 
     def _find_lost_progress(self, row: Progress | None, at: OutboxCheckpoint | None) -> str | None:
         if self._outbox.sink.loses_rows_with_progress or row is None or at is None:

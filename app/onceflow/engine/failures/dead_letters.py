@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.error_policy import STOP_ADVICE
 from onceflow.engine.clients.topic_creation import PENDING_AGENT_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
@@ -442,9 +443,7 @@ class DeadLetterWriter(EpochListener):
         if action is OnRetriesExhausted.STOP:
             message = (
                 f"{agent or 'an agent'} failed or crashed the worker on every attempt to process "
-                f"{partition.topic}[{partition.number}] offset {offset}. The record was not "
-                "committed and will be processed first after a restart. Fix the agent or the "
-                "record, or choose another on_error. See 'onceflow docs error-handling'."
+                f"{partition.topic}[{partition.number}] offset {offset}. {STOP_ADVICE}"
             )
             self.inbox.post(ev.RecordFailed(self.sender.gate.attempt_id, 0.0, message))
             return

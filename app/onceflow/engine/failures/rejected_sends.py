@@ -120,7 +120,7 @@ class RejectedSendTracker:
             raise ConfigError(
                 f"The dead-letter topic {topic} rejects every record, even one that holds only the "
                 f"location {partition.topic}[{partition.number}] offset {offset}. That input "
-                "record was not committed and will be processed first after a restart. Configure "
+                "record was not committed and will be processed again after a restart. Configure "
                 "the topic to accept records without a key (cleanup.policy=delete) and records of "
                 "a few kilobytes (max.message.bytes)."
             )

@@ -26,6 +26,7 @@ from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import (
     SinkNode,
     TopicRole,
@@ -56,6 +57,7 @@ from onceflow.operate.check.compatibility import check_compatibility
 from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.memory_budget import check_memory_budget
+from onceflow.operate.check.outbox_history import check_outbox_history
 from onceflow.operate.check.partition_growth import check_partition_growth
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
@@ -68,6 +70,7 @@ from onceflow.settings import Settings, host_port
 from onceflow.sinks import Files, Iceberg
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.missing_target import MissingTargetError
+from onceflow.sinks.outbox import OutboxSink
 from onceflow.state.open_file_budget import min_open_file_limit, raise_open_file_limit
 
 _RECENT_MS = 3_600_000
@@ -220,8 +223,13 @@ async def check_coordinator_health(settings: Settings, timeout_s: float) -> Find
     return report.ok("a majority of the nodes is available")
 
 
-async def _check_sink_opens(sink: Any, label: str, scope: Scope, timeout_s: float) -> Finding:
-    """Check that a sink can be opened. Opening a sink creates its missing database tables."""
+async def _check_sink_opens(
+    sink: Any, label: str, scope: Scope, timeout_s: float, runtime: EngineRuntime | None = None
+) -> Finding:
+    """Check that a sink can be opened. Opening a sink creates its missing database tables.
+
+    With ``runtime``, also compare the target of an outbox sink with its earlier deliveries.
+    """
     report = CheckFindingFactory("sinks", sink.name)
     if isinstance(sink, Files):
         return report.skipped(
@@ -234,18 +242,30 @@ async def _check_sink_opens(sink: Any, label: str, scope: Scope, timeout_s: floa
         return report.failure(
             f"no response within {timeout_s:g} s", "Check that the sink's database is running."
         )
-    except MissingTargetError:
-        return report.warning(
-            f"{label}: the table does not exist, so write access was not checked",
-            "Start a worker, which creates it if the sink is new. Otherwise restore the table.",
-        )
+    except MissingTargetError as missing:
+        found = await check_outbox_history(runtime, sink, has_target=False) if runtime else None
+        return found or await asyncio.to_thread(_check_table_creation, missing, label, report)
     except OnceflowError as error:
         return report.from_error(error)
     finding = report.ok(f"{label}: opened and closed successfully")
     if isinstance(sink, Iceberg):
         finding = await asyncio.to_thread(check_iceberg_table, sink, label)
     await asyncio.to_thread(sink.close)
-    return finding
+    found = await check_outbox_history(runtime, sink, has_target=True) if runtime else None
+    return found or finding
+
+
+def _check_table_creation(
+    missing: MissingTargetError, label: str, report: CheckFindingFactory
+) -> Finding:
+    try:
+        missing.check()
+    except OnceflowError as error:
+        return report.from_error(error)
+    return report.warning(
+        f"{label}: the table does not exist, so write access was not checked",
+        "Start a worker, which creates it.",
+    )
 
 
 def check_iceberg_table(sink: Iceberg, label: str) -> Finding:
@@ -526,7 +546,10 @@ class _PreflightCheckRunner:
             scope = Scope.of(cluster_id, self.topology.app)
             label = {sink.name: sink.called for sink in sinks}
             for sink in self._list_sinks():
-                opened = await _check_sink_opens(sink, label[sink.name], scope, self.timeout_s)
+                runtime = self.target.runtime if isinstance(sink, OutboxSink) else None
+                opened = await _check_sink_opens(
+                    sink, label[sink.name], scope, self.timeout_s, runtime
+                )
                 self.findings.append(opened)
 
     def _list_sinks(self) -> Collection[Any]:

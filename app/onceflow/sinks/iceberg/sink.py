@@ -52,7 +52,6 @@ if TYPE_CHECKING:
 
     from onceflow.sinks.iceberg.catalog import LoadedTable
     from onceflow.sinks.iceberg.new_columns import ColumnAdder
-    from onceflow.sinks.iceberg.table_creation import TableDefinition
     from onceflow.sinks.iceberg.unknown_fields import FieldFilter
 
 log = EventLogger(__name__)
@@ -181,8 +180,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
             self.close()
             is_missing = table_creation.is_missing_table(failure.original)
             if is_missing and self._options.create_table is not None:
-                wanted = table_creation.TableDefinition(self.label, self._options)
-                raise MissingTargetError(self.where, partial(self._create_table, wanted)) from None
+                raise self._offer_table() from None
             kind = ConfigError if catalog.is_misconfiguration(failure.original) else Unreachable
             raise kind(
                 f"Cannot {step} {self.where}: {failure}. No records were processed. Check the "
@@ -269,12 +267,24 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
     def _create_connection(self) -> CatalogConnection:
         return CatalogConnection(self._connect, self._redact, self.name, self._timeout_s)
 
-    def _create_table(self, definition: TableDefinition) -> None:
+    def _offer_table(self) -> MissingTargetError:
+        from onceflow.sinks.iceberg import data_files, table_creation  # noqa: PLC0415
+
+        wanted = table_creation.TableDefinition(self.label, self._options)
+        if self._options.unknown_fields != "add":
+            fitter = data_files.create_fitter(wanted.schema)
+            self._times.check_columns(fitter.list_time_fields(), self.where)
+        create = partial(self._run_creation_step, wanted.create)
+        return MissingTargetError(
+            self.where, create, partial(self._run_creation_step, wanted.check_location)
+        )
+
+    def _run_creation_step(self, step: Callable[[Catalog], None]) -> None:
         from onceflow.sinks.iceberg.catalog import is_misconfiguration  # noqa: PLC0415
 
         try:
             with closing(self._create_connection()) as connection:
-                connection.call_catalog(definition.create, SINK_OPEN_S_MAX)
+                connection.call_catalog(step, SINK_OPEN_S_MAX)
         except CallFailedError as failure:
             kind = ConfigError if is_misconfiguration(failure.original) else Unreachable
             raise kind(

@@ -45,9 +45,9 @@ class TableDefinition:
         }
         advice = "Pass create_table a model class with supported types, or a pyarrow.Schema."
         try:
-            self._schema = _build_schema(options.create_table)
+            self.schema = _build_schema(options.create_table)
             advice = "Write partition_by like ['country', 'day(at)', 'bucket(16, id)']."
-            self._spec = _build_partition_spec(self._schema, options.partition_by)
+            self._spec = _build_partition_spec(self.schema, options.partition_by)
             advice = "Remove format-version from table_properties."
             _check_format(self._properties)
         except (ValueError, TypeError, NameError) as error:
@@ -55,6 +55,19 @@ class TableDefinition:
                 f"Cannot create the Iceberg table {name}: {error}. No records were processed. "
                 f"{advice}"
             ) from None
+
+    def check_location(self, catalog: Catalog) -> None:
+        """Raise `ValueError` if a SQL catalog has no place for the table. A server may pick one."""
+        if type(catalog).__module__ != "pyiceberg.catalog.sql" or catalog.properties.get(
+            "warehouse"
+        ):
+            return
+        with suppress(NoSuchNamespaceError):
+            if catalog.load_namespace_properties(Catalog.namespace_from(self._name)).get(
+                "location"
+            ):
+                return
+        raise ValueError("the catalog has no property 'warehouse', and the namespace no 'location'")
 
     def create(self, catalog: Catalog) -> None:
         """Create the table and its namespace, unless another worker does so first."""
@@ -73,7 +86,7 @@ class TableDefinition:
 
     def _send(self, catalog: Any) -> None:
         catalog.create_table(
-            self._name, self._schema, partition_spec=self._spec, properties={**self._properties}
+            self._name, self.schema, partition_spec=self._spec, properties={**self._properties}
         )
 
 

@@ -91,8 +91,8 @@ def _serialize(data: object, encode: Callable[[Any], object], part: str) -> byte
     encoded = encode(data)
     if not isinstance(encoded, bytes):
         raise SerializationError(
-            f"a {part} of type {type(data).__name__} needs the sink's {part}_type or "
-            f"{part}_serializer"
+            f"a {part} of type {type(data).__name__} does not fit the sink's {part}_type and "
+            f"{part}_serializer; convert the {part}, or set {part}_serializer='json'"
         )
     return encoded
 
@@ -117,7 +117,12 @@ def _to_milliseconds(timestamp: object) -> int:
         raise SerializationError(
             f"timestamp={timestamp!r} is neither seconds since 1970 nor a datetime with a time zone"
         )
-    return round(timestamp * 1000)
+    if not (milliseconds := round(timestamp * 1000)):
+        raise SerializationError(
+            "the Kafka client cannot write the timestamp 0; use 0.001, or None for the time of "
+            "the delivery"
+        )
+    return milliseconds
 
 
 def decode_message(message: bytes) -> SerializedRecord:

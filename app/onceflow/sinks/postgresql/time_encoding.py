@@ -43,6 +43,10 @@ PLAIN_TEXT: Final = {
 
 _SUFFIXES: Final = {TimeKind.LOCAL: " UTC", TimeKind.DATE: " 00:00", TimeKind.TIME: " UTC"}
 _DATED: Final = re.compile(r"\s*\d+[-/.]\d+[-/.]\d+[\sT]", re.ASCII | re.IGNORECASE)
+_SHORT_YEAR: Final = re.compile(
+    r"\D*(?:\d{6}|(?:\d\d?[-/. ]+(?:\d\d?|[a-z]+)|[a-z]{3}[-/. ]+\d\d?)[-/., ]+\d\d?)(?![\d:])",
+    re.ASCII | re.IGNORECASE,
+)
 _DATE_DIGITS: Final = re.compile(r"\d{6,8}|\d{4}\.\d{3}")
 """The numbers that the server reads as dates. It would find the year 171982 in a Unix time."""
 _TIME_DIGITS: Final = re.compile(r"(\d{4}|\d{6})(\.\d*)?")
@@ -52,7 +56,8 @@ _WORDS_WITHOUT_SUFFIX: Final = _WORDS_WITHOUT_ZONE | {"now", "allballs"}
 
 def create_time_formatter(reader: TimeReader) -> Callable[[Any], str]:
     """Return a function that formats a value of any type, or raises `SerializationError`."""
-    warn_once = cache(partial(_warn_of_dropped_date, reader.path))
+    warn = _warn_of_dropped_date if reader.kind is TimeKind.TIME else _warn_of_short_year
+    warn_once = cache(partial(warn, reader.path))
     read = partial(_read_and_format, replace(reader, assumes_utc=True), warn_once)
     if reader.zone or reader.pattern:
         return read
@@ -77,6 +82,17 @@ def _warn_of_dropped_date(column: str) -> None:
     )
 
 
+def _warn_of_short_year(column: str) -> None:
+    log.warning(
+        LogEvent.SINK_TIME_SUSPICIOUS,
+        column=column,
+        meaning="a date has a two-digit year, and PostgreSQL takes the first number for the year: "
+        "01/02/26 is stored as 2001-02-26",
+        action="set the sink's time_format= for this column, such as '%d/%m/%y', '%m/%d/%y' or "
+        "'%y/%m/%d'",
+    )
+
+
 def _read_and_format(reader: TimeReader, warn: Callable[[], None], value: Any) -> str:
     value = to_builtin_scalar(value)
     try:
@@ -85,7 +101,9 @@ def _read_and_format(reader: TimeReader, warn: Callable[[], None], value: Any) -
         if isinstance(value, str) and _is_left_to_server(reader, value.strip().lower(), error):
             if reader.kind is TimeKind.TIME:
                 format_zoned_time_string(value)
-            if isinstance(error, DateLostError):
+            if isinstance(error, DateLostError) or (
+                reader.kind is not TimeKind.TIME and _SHORT_YEAR.match(value)
+            ):
                 warn()
             is_word = value.strip().lower() in _WORDS_WITHOUT_SUFFIX
             return value if is_word else value + _SUFFIXES.get(reader.kind, "")

@@ -8,12 +8,14 @@ from uuid import UUID
 
 import faust
 import pytest
+from confluent_kafka import KafkaError
 
 import onceflow
 from onceflow.decisions.compatibility import Compatibility
 from onceflow.engine.serde.kafka_sink_codecs import install_sink_codecs
 from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow, split_yielded_rows
 from onceflow.errors import ConfigError, SerializationError
+from onceflow.kafka.errors import classify_error
 from onceflow.sinks import Delete, Kafka, KafkaRecord
 from onceflow.sinks.kafka.messages import decode_message
 
@@ -74,6 +76,8 @@ async def test_callbacks_write_the_same_bytes_as_agents(key):
         (KafkaRecord(1, key=object()), "key"),
         (KafkaRecord(1, timestamp=1.7e12), "seconds"),
         (KafkaRecord(1, timestamp=datetime.fromisoformat("2025-01-01")), "time zone"),
+        (KafkaRecord(1, timestamp=0), "use 0.001"),
+        (KafkaRecord(1, timestamp=0.0004), "use 0.001"),
         (KafkaRecord(1, partition=-1), "partition"),
         (KafkaRecord(1, headers={"a": 1}), "header 'a'"),
         (KafkaRecord(bytes(1_000_000)), "message.max.bytes"),
@@ -101,3 +105,16 @@ def test_invalid_argument_is_rejected_without_its_secrets(options):
     with pytest.raises(ConfigError) as caught:
         Kafka(**{"broker": "127.0.0.1:1", "topic": "out"} | options)
     assert "hunter22" not in str(caught.value)
+
+
+async def test_a_key_of_another_type_is_written_as_the_error_advises():
+    record = KafkaRecord(1, key=5, timestamp=0.001)
+    with pytest.raises(SerializationError, match=r"int does not fit.*key_serializer='json'"):
+        encode(await create_sink(key_type=str), record)
+    assert encode(await create_sink(key_type=str, key_serializer="json"), record) == [(b"5", b"1")]
+
+
+def test_a_rejected_timestamp_is_not_blamed_on_the_size():
+    message = str(classify_error(KafkaError(KafkaError.INVALID_TIMESTAMP)))
+    assert "message.timestamp.after.max.ms" in message
+    assert "smaller" not in message

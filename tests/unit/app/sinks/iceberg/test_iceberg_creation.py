@@ -145,3 +145,16 @@ def test_invalid_arguments_are_named(lake):
     ]:
         with pytest.raises(ConfigError, match=reason):
             lake.open(**{"create_table": Order} | options)
+
+
+def test_a_check_finds_what_would_stop_the_first_worker(lake):
+    def check(catalog, **options):
+        sink = Iceberg("new.orders", catalog=catalog, create_table=Order, **options)
+        return repr(asyncio.run(_check_sink_opens(sink, "orders", Scope.of("cluster", "app"), 600)))
+
+    assert "names 'att'" in check(lake.properties, time_unit={"att": "s"})
+    assert "Start a worker" in check(lake.properties, time_unit={"at": "s"})
+    bare = {key: each for key, each in lake.properties.items() if key != "warehouse"}
+    assert "no property 'warehouse'" in check(bare)
+    lake.catalog.create_namespace("new", {"location": lake.properties["warehouse"]})
+    assert "Start a worker" in check(bare)
