@@ -146,7 +146,7 @@ class ParquetTimes:
             fields = cast("dict[Any, Any]", value)
             return {name: self.read_value(each, f"{path}.{name}") for name, each in fields.items()}
         items, inner = array_to_list(value), f"{path}.element"
-        lists = Collection if self._has_options else list | tuple | set
+        lists = Collection if self._has_options else (list, tuple, set)
         is_list = isinstance(items, lists) and not isinstance(items, str | bytes | bytearray)
         if is_list and any(e.startswith(inner) for e in self._types):
             return [self.read_value(each, inner) for each in cast("list[Any]", items)]
