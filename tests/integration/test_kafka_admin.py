@@ -48,7 +48,9 @@ async def test_a_config_request_is_retried_until_the_broker_knows_the_topic(kafk
     with pytest.raises(Unreachable, match=r"report the topic .* as unknown"):
         # Only the repeating ends soon: the last answer may take as long as it needs.
         await admin.run_request(
-            "configs", lambda client, _: admin._describe_configs(client, [absent], 30.0), 0.0
+            "configs",
+            lambda client, _: admin.describe_configs_blocking(client, [absent], 30.0),
+            0.0,
         )
 
 
