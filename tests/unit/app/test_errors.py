@@ -20,6 +20,7 @@ def test_errors_of_one_record_are_record_errors_and_no_others():
         and kind is not errors.RecordError
     }
     assert blaming == {
+        "ChangeEventError",
         "ColumnDecodeError",
         "DeserializationError",
         "HistoryGone",
