@@ -8,6 +8,8 @@ from urllib.request import urlopen
 
 import pyarrow as pa
 import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import OffsetSpec
 from pyiceberg.catalog import load_catalog
 from pyiceberg.types import StringType
 
@@ -154,6 +156,25 @@ def test_skipping_a_message_discards_valid_rows_only_on_request(shop, is_fixed):
             assert (code, out.count('[{"id":1}]'), "kept" in out) == (0, printed, False), err
     shop.send_rows(last := {"id": 3, "note": "later"})
     assert shop.wait_for_rows(shop.program.start("one"), len(kept) + 2) == [first, *kept, last]
+
+
+@pytest.mark.long
+def test_a_range_of_valid_messages_is_skipped_as_in_0_3_0(shop):
+    shop.send_rows({"id": 0})
+    worker = shop.program.start("one", INTERVAL_S="3600")
+    for count in (1, 2):
+        shop.program.wait_values(f"{shop.app_id}-lake-outbox", count)
+        shop.send_rows([{"id": count}, {"id": -count}])
+    shop.program.wait_values(f"{shop.app_id}-lake-outbox", 3)
+    until(lambda: shop.table.refresh().current_snapshot())
+    worker.kill()
+    group, outbox = shop.app_id, TopicPartition(f"{shop.app_id}-lake-outbox", 0)
+    until(lambda: not shop.admin.describe_consumer_groups([group])[group].result().members)
+    end = shop.admin.list_offsets({outbox: OffsetSpec.latest()})[outbox].result().offset
+    code, _, err = shop.run("outbox", "resume", "APP", f"--offset=0={end}", "--execute")
+    assert code == 0, err
+    shop.send_rows(last := {"id": 3})
+    assert shop.wait_for_rows(shop.program.start("one"), 1) == [last]
 
 
 def test_check_verifies_the_catalog_the_table_and_write_access(shop, tmp_path):

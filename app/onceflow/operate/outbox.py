@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
@@ -180,7 +181,8 @@ def split_skipped_messages(
 ) -> tuple[list[OutboxRun], list[str]]:
     """Return the valid and the rejected rows of the merged messages that new offsets would skip.
 
-    Whoever skips a message to discard one record does not mean the records merged with it.
+    Whoever skips a message to discard one record does not mean the records merged with it. But
+    whoever skips several messages, of which one is valid, means all their rows.
     """
     sink, runs, discarded = status.sink, list[OutboxRun](), list[str]()
     if not (offsets and isinstance(sink, MergingSink)):
@@ -188,26 +190,37 @@ def split_skipped_messages(
     with closing(sink):
         sink.open(status.scope)
         for number, end in offsets.items():
-            start, kept = status.find_next_offset(number), dict[int, bytes]()
+            start = status.find_next_offset(number)
             if isinstance(start, str):
                 continue  # The offset tells which messages the target has.
-            for offset, _, message in read_messages(runtime, status, number, start):
-                if offset >= end:
-                    break
-                if message is None or not sink.may_be_merged(message):
-                    continue
-                kept[offset], rejected = sink.remove_rejected_rows(message)
-                if not rejected:
-                    raise DataAtRisk(
-                        f"The message at offset {offset} of {status.topic}[{number}] is not "
-                        "delivered yet. All its rows fit, and they may belong to many records. "
-                        "Nothing was changed. Start a worker to deliver them, or add "
-                        "--discard-valid to skip them."
-                    )
-                discarded += rejected
+            messages = read_messages(runtime, status, number, start)
+            kept, rejected = _split_messages(sink, messages, end, f"{status.topic}[{number}]")
             if kept:
                 runs.append(_build_run(status, number, end, kept))
+                discarded += rejected
     return runs, discarded
+
+
+def _split_messages(
+    sink: MergingSink, messages: Iterator[tuple[int, object, bytes | None]], end: int, where: str
+) -> tuple[dict[int, bytes], list[str]]:
+    kept, discarded = dict[int, bytes](), list[str]()
+    skipped = takewhile(lambda each: each[0] < end, messages)
+    for index, (offset, _, message) in enumerate(skipped):
+        if message is None or not sink.may_be_merged(message):
+            continue
+        kept[offset], rejected = sink.remove_rejected_rows(message)
+        if rejected:
+            discarded += rejected
+        elif index or next(skipped, None):
+            return {}, []
+        else:
+            raise DataAtRisk(
+                f"The message at offset {offset} of {where} is not delivered yet. All its rows "
+                "fit, and they may belong to many records. Nothing was changed. Start a worker to "
+                "deliver them, or add --discard-valid to skip them."
+            )
+    return kept, discarded
 
 
 def _build_run(
