@@ -1,5 +1,6 @@
 """``group_by`` forwards records in bulk, also while a commit waits for it."""
 
+import asyncio
 from operator import attrgetter, itemgetter
 
 import faust
@@ -9,6 +10,7 @@ import pytest
 import onceflow
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter.repartition import Repartitioner
+from onceflow.engine.adapter.stream import Stream
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
@@ -41,7 +43,13 @@ def declare():
 
 async def test_a_reader_that_catches_up_for_a_commit_forwards_in_bulk(tmp_path, monkeypatch):
     (app, items, seen), calls, rekey = declare(), [], Repartitioner.rekey_records
-    runtime = get_runtime(app)
+    runtime, forward = get_runtime(app), Stream._repartition_in_bulk
+
+    async def fall_behind_once(*arguments):
+        # Either reader of the topic can wake first.
+        while not (calls or runtime.gate.closed):  # noqa: ASYNC110 - the gate has no such event
+            await asyncio.sleep(0)
+        return await forward(*arguments)
 
     def record_call(self, batch, start, stop):
         rekeyed = rekey(self, batch, start, stop)
@@ -57,10 +65,13 @@ async def test_a_reader_that_catches_up_for_a_commit_forwards_in_bulk(tmp_path, 
         await driver.feed(items, Item("p0", 0))
         await driver.settle()
         monkeypatch.setattr(Repartitioner, "rekey_records", record_call)
+        monkeypatch.setattr(Stream, "_repartition_in_bulk", fall_behind_once)
         await driver.feed_many(items, [("k", Item(f"p{n % 7}", n)) for n in range(1, 2_001)])
         await driver.settle()
     assert seen == [(f"p{n % 7}", n) for n in range(2_001)]
-    assert any(is_closed for is_closed, _ in calls)
+    is_closed, first_count = calls[0]
+    assert is_closed
+    assert first_count > 1
     assert sum(count for _, count in calls) == 2_000
 
 
