@@ -45,22 +45,7 @@ STOP_S = 60.0
 EACH = 2
 """Partitions per worker."""
 
-COUNTING = """
-    source = app.topic("kills-in", key_type=bytes, value_serializer="raw")
-    counted = app.topic("kills-out", key_type=bytes, value_serializer="raw")
-    counts = app.Table("counts", key_type=bytes, default=int)
-
-    @app.agent(source)
-    async def count(stream):
-        async for event in stream.events():
-            counts[event.key] += 1
-            value = b"%d %d" % (writer, counts[event.key])
-            await counted.send(key=event.key, value=value, partition=event.message.partition)
-"""
-"""Sends each record on with its count, and the number of the writer."""
-
-PROGRAM = (
-    """
+PROGRAM = """
     import os
     import onceflow
 
@@ -69,10 +54,19 @@ PROGRAM = (
         topic_partitions=int(os.environ["PARTITIONS"]), web_enabled=False,
         consumer_auto_offset_reset="earliest",
     )
-    writer = os.getpid()
+    source = app.topic("kills-in", key_type=bytes, value_serializer="raw")
+    counted = app.topic("kills-out", key_type=bytes, value_serializer="raw")
+    counts = app.Table("counts", key_type=bytes, default=int)
+
+    @app.agent(source)
+    async def count(stream):
+        writer = os.getpid()  # At import, this call would keep the supervisor from forking.
+        async for event in stream.events():
+            counts[event.key] += 1
+            value = b"%d %d" % (writer, counts[event.key])
+            await counted.send(key=event.key, value=value, partition=event.message.partition)
 """
-    + COUNTING
-)
+"""Sends each record on with its count, and the process id of the writer."""
 
 
 class Sender(threading.Thread):
@@ -173,7 +167,10 @@ class Workers:
 
     def pids(self) -> list[int]:
         """Process ids by number of the worker."""
-        told = re.findall(r"worker (\d+) started, process (\d+)", self.log.read_text())
+        log = self.log.read_text()
+        if reason := re.search(r"workers are not forked.*", log):
+            raise SystemExit(f"This benchmark measures forked workers, but {reason[0]}")
+        told = re.findall(r"worker (\d+) started, process (\d+)", log)
         return [int(pid) for _, pid in sorted(dict(told).items())]
 
     def stop(self) -> None:
