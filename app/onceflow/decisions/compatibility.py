@@ -14,6 +14,12 @@ from typing import Final, NamedTuple
 CURRENT_RELEASE: Final = "0.4.0"
 """The release whose behaviour a new application gets."""
 
+ADOPTION_ADVICE: Final = (
+    f'set compatibility="{CURRENT_RELEASE}" (ONCEFLOW_COMPATIBILITY) as described in '
+    "'onceflow docs upgrading'"
+)
+"""The remedy for a problem that a kept behaviour causes."""
+
 
 class KeptBehavior(StrEnum):
     """A behaviour of earlier releases that their applications keep. See `DIFFERENCES`."""
@@ -43,6 +49,10 @@ class KeptBehavior(StrEnum):
     ARRIVAL_ORDER = "arrival_order"
     SIMULATE_ONLY_WARNS = "simulate_only_warns"
     FAUST_APPS_MERGED = "faust_apps_merged"
+    STRICT_MERGES = "strict_merges"
+    POSSIBLE_EDGES_IGNORED = "possible_edges_ignored"
+    SENDERS_NOT_AWAITED = "senders_not_awaited"
+    CALLBACK_ROWS_QUEUED = "callback_rows_queued"
     DELAY_PER_PARTITION = "delay_per_partition"
     TOMBSTONES_DEDUPLICATED = "tombstones_deduplicated"
     READY_DURING_OUTPUT_OUTAGE = "ready_during_output_outage"
@@ -160,6 +170,23 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.SIMULATE_ONLY_WARNS: Difference(
         "0.2.0", "0.2.0", "onceflow simulate fails for a probable mistake only in strict mode"
+    ),
+    KeptBehavior.STRICT_MERGES: Difference(
+        "0.3.0", "0.3.0", "a merge always waits for a record's retries and for an agent's set-up"
+    ),
+    KeptBehavior.POSSIBLE_EDGES_IGNORED: Difference(
+        "0.3.0", "0.3.0", "windows and timers do not wait for code that inspection cannot follow"
+    ),
+    KeptBehavior.SENDERS_NOT_AWAITED: Difference(
+        "0.1.0",
+        "0.3.0",
+        "the topics of send(), through() and joins are not sorted, and lookups do not wait for "
+        "their sources",
+    ),
+    KeptBehavior.CALLBACK_ROWS_QUEUED: Difference(
+        "0.1.0",
+        "0.3.0",
+        "the rows of a callback pass through a topic, unless its sinks have another writer",
     ),
     KeptBehavior.DELAY_PER_PARTITION: Difference(
         "0.1.0", "0.3.0", "the idle timeout of a partition depends only on its own records"

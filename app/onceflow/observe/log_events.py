@@ -301,9 +301,11 @@ class LogEvent(StrEnum):
 
     RETRY_BLOCKS_TABLE = "retry_blocks_table"
     """warning: A record failed in ``agent`` after it had found no entry in ``table``. Because of
-    ``order="time"``, the inputs that write the table wait for its retries, which may all fail.
+    ``order="time"`` or the behaviour of 0.3.0, the inputs that write the table wait for its
+    retries, which may all fail.
 
-    Action: Handle the missing entry in the agent, or remove ``order="time"``.
+    Action: Handle the missing entry in the agent, or remove ``order="time"`` and select a later
+    ``compatibility``.
     """
 
     TTL_TIME_AHEAD = "ttl_time_ahead"

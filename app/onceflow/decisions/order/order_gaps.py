@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from onceflow.decisions.compatibility import ADOPTION_ADVICE
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.order.order_plan import DisorderCause, OrderPlan
 
@@ -42,6 +43,8 @@ class OrderGap(NamedTuple):
     agent: str
     cause: DisorderCause
     origin: str
+    is_sortable: bool
+    """False if the behaviour of an earlier release prevents the sorting of ``origin``."""
 
     @property
     def meaning(self) -> str:
@@ -52,13 +55,19 @@ class OrderGap(NamedTuple):
 
     @property
     def action(self) -> str:
-        return _REMEDIES[self.cause].format_map(self._asdict())
+        remedy = _REMEDIES[self.cause].format_map(self._asdict())
+        if self.cause is DisorderCause.UNSORTED and not self.is_sortable:
+            return f"{remedy}. To have {self.origin} sorted, also {ADOPTION_ADVICE}"
+        return remedy
 
 
 def list_order_gaps(plan: OrderPlan) -> list[OrderGap]:
     """Return at most one gap for each topic."""
     found = {topic: (cause, origin) for topic, cause, origin in _iter_causes(plan)}
-    return [OrderGap(e, plan.find_reader(e), *found[e]) for e in sorted(found)]
+    return [
+        OrderGap(topic, plan.find_reader(topic), cause, origin, plan.may_await_senders(origin))
+        for topic, (cause, origin) in sorted(found.items())
+    ]
 
 
 def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:

@@ -77,6 +77,8 @@ class OrderPlan:
         deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
         unique_topics: The results of ``deduplicate``, which must merge as their sources would.
         is_ordered_by_default: False if only ``order="time"`` causes merges and sorts.
+        awaits_senders: False if only the ``sortable`` topics wait for their sources.
+        has_strict_merges: Whether no merge lets records overtake a retry or a set-up.
     """
 
     flow: Dataflow
@@ -97,6 +99,8 @@ class OrderPlan:
     deduplicated: Mapping[str, str]
     unique_topics: frozenset[str]
     is_ordered_by_default: bool
+    awaits_senders: bool
+    has_strict_merges: bool
 
     @property
     def origins(self) -> Mapping[str, Collection[str]]:
@@ -266,6 +270,10 @@ class OrderPlan:
         sent = {each.target for each in self.sends if each.processor.startswith(CALLBACK)}
         return sent.union(self.join_steps)
 
+    def may_await_senders(self, topic: str) -> bool:
+        """Return whether the application's release lets a topic wait for its sources."""
+        return self.awaits_senders or topic in self.sortable
+
     @cached_property
     def graph(self) -> WaitGraph:
         """All waits. Where they would form a cycle, those that are added first prevail."""
@@ -275,17 +283,18 @@ class OrderPlan:
                 asked[topic].update(topics)
         sorts = {each: self.origins.get(each, ()) for each in self._sorted_repartitions}
         graph = WaitGraph(sorts, self.peers, self.waits, asked)
+        senders = {e: sources for e, sources in self._senders.items() if self.may_await_senders(e)}
         for table, followed in self.global_tables.items():
             users = map(self._get_topics, self.flow.get_processors(Access.USES, table))
             readers = set[str]().union(*users).difference(followed)
             if not readers:  # Any agent may turn out to read the table, except for its suppliers.
-                graph.add_sources(followed, self._senders)
+                graph.add_sources(followed, senders)
                 readers = {each.topic for name in self.agents for each in self._get_inputs(name)}
                 readers -= graph.find_awaited(followed)
             graph.add_loads(readers, followed)
         tables = self._followed_topics & self.merged_topics
-        graph.add_sources(tables.union(*self.waits.values(), *graph.loads.values()), self._senders)
-        graph.add_sources(self._requested_merges, self._senders)
+        graph.add_sources(tables.union(*self.waits.values(), *graph.loads.values()), senders)
+        graph.add_sources(self._requested_merges, senders)
         return graph
 
     def _find_global_topics(self, readers: Collection[str]) -> set[str]:
@@ -378,6 +387,8 @@ class OrderPlan:
             )
         ordered = [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
         readers = {each.topic for name in ordered for each in self._get_inputs(name)}
+        awaited = find_transitive_closure(set[str]().union(*self.waits.values()), self.origins)
+        sensitive.update(filterfalse(self.may_await_senders, awaited))
         return sensitive.union(
             self._requested_topics, self.merged_topics, self._find_global_topics(readers)
         )

@@ -203,7 +203,7 @@ class Agent(KeyOrderMixin):
         wait: Any = 0,
         ahead: AsyncCallSpec | None = None,
         in_order: str | None = None,
-        call_timeout_s: float = 60,
+        call_timeout_s: float | None = None,
         rate_limit: float | None = None,
         transient: Any = None,
         uses: Any = None,

@@ -35,6 +35,7 @@ from onceflow.engine.adapter.declaration_argument_types import (
 )
 from onceflow.engine.adapter.deduplication import DeduplicateOptions, declare_deduplication
 from onceflow.engine.adapter.faust_settings import check_argument_spelling
+from onceflow.engine.adapter.key_order import CALL_TIMEOUT_S
 from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
 from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.stream import Stream
@@ -141,13 +142,13 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
     agent = cast("Agent", app.agent(rows, name=name, sink=sink_list)(write))
 
 
-def _resolve_call_timeout(call_timeout_s: float | None, call_bound_s: float | None) -> float:
-    """Return the timeout of an async call, in seconds.
+def _resolve_call_timeout(call_timeout_s: float | None, call_bound_s: float | None) -> float | None:
+    """Return the timeout of an async call, in seconds, or None for the default.
 
     The user may pass the timeout as ``call_timeout_s`` or under its older name ``call_bound_s``.
     """
     if call_timeout_s is None:
-        return 60 if call_bound_s is None else call_bound_s
+        return call_bound_s
     if call_bound_s is not None:
         given = {"call_timeout_s": call_timeout_s, "call_bound_s": call_bound_s}
         resolve_aliases(given, Source.ARGUMENT, {"call_timeout_s": "call_bound_s"})
@@ -401,7 +402,7 @@ class App(faust.App):
             rate_limit: The greatest number of calls per second, including retries, that each worker
                 starts for this agent. It needs `ahead` or `in_order="key"`.
             call_timeout_s: The timeout in seconds of one call of `ahead`, or else of one record
-                with `in_order="key"`. None means 60.
+                with `in_order="key"`. None means 60, or there `record_timeout_s` if that is longer.
             call_bound_s: The original name of `call_timeout_s`.
             name: The agent's name. None uses the names of the module and the function.
             sink: A list of sinks, topics, agents or functions that receive the values that the
@@ -427,6 +428,7 @@ class App(faust.App):
         """
         timeout_s = _resolve_call_timeout(call_timeout_s, call_bound_s)
         if ahead is not None:
+            timeout_s = CALL_TIMEOUT_S if timeout_s is None else timeout_s
             ahead = AsyncCallSpec(ahead, at_once, batch, in_order, timeout_s, rate_limit)
             ahead.validate()
         retrying = {"retries_max": retries_max, "retry_backoff_ms": retry_backoff_ms}

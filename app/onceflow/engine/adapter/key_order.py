@@ -45,6 +45,9 @@ from onceflow.engine.topology.code_hints import find_names, find_reachable_objec
 from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt
 from onceflow.observe.log_events import LogEvent
 
+CALL_TIMEOUT_S: Final = 60
+"""The default of ``call_timeout_s``. In key order, a longer ``record_timeout_s`` replaces it."""
+
 _UNSUPPORTED_METHODS: Final = frozenset(
     {"take", "take_events", "take_with_timestamp", "noack", "noack_take", "batches"}
     | {"group_by", "through", "deduplicate"}
@@ -63,11 +66,6 @@ class KeyOrder:
         app, self._agent, self.source = agent.app, agent, agent.channel
         self.is_sequential = False
         name = shorten_agent_name(agent.name)
-        if f"{name}-finished" in app.tables:
-            raise ConfigError(
-                f"Agent {agent.name} needs the table {name}-finished, which already exists. No "
-                "records were processed. Give the agent another name=."
-            )
         self.finished = Table[str, int](
             app,
             name=f"{name}-finished",
@@ -117,7 +115,7 @@ class KeyOrder:
         self._runner = KeyOrderRunner(
             KeyOrderedAgent(agent.name, self.topic, self.finished, sinks),
             agent.concurrency,
-            agent.call_timeout_s,
+            agent.call_timeout_s or max(CALL_TIMEOUT_S, runtime.context.settings.record_bound_s),
             CallPacer(agent.rate_limit),
             partial(DetachedActor, agent),
             runtime.intake,
@@ -276,6 +274,12 @@ def _list_tables(agent: Any) -> list[Any]:
     return [each for each in sources if id(each) in found or each.name in found]
 
 
+def _may_ask(caller: Any, agent: Any) -> bool:
+    return "ask" in find_names(caller.fun) and any(
+        each is agent for each in find_reachable_objects(caller.fun, ())
+    )
+
+
 def _iter_obstacles(agent: Any) -> Iterator[str]:
     source = agent.channel
     if not isinstance(source, Topic) or len(source.topics) != 1 or source.join_tables:
@@ -284,15 +288,27 @@ def _iter_obstacles(agent: Any) -> Iterator[str]:
         yield 'has order="time"'
     if agent.isolated_partitions:
         yield "has isolated_partitions"
-    for other in agent.app.agents.values():  # Its commit would wait for the reply, and vice versa.
-        is_named = any(each is agent for each in other.referenced_objects.objects)
-        if is_named and other.in_order is None and "ask" in find_names(other.fun):
-            yield f"answers ask() for {other.name}"
+    yield from _iter_obstacles_in_app(agent)
     for table in _list_tables(agent):
         if not is_plain_table(table):
             yield f"uses {table.name}, which is not a plain table"
     for method in sorted(_UNSUPPORTED_METHODS.intersection(_iter_stream_methods(agent.fun))):
         yield f"calls {method}()"
+
+
+def _iter_obstacles_in_app(agent: Any) -> Iterator[str]:
+    name = shorten_agent_name(agent.name)
+    if f"{name}-finished" in agent.app.tables:
+        yield f"has a name= for which the table {name}-finished already exists"
+    for other in [each for each in agent.app.agents.values() if each is not agent]:
+        is_keyed = other.in_order == "key" and other.ahead is None
+        if is_keyed and shorten_agent_name(other.name) == name:
+            yield f"has a name= that ends like that of {other.name}"
+        # A commit would wait for the reply, and vice versa.
+        if not (is_keyed and (other.concurrency > 1 or other.rate_limit)) and _may_ask(
+            other, agent
+        ):
+            yield f"answers ask() for {other.name}"
 
 
 def _iter_stream_methods(function: Any) -> Iterator[str]:

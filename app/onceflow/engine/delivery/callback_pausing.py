@@ -6,14 +6,19 @@ looks for such rows whenever it takes over a task.
 
 The inputs that could overtake the callbacks pause with them: those that update a table with a
 callback, and those whose agents write to the same sinks.
+
+An application of those releases keeps using the topic for rows that nothing can overtake, so that
+its inputs need not pause for them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
@@ -43,9 +48,32 @@ class CallbackPauser(EpochListener):
         self._last_offsets: dict[TaskId, dict[Partition, int]] = {}
         """For each task that waits for rows topics, the offsets of their last rows."""
 
+    @cached_property
+    def _topics_with_shared_sinks(self) -> set[str]:
+        """Sinks with the same label may be different objects for one database table."""
+        agents: list[Any] = list(self.context.app.agents.values())
+        targets = [
+            each.sink_ids.union(
+                sink.label.rpartition(".")[2].lower()
+                for sink in (*each.participants, *each.outbox_sinks)
+            )
+            for each in agents
+        ]
+        return {
+            topic
+            for agent, own in zip(agents, targets, strict=True)
+            if any(own & others for others in targets if others is not own)
+            for topic in get_topic_names(agent.channel)
+        }
+
+    def is_queue(self, rows_topic: str) -> bool:
+        """Return whether all rows of a callback pass through its topic, and pause nothing."""
+        is_kept = KeptBehavior.CALLBACK_ROWS_QUEUED in self.context.compatibility.kept
+        return is_kept and rows_topic not in self._topics_with_shared_sinks
+
     def _list_rows_topics(self) -> set[str]:
-        tables = self.state.list_tables()
-        return {each.rows.get_topic_name() for each in tables if each.rows is not None}
+        topics = [e.rows.get_topic_name() for e in self.state.list_tables() if e.rows is not None]
+        return {each for each in topics if not self.is_queue(each)}
 
     def find_dependent_inputs(self, tasks: Iterable[TaskId]) -> frozenset[Partition]:
         """Return the input partitions that pause with the callbacks of ``tasks``."""

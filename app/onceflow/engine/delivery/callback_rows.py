@@ -132,8 +132,10 @@ class CallbackRowWriter(EpochListener):
     ) -> Sequence[EncodedCallbackRow]:
         """Pass the rows of the callback that has run since ``begun_s`` to the sinks.
 
-        Return the rows for which no time is left. The caller sends them to the rows ``topic``.
+        Return the rows that the caller must send to the rows ``topic``, as when no time is left.
         """
+        if self.pauser.is_queue(topic.get_topic_name()):
+            return rows
         event = cast("RecordEvent", current_record())
         admit_send_or_write(self.failures.gate, event, SINK_ROWS, agent.name)
         event.has_effects = True

@@ -15,6 +15,7 @@ import math
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.compatibility import ADOPTION_ADVICE
 from onceflow.decisions.order.table_suppliers import find_suppliers
 from onceflow.engine.execution.missed_lookups import EntryWait, MissedLookup
 from onceflow.environment import env
@@ -73,7 +74,7 @@ class EntryWaitPlanner:
         order = self._graph.order
         strict = order.list_time_ordered_agents(order.merges[failure.partition.topic])
         self._warn(failure, suppliers, strict)
-        if not strict:
+        if not (strict or order.has_strict_merges):
             wait.suppliers, wait.failed_s = suppliers, env.monotonic()
             wait.lead_ms = 2 * wait.lead_ms + max(options.backoff_s * 1000, _LEAD_MS_MIN)
             wait.until_ms = max(wait.until_ms, _find_limit_ms(merged, record, wait))
@@ -113,14 +114,18 @@ class EntryWaitPlanner:
             "partition": failure.partition.number,
             "offset": failure.offset,
         }
+        remedies = [ADOPTION_ADVICE] if self._graph.order.has_strict_merges else []
         if strict_agents:
+            names = ", ".join(strict_agents)
+            remedies.append(f'remove order="time" from {names} if no repartition has to be sorted')
+        if remedies:
             log.warning(
                 LogEvent.RETRY_BLOCKS_TABLE,
                 **where,
-                meaning=f'{cause}, and with order="time", {others} wait for its retries; if one of '
-                "them writes the entry, no retry can succeed",
-                action="keep such records in a table until the entry comes, or, if no repartition "
-                'has to be sorted, remove order="time" from ' + ", ".join(strict_agents),
+                meaning=f"{cause}, and {others} wait for its retries; if one of them writes the "
+                "entry, no retry can succeed",
+                action="keep such records in a table until the entry comes, or "
+                + " and ".join(remedies),
             )
         else:
             log.warning(

@@ -128,7 +128,8 @@ class AgentSetUpWaiter:
                     self._on_merge_held_up(name, is_blocked=is_blocked)
 
     def _on_merge_held_up(self, agent: str, *, is_blocked: bool) -> None:
-        is_strict = self.graph.order.list_time_ordered_agents(self._get_merge(agent))
+        plan = self.graph.order
+        is_strict = plan.has_strict_merges or plan.list_time_ordered_agents(self._get_merge(agent))
         outcome = "wait for it"
         if is_blocked and not is_strict:
             self.intake.merged.continue_without(agent)

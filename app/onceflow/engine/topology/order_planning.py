@@ -56,6 +56,7 @@ class OrderPlanner:
             if each.unmatched_join is not None and each.closes_windows()
             for topic in each.unmatched_join.pairs_topics
         ]
+        kept = self.context.compatibility.kept
         return OrderPlan(
             flow=flow,
             agents={name: each.order for name, each in (agents | deduplicating).items()},
@@ -95,6 +96,8 @@ class OrderPlanner:
             },
             unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
             is_ordered_by_default=self.is_ordered_by_default(),
+            awaits_senders=KeptBehavior.SENDERS_NOT_AWAITED not in kept,
+            has_strict_merges=KeptBehavior.STRICT_MERGES in kept,
         )
 
     def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:

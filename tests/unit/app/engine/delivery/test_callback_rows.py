@@ -83,6 +83,11 @@ async def test_a_rejected_row_is_dead_lettered_alone(tmp_path, path, names, bad,
     assert int(headers["onceflow-offset"]) > NO_OFFSET
 
 
+async def test_an_existing_application_keeps_the_order_of_a_shared_sink(tmp_path, path):
+    await run(build_app([SqliteParticipant(path)], "bc", compatibility="0.3.0"), tmp_path)
+    assert committed_rows(path) == rows_of("abcz")
+
+
 async def test_dead_lettered_rows_have_distinct_offsets(tmp_path, path):
     sink = SqliteParticipant(path, refuse="x", lasting=True)
     letters = await run(build_app([sink], "xxx"), tmp_path)
