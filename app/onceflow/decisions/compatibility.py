@@ -50,7 +50,6 @@ class KeptBehavior(StrEnum):
     SIMULATE_ONLY_WARNS = "simulate_only_warns"
     FAUST_APPS_MERGED = "faust_apps_merged"
     STRICT_MERGES = "strict_merges"
-    POSSIBLE_EDGES_IGNORED = "possible_edges_ignored"
     SENDERS_NOT_AWAITED = "senders_not_awaited"
     CALLBACK_ROWS_QUEUED = "callback_rows_queued"
     DELAY_PER_PARTITION = "delay_per_partition"
@@ -174,9 +173,6 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     KeptBehavior.STRICT_MERGES: Difference(
         "0.3.0", "0.3.0", "a merge always waits for a record's retries and for an agent's set-up"
     ),
-    KeptBehavior.POSSIBLE_EDGES_IGNORED: Difference(
-        "0.3.0", "0.3.0", "windows and timers do not wait for code that inspection cannot follow"
-    ),
     KeptBehavior.SENDERS_NOT_AWAITED: Difference(
         "0.1.0",
         "0.3.0",
@@ -186,7 +182,7 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     KeptBehavior.CALLBACK_ROWS_QUEUED: Difference(
         "0.1.0",
         "0.3.0",
-        "the rows of a callback pass through a topic, unless its sinks have another writer",
+        "the rows of a callback pass through a topic if nothing else can write to its sinks",
     ),
     KeptBehavior.DELAY_PER_PARTITION: Difference(
         "0.1.0", "0.3.0", "the idle timeout of a partition depends only on its own records"

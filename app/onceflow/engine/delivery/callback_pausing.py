@@ -50,8 +50,9 @@ class CallbackPauser(EpochListener):
 
     @cached_property
     def _topics_with_shared_sinks(self) -> set[str]:
-        """Sinks with the same label may be different objects for one database table."""
+        """The inputs of the agents whose sinks may have another writer."""
         agents: list[Any] = list(self.context.app.agents.values())
+        # Sinks with the same label may be different objects for one database table.
         targets = [
             each.sink_ids.union(
                 sink.label.rpartition(".")[2].lower()
@@ -62,7 +63,7 @@ class CallbackPauser(EpochListener):
         return {
             topic
             for agent, own in zip(agents, targets, strict=True)
-            if any(own & others for others in targets if others is not own)
+            if agent.has_faust_sinks or any(own & others for others in targets if others is not own)
             for topic in get_topic_names(agent.channel)
         }
 

@@ -374,11 +374,9 @@ class DataflowGraph:
                 if each.access is Access.SENDS and inherits_always
             ]
             flow = self._build_flow(edges, (), awaited)
-            is_ignored = KeptBehavior.POSSIBLE_EDGES_IGNORED in context.compatibility.kept
-            possible = () if is_ignored else expected.possible
             # Sends sort first. They show which agents only get a table's results.
-            for end in sorted({each[1:] for each in possible}):
-                added = flow.exclude_feedback(e for e in possible if e[1:] == end)
+            for end in sorted({each[1:] for each in expected.possible}):
+                added = flow.exclude_feedback(e for e in expected.possible if e[1:] == end)
                 flow = self._build_flow(edges, flow.possible.union(added), awaited)
             if inherits_always and flow.history_readers:
                 awaited += [e for each in flow.history_readers.values() for e in each.topics]

@@ -88,6 +88,22 @@ async def test_an_existing_application_keeps_the_order_of_a_shared_sink(tmp_path
     assert committed_rows(path) == rows_of("abcz")
 
 
+async def test_a_send_of_an_existing_application_overtakes_no_row(tmp_path):
+    app, words = new_app(compatibility="0.3.0")
+    out = app.topic("out")
+    timers = app.Timers("timers", on_due=lambda *_: rows_of("b"), sink=[out])
+
+    @app.agent(words)
+    async def copy(stream):
+        async for event in stream.events():
+            if event.value == "a":
+                timers.set("k", at=event.timestamp + 1)
+            await out.send(key="k", value={"word": event.value})
+
+    records = await run(app, tmp_path, topic="out")
+    assert [json.loads(each.value) for each in records] == rows_of("abz")
+
+
 async def test_dead_lettered_rows_have_distinct_offsets(tmp_path, path):
     sink = SqliteParticipant(path, refuse="x", lasting=True)
     letters = await run(build_app([sink], "xxx"), tmp_path)

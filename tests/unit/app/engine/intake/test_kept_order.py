@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from types import SimpleNamespace
 
 import pytest
 
@@ -68,34 +67,6 @@ async def test_a_retry_sees_no_entry_from_the_future(app, tmp_path, caplog):
         await driver.settle()
         assert outputs(driver) == [0]
     assert "retry_blocks_table" in caplog.text
-
-
-async def test_a_window_does_not_wait_for_an_agent_that_never_uses_it(app, tmp_path):
-    sales, mails, out = declare_topics(app, "sales", "mails", "out")
-
-    async def report(_, count):
-        await out.send(value=count)
-
-    counts = app.Table("counts", default=int, on_window_close=report).tumbling(60, grace=1)
-
-    @app.task
-    async def connect():
-        app.mailer, app.dashboard = [], SimpleNamespace(table=counts)
-
-    @app.agent(sales)
-    async def count(stream):
-        async for event in stream.events():
-            counts[event.key] += 1
-
-    @app.agent(mails)
-    async def mail(stream):
-        async for text in stream:
-            app.mailer.append(text)
-
-    async with TopologyDriver(app, tmp_path) as driver:
-        await feed(driver, ("mails", 0), ("sales", 1), ("sales", 200))
-        await driver.settle()
-        assert outputs(driver) == [1]
 
 
 def add_sender(app, source, target, outages=()):
