@@ -50,6 +50,8 @@ _SHORT_YEAR: Final = re.compile(
 _DATE_DIGITS: Final = re.compile(r"\d{6,8}|\d{4}\.\d{3}")
 """The numbers that the server reads as dates. It would find the year 171982 in a Unix time."""
 _TIME_DIGITS: Final = re.compile(r"(\d{4}|\d{6})(\.\d*)?")
+_WHOLE_MINUTE: Final = re.compile(rf"({_DAY}[Tt ]\d\d:\d\d)\.0+(\s*[Zz+-].*)", re.ASCII)
+"""A fraction after the minutes is ambiguous, unless it is zero."""
 _WORDS_WITHOUT_ZONE: Final = frozenset({"infinity", "+infinity", "-infinity"})
 _WORDS_WITHOUT_SUFFIX: Final = _WORDS_WITHOUT_ZONE | {"now", "allballs"}
 
@@ -98,6 +100,9 @@ def _read_and_format(reader: TimeReader, warn: Callable[[], None], value: Any) -
     try:
         found = reader.read(value)
     except ValueError as error:
+        text = value if isinstance(value, str) and reader.kind is TimeKind.LOCAL else ""
+        if whole := _WHOLE_MINUTE.fullmatch(text):
+            return _read_and_format(reader, warn, whole[1] + whole[2])
         if isinstance(value, str) and _is_left_to_server(reader, value.strip().lower(), error):
             if reader.kind is TimeKind.TIME:
                 format_zoned_time_string(value)

@@ -50,3 +50,8 @@ def test_postgresql_does_not_warn_of_an_unambiguous_date(caplog):
     encode = create_time_formatter(TimeReader("at", TimeKind.DATE, pattern="%d/%m/%y"))
     assert encode("01/02/26") == "2026-02-01"
     assert "sink_time_suspicious" not in caplog.text
+
+
+def test_postgresql_accepts_a_zero_fraction_of_a_minute_as_in_0_3_0():
+    encode = create_time_formatter(TimeReader("at", TimeKind.LOCAL))
+    assert encode("2024-07-01T10:00.000+02:00") == "2024-07-01 08:00:00"
