@@ -44,6 +44,7 @@ from pydantic import (
 )
 
 from onceflow.decisions.commit.crash_points import CrashAt, crash_at
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.memory_budget import (
     DEFAULT_BUDGET_BYTES,
     BufferSizes,
@@ -269,7 +270,8 @@ class Settings(BaseModel):
     drain_timeout_s: Annotated[float, Field(ge=0, le=3600)] = 10
     """Seconds that a graceful shutdown first waits for the calls in flight of agents with ahead= or
     in_order="key". Calls that take longer are cancelled, and the next owner repeats them. If you
-    raise it, raise your service manager's stop timeout too."""
+    raise it, raise your service manager's stop timeout too. With the behaviour of 0.3.0 or earlier,
+    the default is 0."""
 
     session_timeout_ms: Annotated[int, Field(ge=6_000, le=1_800_000)] = 10_000
     """Session timeout of the consumer group: the milliseconds without a heartbeat after which Kafka
@@ -593,8 +595,20 @@ class Settings(BaseModel):
             "in_flight_records": max(sizes.in_flight_records, self.run_records),
             "commit_bytes": ByteSize(sizes.commit_bytes),
         }
+        return self._replace_defaults(derived)
+
+    def with_kept_defaults(self, kept: frozenset[KeptBehavior]) -> Self:
+        """Return these settings with the defaults that earlier releases had."""
+        defaults: dict[str, object] = {}
+        if KeptBehavior.CALLS_NOT_DRAINED in kept:
+            defaults["drain_timeout_s"] = 0
+        if KeptBehavior.FIXED_STATE_MEMORY in kept and not self.is_explicit("memory_budget_bytes"):
+            defaults["state_memory_bytes"] = ByteSize(256 * _MIB)
+        return self._replace_defaults(defaults)
+
+    def _replace_defaults(self, defaults: Mapping[str, object]) -> Self:
         return self.model_copy(
-            update={name: size for name, size in derived.items() if not self.is_explicit(name)}
+            update={name: each for name, each in defaults.items() if not self.is_explicit(name)}
         )
 
     @property

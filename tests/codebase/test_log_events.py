@@ -44,6 +44,7 @@ LEVELS_KEPT = {
         global_table_conflict late_after_silence positions_recalled positions_not_kept
         watermark_behind
         compatibility_assumed compatibility_differs producer_cluster_unknown
+        producer_cluster_ignored
         memory_budget_shrinks_fetches
         past_not_kept memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken

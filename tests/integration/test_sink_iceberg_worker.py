@@ -22,6 +22,8 @@ pytestmark = pytest.mark.kafka
 CREDENTIAL = "wJalrXUtnFEMI"
 """It is also the name of the warehouse's directory, so that errors quote it."""
 
+PAIR = [{"id": 1}, {"id": 2}]
+
 BODY = """
 from onceflow.sinks import Iceberg
 
@@ -31,7 +33,8 @@ lake = Iceberg("shop.orders", catalog={properties!r}, commit_interval=interval_s
 @app.agent(app.topic(app.conf.id + "-in", value_serializer="json"), sink=[lake], name="store")
 async def store(stream):
     async for order in stream:
-        yield order
+        for each in order["yields"] if "yields" in order else [order]:
+            yield each
 """
 
 
@@ -130,7 +133,7 @@ def test_skipping_a_message_discards_valid_rows_only_on_request(shop, is_fixed):
     shop.send_rows(first := {"id": -1, "note": "earlier"})
     worker = shop.program.start("one", INTERVAL_S="3600", ONCEFLOW_ON_STOP="leave")
     shop.program.wait_values(f"{shop.app_id}-lake-outbox", 1)
-    shop.send_rows([kept[0], {"id": 1}, kept[1]])  # A list gives the same message as a merge.
+    shop.send_rows({"yields": [kept[0], {"id": 1}, kept[1]]})  # They are merged.
     shop.program.wait_values(f"{shop.app_id}-lake-outbox", 2)
     until(lambda: shop.table.refresh().current_snapshot())
     shop.require_note(required=True)
@@ -159,20 +162,31 @@ def test_skipping_a_message_discards_valid_rows_only_on_request(shop, is_fixed):
 
 
 @pytest.mark.long
-def test_a_range_of_valid_messages_is_skipped_as_in_0_3_0(shop):
+@pytest.mark.parametrize(
+    ("release", "values", "messages", "warns"),
+    [
+        ("0.4.0", [PAIR], 1, False),
+        ("0.4.0", [{"yields": PAIR}] * 2, 2, True),
+        ("0.3.0", [{"yields": PAIR}], 2, False),
+    ],
+    ids=["one list", "a range of merged messages", "no merge"],
+)
+def test_valid_messages_are_skipped_as_in_0_3_0(shop, release, values, messages, warns):
     shop.send_rows({"id": 0})
-    worker = shop.program.start("one", INTERVAL_S="3600")
-    for count in (1, 2):
+    worker = shop.program.start("one", INTERVAL_S="3600", ONCEFLOW_COMPATIBILITY=release)
+    for count, value in enumerate(values, 1):
         shop.program.wait_values(f"{shop.app_id}-lake-outbox", count)
-        shop.send_rows([{"id": count}, {"id": -count}])
-    shop.program.wait_values(f"{shop.app_id}-lake-outbox", 3)
+        shop.send_rows(value)
+    shop.program.wait_values(f"{shop.app_id}-lake-outbox", 1 + messages)
     until(lambda: shop.table.refresh().current_snapshot())
     worker.kill()
     group, outbox = shop.app_id, TopicPartition(f"{shop.app_id}-lake-outbox", 0)
     until(lambda: not shop.admin.describe_consumer_groups([group])[group].result().members)
     end = shop.admin.list_offsets({outbox: OffsetSpec.latest()})[outbox].result().offset
-    code, _, err = shop.run("outbox", "resume", "APP", f"--offset=0={end}", "--execute")
-    assert code == 0, err
+    code, out, err = shop.run("outbox", "resume", "APP", f"--offset=0={end}", "--execute")
+    assert (code, "including valid rows" in out) == (0, warns), err
+    summaries = [each.summary.model_dump_json() for each in shop.table.refresh().snapshots()]
+    assert {"onceflow." in each for each in summaries} == {release == "0.3.0"}
     shop.send_rows(last := {"id": 3})
     assert shop.wait_for_rows(shop.program.start("one"), 1) == [last]
 

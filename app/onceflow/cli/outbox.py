@@ -143,7 +143,7 @@ def resume(
         bool,
         typer.Option(
             "--discard-valid",
-            help="Let --offset skip undelivered rows that fit their Iceberg table.",
+            help="Let --offset skip the valid rows of a merged Iceberg message too.",
         ),
     ] = False,
     sink: SinkOption = None,
@@ -170,6 +170,7 @@ def resume(
     if not any(plan for _, plan in plans):
         print_message("All partitions have usable progress. Nothing was changed.")
         return
+    asyncio.run(runtime.compatibility.load_for_command())  # The sink commits as in a worker.
     _apply_plans(runtime, plans, {} if discard_valid else given, execute=execute)
 
 
@@ -194,9 +195,10 @@ def _apply_plans(
         for outbox, plan in plans
         for number, offset in plan.items()
     )
-    if runs:
+    if rejected:
         print_text("\n".join(rejected))
-        print_message("The plan discards these rows, and delivers the rows merged with them.")
+        others = ", and delivers the rows merged with them" if runs else ""
+        print_message(f"The plan discards these rows{others}.")
     if not execute:
         print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
         return

@@ -55,6 +55,14 @@ class KeptBehavior(StrEnum):
     DELAY_PER_PARTITION = "delay_per_partition"
     TOMBSTONES_DEDUPLICATED = "tombstones_deduplicated"
     READY_DURING_OUTPUT_OUTAGE = "ready_during_output_outage"
+    OUTBOX_MESSAGES_SEPARATE = "outbox_messages_separate"
+    OFFSETS_IN_SUMMARIES = "offsets_in_summaries"
+    ACTIVE_NEEDS_OUTPUT = "active_needs_output"
+    PRODUCER_CLUSTER_IGNORED = "producer_cluster_ignored"
+    GROWTH_ACCEPTED_BY_FILE = "growth_accepted_by_file"
+    CALLS_NOT_DRAINED = "calls_not_drained"
+    FIXED_THREAD_POOL = "fixed_thread_pool"
+    FIXED_STATE_MEMORY = "fixed_state_memory"
     FULL_FETCHES = "full_fetches"
 
 
@@ -166,6 +174,30 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.READY_DURING_OUTPUT_OUTAGE: Difference(
         "0.1.0", "0.2.0", "a stalled outbox and aborted transactions are only readiness warnings"
+    ),
+    KeptBehavior.OUTBOX_MESSAGES_SEPARATE: Difference(
+        "0.1.0", "0.3.0", "an outbox message of an Iceberg sink has the rows of one yield"
+    ),
+    KeptBehavior.OFFSETS_IN_SUMMARIES: Difference(
+        "0.1.0", "0.3.0", "the summaries of Iceberg snapshots repeat the outbox offsets"
+    ),
+    KeptBehavior.ACTIVE_NEEDS_OUTPUT: Difference(
+        "0.3.0", "0.3.0", "a stalled outbox and aborted transactions fail /health/active"
+    ),
+    KeptBehavior.PRODUCER_CLUSTER_IGNORED: Difference(
+        "0.1.0", "0.3.0", "a broker_producer on another cluster causes only a warning"
+    ),
+    KeptBehavior.GROWTH_ACCEPTED_BY_FILE: Difference(
+        "0.1.0", "0.3.0", "removing topics.json accepts the new partitions of an input"
+    ),
+    KeptBehavior.CALLS_NOT_DRAINED: Difference(
+        "0.1.0", "0.3.0", "stops and rebalances wait for calls only if drain_timeout_s is set"
+    ),
+    KeptBehavior.FIXED_THREAD_POOL: Difference(
+        "0.1.0", "0.3.0", "the default thread pool does not grow with concurrent calls"
+    ),
+    KeptBehavior.FIXED_STATE_MEMORY: Difference(
+        "0.1.0", "0.3.0", "state_memory_bytes does not follow the container's memory limit"
     ),
     KeptBehavior.SIMULATE_ONLY_WARNS: Difference(
         "0.2.0", "0.2.0", "onceflow simulate fails for a probable mistake only in strict mode"

@@ -374,7 +374,7 @@ class WorkerHealth:
         """
         return self._build_readiness_verdict(
             lambda at_s: self._get_unready_reasons(at_s) + self._get_inactive_reasons(),
-            needs_output=False,
+            needs_output=KeptBehavior.ACTIVE_NEEDS_OUTPUT in self._compatibility.kept,
         )
 
     def _build_readiness_verdict(

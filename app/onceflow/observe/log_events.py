@@ -424,6 +424,12 @@ class LogEvent(StrEnum):
     """info: The application sets a Faust setting that has no effect in onceflow. ``reason`` says
     why."""
 
+    PRODUCER_CLUSTER_IGNORED = "producer_cluster_ignored"
+    """warning: Faust's ``broker_producer`` is another cluster than the one that the application
+    reads from. As up to release 0.3.0, all records are written to the cluster of the input.
+
+    Action: Set only ``broker``. To write to another cluster, use ``onceflow.sinks.Kafka``."""
+
     PRODUCER_CLUSTER_UNKNOWN = "producer_cluster_unknown"
     """warning: Faust's ``broker_producer`` has another address than the brokers that the
     application reads from, and the cluster ids could not be compared. All records are written to

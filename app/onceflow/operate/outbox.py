@@ -195,9 +195,9 @@ def split_skipped_messages(
                 continue  # The offset tells which messages the target has.
             messages = read_messages(runtime, status, number, start)
             kept, rejected = _split_messages(sink, messages, end, f"{status.topic}[{number}]")
+            discarded += rejected
             if kept:
                 runs.append(_build_run(status, number, end, kept))
-                discarded += rejected
     return runs, discarded
 
 
@@ -213,7 +213,7 @@ def _split_messages(
         if rejected:
             discarded += rejected
         elif index or next(skipped, None):
-            return {}, []
+            return {}, [f"{where}: all undelivered rows before offset {end}, including valid rows"]
         else:
             raise DataAtRisk(
                 f"The message at offset {offset} of {where} is not delivered yet. All its rows "

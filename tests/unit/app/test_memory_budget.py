@@ -13,7 +13,7 @@ from onceflow.cgroups import read_memory_limit
 from onceflow.cli.config import config as show_config
 from onceflow.engine.adapter.worker import reinitialize_after_fork
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.stores import changelog_flush
+from onceflow.engine.stores import changelog_flush, store_manager
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TransactionAborted
 from onceflow.kafka.configuration import (
@@ -24,6 +24,7 @@ from onceflow.kafka.configuration import (
 )
 from onceflow.operate.check.memory_budget import check_memory_budget
 from onceflow.settings import Settings
+from onceflow.testing import TopologyDriver
 
 MIB = 1 << 20
 V1 = (
@@ -77,6 +78,29 @@ def test_forked_workers_share_the_container(monkeypatch):
     monkeypatch.setattr(env, "worker_processes", 4)
     reinitialize_after_fork(app)
     assert context.settings.memory_budget_bytes == 400 * MIB
+
+
+@pytest.mark.parametrize(
+    ("settings", "state_mib"),
+    [
+        ({}, 96),
+        ({"compatibility": "0.3.0"}, 256),
+        ({"compatibility": "0.3.0", "memory_budget_bytes": "512MiB"}, 96),
+        ({"compatibility": "0.3.0", "state_memory_bytes": "20MiB"}, 20),
+    ],
+)
+async def test_a_container_shrinks_only_the_stores_of_new_applications(
+    monkeypatch, tmp_path, settings, state_mib
+):
+    monkeypatch.setattr(env, "memory_limit", lambda: 640 * MIB)
+    sizes, create = [], store_manager.StoreMemoryBudget
+    monkeypatch.setattr(
+        store_manager, "StoreMemoryBudget", lambda *each: sizes.append(each[0]) or create(*each)
+    )
+    app = onceflow.App("shop", topic_partitions=1, **settings)
+    app.GlobalTable("latest").follow(app.topic("in", key_type=str))
+    async with TopologyDriver(app, tmp_path):
+        assert sizes == [state_mib * MIB]
 
 
 def test_explicit_settings_win_in_a_tiny_container():

@@ -503,13 +503,13 @@ class Topic(SubscribedTopic[K, V]):
     async def resolve_format(self) -> None:
         """Find out which behaviour of earlier releases applies to this topic's records."""
         runtime = get_runtime(self.app)
-        if current_record() is None:
-            await runtime.clients.check_single_cluster()
         # An agent's worker knows its release, and must not depend on the clients of another app.
         if current_record() is None and runtime.context.settings.compatibility == "auto":
             await runtime.compatibility.load()
             if not runtime.sender.in_worker:
                 await runtime.compatibility.check_output(self.get_topic_name())
+        if current_record() is None:
+            await runtime.compatibility.check_producer_cluster()
         await self.resolve_key_quoting()
         self._is_format_unknown = False
 

@@ -160,6 +160,16 @@ class CompatibilityResolver:
         await self.load()
         self._is_confirmed = True
 
+    async def check_producer_cluster(self) -> None:
+        """Reject a ``broker_producer`` on another cluster, unless an earlier release accepted it.
+
+        An assumed release does not count: on Faust, the output did go to that cluster.
+        """
+        is_kept = KeptBehavior.PRODUCER_CLUSTER_IGNORED in self._context.compatibility.kept
+        await self._clients.check_single_cluster(
+            only_warns=is_kept and not self.source.is_assumption
+        )
+
     async def check_output(self, topic: str) -> None:
         """Warn if a process without a worker may have sent to ``topic`` on an unknown release."""
         if self.source.is_assumption and topic not in self._checked_outputs:

@@ -247,7 +247,6 @@ class KafkaClients(AdminClientProvider):
             await self.factories.prefetch(self.admin, topics)
         finally:
             warning.cancel()
-        await self.check_single_cluster()
 
     def _apply_memory_budget(self) -> None:
         settings = self._context.settings  # A forked worker has loaded them again.
@@ -260,10 +259,11 @@ class KafkaClients(AdminClientProvider):
                 action=warning.action,
             )
 
-    async def check_single_cluster(self) -> None:
+    async def check_single_cluster(self, *, only_warns: bool = False) -> None:
         """Raise `ConfigError` if the program means to write to another cluster than it reads."""
         if (brokers := self.unchecked_brokers) is not None:
-            await self._lookups.run("cluster", partial(check_producer_cluster, self, brokers))
+            check = partial(check_producer_cluster, self, brokers, only_warns=only_warns)
+            await self._lookups.run("cluster", check)
             self.unchecked_brokers = None
 
     async def wait_for_producers(self) -> None:

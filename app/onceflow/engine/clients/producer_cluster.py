@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
+_ADVICE = "set only broker; to write to another cluster, use onceflow.sinks.Kafka"
+
 
 class SeparateBrokers(NamedTuple):
     """The different bootstrap servers that a program declares for consuming and for producing."""
@@ -28,7 +30,9 @@ class SeparateBrokers(NamedTuple):
     producer: str
 
 
-async def check_producer_cluster(clients: AdminClientProvider, brokers: SeparateBrokers) -> None:
+async def check_producer_cluster(
+    clients: AdminClientProvider, brokers: SeparateBrokers, *, only_warns: bool
+) -> None:
     """Raise `ConfigError` if the brokers are two clusters, and warn if that cannot be told."""
     if clients.config.bootstrap_servers != brokers.consumer:
         return  # ONCEFLOW_BROKER or --broker replaces both.
@@ -46,12 +50,19 @@ async def check_producer_cluster(clients: AdminClientProvider, brokers: Separate
             error=reason,
             meaning=f"all records are written to {brokers.consumer}, but broker_producer is "
             f"{brokers.producer}, which may be another cluster",
-            action="set only broker; to write to another cluster, use onceflow.sinks.Kafka",
+            action=_ADVICE,
+        )
+    elif own != other and only_warns:
+        log.warning(
+            LogEvent.PRODUCER_CLUSTER_IGNORED,
+            meaning=f"all records are written to {brokers.consumer}, and none to broker_producer, "
+            f"which is another cluster at {brokers.producer}",
+            action=_ADVICE,
         )
     elif own != other:
         raise ConfigError(
             f"broker_producer is the cluster {other} at {brokers.producer}, but broker_consumer is "
             f"the cluster {own} at {brokers.consumer}, and a transaction cannot span two clusters. "
-            "Nothing was written. Set only broker. To write to another cluster exactly once, "
+            "No record was sent. Set only broker. To write to another cluster exactly once, "
             "yield the records to an onceflow.sinks.Kafka. See 'onceflow docs sinks-kafka'."
         )

@@ -21,11 +21,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import Access
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity, advise_rescale
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
-from onceflow.engine.stores.topic_id_check import read_pinned_topics
+from onceflow.engine.stores.topic_id_check import is_file_removed, read_pinned_topics
 from onceflow.engine.topology.partition_dependence import PartitionDependence
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
@@ -102,7 +103,8 @@ class PartitionGrowthGuard:
             topic = found[name]
             before = self._load_last_count(topic)
             if topic.partition_count > before:
-                if error := self._find_dependence(name, before, counts):
+                error = self._find_dependence(name, before, counts)
+                if error and not self._is_accepted_by_file():
                     raise error
                 self._record_growth(name, topic.topic_id, before, topic.partition_count)
             elif topic.topic_id != NO_TOPIC_ID and name not in settling:
@@ -208,6 +210,11 @@ class PartitionGrowthGuard:
     def _is_accepted(self, topic: str) -> bool:
         accepted = self._context.settings.accept_added_partitions or ""
         return topic in map(str.strip, accepted.split(","))
+
+    def _is_accepted_by_file(self) -> bool:
+        """Unlike the setting, this still stops the worker if a record does access the state."""
+        is_kept = KeptBehavior.GROWTH_ACCEPTED_BY_FILE in self._context.compatibility.kept
+        return is_kept and is_file_removed(self.stores.directory)
 
     def find_tables_keyed_like(self, topic: str) -> list[str]:
         """Return the tables that would depend on a topic if they had its partition count."""

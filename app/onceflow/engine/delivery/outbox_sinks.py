@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.topic_creation import (
     OUTBOX_CONFIG,
     TopicCreationPlan,
@@ -175,6 +176,8 @@ class OutboxSinks(EpochListener):
 
     async def start(self) -> None:
         """Check each sink's progress, and start delivering in the background. Idempotent."""
+        if KeptBehavior.OUTBOX_MESSAGES_SEPARATE in self.context.compatibility.kept:
+            self._mergers.clear()  # The release was not final when the sinks were opened.
         for applier in self.appliers.values():
             await applier.check_before_start(self.appliers.keys())
             applier.start()

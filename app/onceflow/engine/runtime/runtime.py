@@ -16,6 +16,7 @@ from typing import Any
 from faust.types import AppT
 
 from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported
+from onceflow.decisions.compatibility import CURRENT_RELEASE, KeptBehavior
 from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.concurrent_requests import run_concurrently
@@ -180,7 +181,7 @@ class EngineRuntime(EngineComponents):
         self._trimmed_s = self._housekeeping_s = 0.0
         self._measured_s = float("-inf")
         self._seen: tuple[int, frozenset[Partition]] | None = None
-        self._has_checked_orphans = False
+        self._has_checked_orphans = self._has_release_defaults = False
         self._http: HttpServer | None = None
 
     async def start_worker(self) -> None:
@@ -220,8 +221,7 @@ class EngineRuntime(EngineComponents):
         await check_repartition_names(self.context, self.clients)
         await self._load_rescale_state()
         await self.upgrade_watcher.load_initial_role()
-        await self.compatibility.load()
-        self.edge_observer.load()
+        await self._load_history()
         await choose_stream_topic_names(self, self.offset_backup.known_topics)
         await self.rejected_start.release_unused_topics(self.growth)
         await self.growth.check_declared_inputs()
@@ -308,7 +308,26 @@ class EngineRuntime(EngineComponents):
                 self.intake.calls.add_runner(agent.key_order.create_runner(), agent.channel.topics)
             if agent.ahead is not None:
                 agent.register_async_calls(self.intake.calls)
-        if threads := sum(each.concurrent_calls_max for each in self.app.agents.values()):
+
+    async def _load_history(self) -> None:
+        """Load the release and the edges that earlier workers have stored."""
+        await self.compatibility.load()
+        await self.compatibility.check_producer_cluster()
+        if (
+            self.compatibility.release != CURRENT_RELEASE
+            and not self.compatibility.source.is_assumption
+        ):
+            self._apply_defaults_of_release()  # Global tables open their stores early.
+        self.edge_observer.load()
+
+    def _apply_defaults_of_release(self) -> None:
+        """Set the defaults that depend on which release's behaviour the application keeps."""
+        if self._has_release_defaults:
+            return
+        self._has_release_defaults, kept = True, self.context.compatibility.kept
+        self.context.settings = self.context.settings.with_kept_defaults(kept)
+        threads = sum(each.concurrent_calls_max for each in self.app.agents.values())
+        if threads and KeptBehavior.FIXED_THREAD_POOL not in kept:
             env.grow_default_executor(asyncio.get_running_loop(), threads)
 
     def _subscribe_to_role_changes(self) -> None:
@@ -516,6 +535,7 @@ class EngineRuntime(EngineComponents):
         outboxes = await self.outbox_sinks.create_topics()
         await self.offset_backup.declare_topic()
         await self.topic_watcher.pin_topic_ids(names, outboxes)
+        self._apply_defaults_of_release()  # Only now is an unrecorded release final.
         await self.offset_backup.load_topic_ids(names)
         self.clients.admin.timeout_s = ADMIN_S_MAX
         self.clients.admin.cache = MetadataCache()  # Takeovers must see the topics as they are.

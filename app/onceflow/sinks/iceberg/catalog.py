@@ -153,11 +153,13 @@ class LoadedTable:
     Attributes:
         call: Runs a function that does I/O, with a timeout.
         on_committed: Receives the number of the table's snapshots after a commit.
+        summarizes_properties: Whether a snapshot's summary repeats the properties of its commit.
     """
 
     table: Table
     call: Callable[[Callable[[], Any]], Any]
     on_committed: Callable[[int], None]
+    summarizes_properties: bool
 
     @property
     def properties(self) -> Mapping[str, str]:
@@ -210,7 +212,8 @@ class LoadedTable:
         )
         transaction = view.transaction()
         changed = {key: value for key, value in properties.items() if value is not None}
-        with transaction._append_snapshot_producer({}) as append:  # noqa: SLF001
+        summary = changed if self.summarizes_properties else {}
+        with transaction._append_snapshot_producer(summary) as append:  # noqa: SLF001
             for file in files:
                 append.append_data_file(file)
         if changed:

@@ -2,6 +2,7 @@
 
 A message is the msgpack array ``[1, schema id, rows]``. The rows are a list of maps from column
 names to values, or the bytes of an Arrow IPC stream. They fit the table's schema with that id.
+A message with the rows of several yields has ``true`` as a fourth element, which 0.3.0 ignores.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class _Header(msgspec.Struct, array_like=True):
 class _Message(_Header, array_like=True):
     schema_id: int
     rows: list[dict[str, Any]] | bytes
+    is_merged: bool = False
 
 
 _decode_header: Final = msgspec.msgpack.Decoder(_Header).decode
@@ -129,12 +131,22 @@ def decode_message(message: bytes) -> tuple[int, Any]:
 def merge_messages(messages: Sequence[bytes]) -> Iterator[bytes]:
     """Join adjacent lists of rows that have the same schema, without decoding the rows."""
     for schema_id, group in groupby(map(_split_message, messages), itemgetter(0)):
-        parts = [part for _, each in group for part in each]
-        yield from parts if schema_id is None else [pack_message(schema_id, parts)]
+        lists = [each for _, each in group]
+        parts = [part for each in lists for part in each]
+        if schema_id is None:
+            yield from parts
+        elif len(lists) == 1:
+            yield pack_message(schema_id, parts)
+        else:
+            yield msgspec.msgpack.encode((_VERSION, schema_id, parts, True))
 
 
 def may_be_merged(message: bytes) -> bool:
-    return len(_split_message(message)[1]) > 1
+    try:
+        found = _decode(message)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return False
+    return found.version == _VERSION and found.is_merged
 
 
 def _split_message(message: bytes) -> tuple[int | None, list[Any]]:

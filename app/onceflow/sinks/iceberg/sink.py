@@ -16,6 +16,7 @@ import msgspec
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import is_columnar, pa, preload_arrow
 from onceflow.columns.time_reading import TimeOptions
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -313,7 +314,8 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
                 f"Another table has replaced {self.where}, and lacks the delivered rows. No more "
                 "rows will be written. See 'onceflow docs disaster-recovery'."
             )
-        loaded = LoadedTable(table, connection.call, self._check_snapshots)
+        is_kept = KeptBehavior.OFFSETS_IN_SUMMARIES in self._compatibility.kept
+        loaded = LoadedTable(table, connection.call, self._check_snapshots, is_kept)
         schema = self._read_columns(loaded)
         with self._schema_lock:
             if started_s >= self._schema_read_s:  # Another thread may have read a newer one.

@@ -168,14 +168,20 @@ def test_concurrent_updates_and_probes_are_thread_safe() -> None:
     assert health.check_liveness().ok
 
 
-@pytest.mark.parametrize(("release", "is_ready"), [("0.2.0", True), ("0.3.0", False)])
-def test_an_outage_of_the_output_does_not_fail_the_load_balancer_check(clock, release, is_ready):
+@pytest.mark.parametrize(
+    ("release", "is_active", "is_ready"),
+    [("0.2.0", True, True), ("0.3.0", False, False), ("0.4.0", True, False)],
+)
+def test_an_outage_of_the_output_fails_the_checks_of_its_release(
+    clock, release, is_active, is_ready
+):
     health = WorkerHealth(clock=clock, compatibility=Compatibility(release))
     health.set_assigned_tasks([])
     health.set_outbox_stall("db", "locked")
     health.set_failing_commits("aborted")
-    for verdict, is_ok in [(health.active(), True), (health.check_readiness(), is_ready)]:
+    for verdict, is_ok in [(health.active(), is_active), (health.check_readiness(), is_ready)]:
         listed = [each["reason"] for each in verdict.document["warnings" if is_ok else "reasons"]]
         assert (verdict.ok, listed) == (is_ok, ["stands_still", "outbox_stalled"])
+    health.set_outbox_stall("db", "")
     health.set_stall_reason("no progress")
     assert reasons(health.active().document) == ["stands_still"]

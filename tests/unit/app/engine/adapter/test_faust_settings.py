@@ -157,6 +157,9 @@ class ClusterOfPort:
             raise Unreachable("no response")
         return self.cluster
 
+    async def describe_topics(self, _):
+        return {}
+
     def close(self):
         pass
 
@@ -182,6 +185,13 @@ async def test_a_producer_address_that_may_be_right_is_accepted(caplog, port, wa
     for _ in range(2):
         await clients.check_single_cluster()
     assert caplog.text.count("producer_cluster_unknown") == warnings
+
+
+async def test_another_cluster_is_a_warning_for_an_application_of_0_3_0(caplog, monkeypatch):
+    monkeypatch.setenv("ONCEFLOW_COMPATIBILITY", "0.3.0")
+    clients_of(app := app_with(broker_producer="onceflow://localhost:3"))
+    await app.topic("out").resolve_format()
+    assert caplog.text.count("producer_cluster_ignored") == 1
 
 
 async def test_an_overriding_broker_replaces_the_producers_too(monkeypatch):

@@ -66,7 +66,7 @@ def test_messages_of_version_1_are_unchanged_and_readable(lake):
 def test_merged_messages_have_version_1_and_keep_order_and_schemas():
     others = [b"\x93\x01\x07" + ROW_MESSAGE[3:], ARROW_MESSAGE, b"of a subclass", ROW_MESSAGE]
     merged = Iceberg("shop.orders").merge_messages([ROW_MESSAGE] * 3 + others)
-    assert [*merged] == [b"\x93\x01\x00\x93" + ROW_MESSAGE[4:] * 3, *others]
+    assert [*merged] == [b"\x94\x01\x00\x93" + ROW_MESSAGE[4:] * 3 + b"\xc3", *others]
 
 
 @pytest.mark.parametrize(("name", "nullable"), [("a", True), ("a b", False), ('"', True)])

@@ -117,9 +117,11 @@ def test_merged_rows_choose_their_schema_one_by_one(lake):
 
 def test_rejected_rows_are_removed_without_their_neighbours(lake):
     sink, rows = lake.create(COLUMNS), [ROW, {"id": 2}, ROW | {"id": 3}]
-    messages = sink.encode(rows).payload + sink.encode({"id": 4}).payload
+    merged = sink.merge_messages([sink.encode(each).payload[0] for each in rows])
+    messages = [*merged, *sink.encode({"id": 4}).payload]
     others = [*sink.encode(pa.Table.from_pylist(rows)).payload, b"damaged"]
-    assert [*map(sink.may_be_merged, messages + others)] == [True, False, False, False]
+    others += sink.merge_messages(sink.encode(rows).payload)
+    assert [*map(sink.may_be_merged, messages + others)] == [True, False, False, False, False]
     with lake.table.update_schema(allow_incompatible_changes=True) as update:
         update.update_column("f", required=True)
     kept, rejected = zip(*map(sink.remove_rejected_rows, messages), strict=True)
