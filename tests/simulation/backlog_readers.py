@@ -200,9 +200,11 @@ def delayed_usage(delay_s, before, shop):
     shop.append("a", at_s, 1)
     shop.sleep(1)
     shop.append("b", shop.now_s - 10)
-    if shop.worker.process is None:
+    if is_guessed := shop.worker.process is None:
         shop.worker.start()
     shop.expect([0])
+    found = shop.worker.runtime.context.diagnostics.found
+    assert any("idle_after= on a" in each.fix for each in found) == is_guessed, found
     shop.append("a", at_s, 2)
     shop.append("a", at_s + 10)
     shop.append("b", shop.now_s)

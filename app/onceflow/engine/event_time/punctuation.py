@@ -33,6 +33,10 @@ from onceflow.engine.event_time.per_record_watermarks import (
     get_finished_offset,
     min_reader_watermark_ms,
 )
+from onceflow.engine.event_time.shared_windows import (
+    check_readers_take_turns,
+    is_close_order_visible,
+)
 from onceflow.engine.event_time.timer_queues import DueTimeQueue, TimerQueue, WindowQueue
 from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
 from onceflow.engine.event_time.ttl_expiry import TtlQueue
@@ -52,6 +56,7 @@ from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
@@ -244,10 +249,10 @@ class DueCallbackPunctuator:
         A topic with any other partition count cannot be co-partitioned with these tables. Its
         records therefore need no check for due callbacks.
         """
-        return frozenset([each.partition_count for each in self._order_sensitive_tables])
+        return frozenset([each.partition_count for each in self.order_sensitive_tables])
 
     @cached_property
-    def _order_sensitive_tables(self) -> list[StoredTable]:
+    def order_sensitive_tables(self) -> list[StoredTable]:
         """The tables whose due callbacks must run before the next input record.
 
         For some event-time callbacks, the results depend on whether the callback runs before or
@@ -267,7 +272,7 @@ class DueCallbackPunctuator:
 
         If it has none, streams can skip their calls to `must_pause`.
         """
-        return bool(self._order_sensitive_tables)
+        return bool(self.order_sensitive_tables)
 
     def must_pause(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> bool:
         """Return whether a stream must pause so that window or timer callbacks can run first.
@@ -398,8 +403,7 @@ class DueCallbackPunctuator:
         - Callbacks have delayed a commit for so long that the commit could time out.
         - A send or write was rejected, so the transaction cannot commit anyway.
         """
-        gate, record, since_s = self.gate, current_record(), self._delaying_since_s
-        delay_s_max = self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
+        gate, record = self.gate, current_record()
         return (
             gate.rejected is not None
             # A record in flight needs this one, so the pause would never end.
@@ -410,8 +414,24 @@ class DueCallbackPunctuator:
                 and record.batch.attempt_id is gate.attempt_id
             )
             # The reader has to catch up for a commit, which must not time out because of callbacks.
-            or (since_s is not None and env.monotonic() - since_s > delay_s_max)
+            or self._check_commit_overdue(batch.partition.topic)
         )
+
+    def _check_commit_overdue(self, topic: str) -> bool:
+        """Return whether a reader of ``topic`` must overtake due callbacks, and warn if so."""
+        since_s = self._delaying_since_s
+        delay_s_max = self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
+        if since_s is None or env.monotonic() - since_s <= delay_s_max:
+            return False
+        self.context.diagnostics.report(
+            LogEvent.ORDER_NOT_GUARANTEED,
+            topic=topic,
+            cause="slow",
+            meaning=f"a reader of {topic} and its callbacks have delayed a commit by a third of "
+            "record_timeout_s, so its records go ahead of due timers, and can cancel them",
+            action="raise record_timeout_s, or read the topic in only one agent",
+        )
+        return True
 
     def _should_yield_to_priority_readers(self, cursor: SubscriptionCursor) -> bool:
         """Return whether a topic subscription must wait, because others have priority.
@@ -654,21 +674,20 @@ class DueCallbackPunctuator:
             return reader
 
         tables: list[_TableCallbackSchedule] = []
-        # A record must be late for both writers of a window or for neither, so its watermark moves
-        # only at commits. The same holds for all other windows, which its callback may write.
-        has_shared = any(
-            each.name in self._shared_table_names for each, _ in watermarks.event_time_tables(task)
-        )
-        for table, _ in watermarks.event_time_tables(task):
-            if not isinstance(table, StoredTable) or table.kind.due is None:
-                continue
+        timed = [
+            each
+            for each, _ in watermarks.event_time_tables(task)
+            if isinstance(each, StoredTable) and each.kind.due is not None
+        ]
+        has_shared = self._must_close_windows_at_commits(task, timed)
+        for table in timed:
             feeds, part = watermarks.feeding_topics(table, task), table.parts[task.id.number]
-            read = {p: self.cursors(p) for p in task.watermarks.inputs if p.topic in feeds}
+            read = self._map_readers(table, task)
             readers: list[ReaderWatermark] = []
             if (
-                (_has_event_time_callback(table) or self._is_window_used_by_callback(table))
-                and all(read.values())
+                all(read.values())
                 and (has_timers_or_ttl(table) or not has_shared)
+                and (_has_event_time_callback(table) or self._must_follow_callback(table, task))
             ):
                 holding = watermarks.find_blocking_partitions(task, feeds)
                 readers = [get_reader_watermark(p, each, holding) for p in read for each in read[p]]
@@ -682,13 +701,35 @@ class DueCallbackPunctuator:
             each.overdue_windows = self._create_window_finder(task, each, tables)
         return _TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
 
-    def _is_window_used_by_callback(self, table: StoredTable) -> bool:
-        """Return whether a table must reject the records that a callback could no longer see."""
-        flow = self.graph.flow
+    def _map_readers(
+        self, table: StoredTable, task: Task
+    ) -> dict[Partition, list[SubscriptionCursor]]:
+        feeds = self.watermarks.feeding_topics(table, task)
+        return {each: self.cursors(each) for each in task.watermarks.inputs if each.topic in feeds}
+
+    def _can_advance_between_records(self, table: StoredTable, task: Task) -> bool:
+        return table.name not in self.graph.flow.shared_tables or check_readers_take_turns(
+            table.name, self._map_readers(table, task), self.graph.order, self.context.diagnostics
+        )
+
+    def _must_close_windows_at_commits(self, task: Task, tables: Sequence[StoredTable]) -> bool:
+        """Return whether a shared window holds back all windows, which its callback may write."""
+        flow, timers = self.graph.flow, [each.name for each in tables if has_timers_or_ttl(each)]
+        windows = [each for each in tables if each.name not in timers]
+        shared = [
+            e for e in windows if e.name in flow.shared_tables and _has_event_time_callback(e)
+        ]
+        return bool(shared) and not (
+            is_close_order_visible(flow, [each.name for each in windows], timers)
+            and all(self._can_advance_between_records(each, task) for each in shared)
+        )
+
+    def _must_follow_callback(self, table: StoredTable, task: Task) -> bool:
+        """Return whether a window must reject the records that a callback could no longer see."""
         return (
-            table.windows is not None
-            and table.name not in flow.shared_tables
-            and any(table.name in used for used in flow.downstream_tables.values())
+            (table.windows is not None or table.kind.window_type.gap_ms > 0)
+            and any(table.name in used for used in self.graph.flow.downstream_tables.values())
+            and self._can_advance_between_records(table, task)
         )
 
     def _list_ordered_cursors(self, table: StoredTable, number: int) -> list[SubscriptionCursor]:
@@ -747,26 +788,9 @@ class DueCallbackPunctuator:
         finder.watch_keys()
         return finder
 
-    @cached_property
-    def _shared_table_names(self) -> frozenset[str]:
-        """The names of the windowed tables that have a callback and are shared by agents.
-
-        A table counts as shared if two agents read the same topic, and both may use the table.
-        Each record must then be late for both agents or for neither, although the agents process
-        it at different moments. To ensure this, the table's watermark advances only at commits.
-        So do the watermarks of the task's other windowed tables, because the callback may write
-        to those tables.
-        """
-        return frozenset(
-            each.name
-            for each in self.state.list_tables()
-            if _has_event_time_callback(each) and not has_timers_or_ttl(each)
-            if each.name in self.graph.flow.shared_tables
-        )
-
     def on_graph_changed(self) -> None:
         """Discard everything that was derived from the dataflow graph."""
-        for name in ("partition_counts", "_order_sensitive_tables", "_shared_table_names"):
+        for name in ("partition_counts", "order_sensitive_tables"):
             vars(self).pop(name, None)
 
     def reset(self) -> None:

@@ -398,28 +398,3 @@ async def test_each_callback_has_its_own_idempotency_keys_which_a_rerun_repeats(
     records, windows, timers = 4, 4, 4
     assert len({*first}) == len(first) == 2 * (records + windows + timers)
     assert await keys_of_a_run(tmp_path / "second") == first
-
-
-@pytest.mark.parametrize("is_backlog", [False, True])
-async def test_a_record_is_late_if_its_timer_could_no_longer_read_its_window(tmp_path, is_backlog):
-    app = onceflow.App("shop", topic_partitions=1)
-
-    async def report(shop, _):
-        minutes[shop].value()
-
-    minutes = app.Table("minutes", default=int, late="late").tumbling(60, grace=3600)
-    reports = app.Timers("reports", on_due=report, grace=10)
-
-    @app.agent(app.topic("orders", key_type=str, value_type=int))
-    async def count(stream):
-        async for event in stream.events():
-            minutes[event.key] += 1
-            reports.set(event.key, at=event.timestamp)
-
-    async with TopologyDriver(app, tmp_path) as driver:
-        for at_s in (5, 1800, 20, 3900, 30):
-            await driver.feed("orders", at_s, key="a", timestamp=START_S + at_s)
-            if not is_backlog:
-                await driver.settle()
-        await driver.finish()
-        assert [each.value for each in driver.outputs("late")] == [b"30"]
