@@ -25,7 +25,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Executor, Future
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from random import SystemRandom
@@ -35,6 +35,10 @@ from uuid import UUID
 from onceflow.cgroups import read_memory_limit
 
 Client = TypeVar("Client")
+
+_LOCK_RETRY_S = 0.01
+_LOCK_RETRIES_MAX = 100
+"""A probe holds a file's lock for an instant, unless its process is suspended at that moment."""
 
 
 class Event(Protocol):
@@ -143,7 +147,18 @@ class Environment:
         Raises:
             BlockingIOError: The file is already locked.
         """
+        for _ in range(_LOCK_RETRIES_MAX):
+            with suppress(BlockingIOError):
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return
+            self.probe_file_lock(descriptor)  # If this succeeds, only a probe was in the way.
+            self.sleep(_LOCK_RETRY_S)
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def probe_file_lock(self, descriptor: int) -> None:
+        """Raise `BlockingIOError` if a file is locked, without making a `lock_file` fail."""
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
 
     def register_database(self, database: LocalDatabase) -> None:
         """Register an open database, so that a simulated crash can drop its unflushed data."""

@@ -47,10 +47,10 @@ def replace_file(path: Path, contents: bytes) -> None:
 
 
 def is_file_locked(path: Path) -> bool:
-    """Return whether any process has locked a file. The test itself locks it for an instant."""
+    """Return whether any process has locked a file."""
     try:
         with path.open("rb", buffering=0) as file:
-            env.lock_file(file.fileno())
+            env.probe_file_lock(file.fileno())
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False

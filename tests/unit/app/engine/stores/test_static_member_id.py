@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import shutil
 
 from onceflow.engine.stores.static_member_id import StaticMemberId
+from onceflow.environment import env
 
 
 def taken(directory, given=None, app="shop"):
@@ -69,3 +72,21 @@ def test_a_subscription_change_since_the_last_use_of_a_member_id_is_detected(tmp
         fourth, _ = taken(tmp_path, given)
         assert fourth.begin_subscription({"a": 6})  # partitions were added meanwhile
         fourth.release()
+
+
+def test_a_worker_keeps_its_member_id_while_another_tests_the_lock(tmp_path, monkeypatch):
+    (first, name), (other, _) = taken(tmp_path), taken(tmp_path)
+    first.release()
+    flock, probes = fcntl.flock, []
+
+    def prolong(descriptor, operation):
+        if operation != fcntl.LOCK_UN:
+            flock(descriptor, operation)
+            probes.append(os.dup(descriptor))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(fcntl, "flock", prolong)
+        assert not other.has_other_holders()
+    monkeypatch.setattr(env, "sleep", lambda _: os.close(probes.pop()))
+    assert first.acquire(None) == name
+    assert other.has_other_holders()
