@@ -281,3 +281,14 @@ def test_hooks_that_are_added_after_code_generation_still_run():
     Payment.__setattr__ = lambda self, name, value: vars(self).update({name: value and int(value)})
     assert Payment("1").cents == 1
     assert app.topic("b", value_type=Payment).codecs.decode_value(b'{"cents":"1"}').cents == 1
+
+
+def test_a_property_that_later_replaces_a_field_runs_in_the_constructor():
+    class Refund(faust.Record):
+        cents: int
+
+    assert onceflow.App("shop").topic("a", value_type=Refund).codecs.decode_value(b'{"cents":1}')
+    Refund.cents = property(
+        lambda self: vars(self)["cents"], lambda self, value: vars(self).update(cents=abs(value))
+    )
+    assert Refund(-1).cents == 1

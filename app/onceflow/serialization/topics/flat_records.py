@@ -56,7 +56,11 @@ _ENCODING_ATTRIBUTES = (
 
 _CONSTRUCTOR = """
 def generated(self, {parameters} *, __strict__=True, __faust=None, **kwargs):
-    if kwargs or self.__class__ is not __model or __model.__setattr__ is not __set:
+    try:
+        __is_patched = __model.__setattr__ is not __set or {is_field_replaced}
+    except KeyError:
+        __is_patched = True
+    if kwargs or __is_patched or self.__class__ is not __model:
         return __general(self, {arguments} __strict__=__strict__, **kwargs)
     __members = self.__dict__
     __members["__evaluated_fields__"] = set()
@@ -153,6 +157,7 @@ def _replace_constructor(model: Any) -> None:
         parameters=" ".join(
             f"{name}=None," if name in defaults else f"{name}," for name in ordered
         ),
+        is_field_replaced=" or ".join(f"__vars[{e!r}] is not __field_{e}" for e in ordered),
         arguments=" ".join(f"{name}," for name in ordered),
         assignments="; ".join(
             f"__members[{name!r}] = {name}"
@@ -162,6 +167,7 @@ def _replace_constructor(model: Any) -> None:
     )
     scope = {variable: options.defaults[name] for name, variable in defaults.items()}
     scope |= {"__model": model, "__general": general, "__set": object.__setattr__}
+    scope |= {"__vars": vars(model)} | {f"__field_{e}": options.descriptors[e] for e in ordered}
     made = compile_function(source, "constructor", scope)
     model.__init__ = update_wrapper(made, general, ("__name__", "__qualname__"))
 
