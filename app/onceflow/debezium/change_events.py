@@ -166,6 +166,8 @@ def read_change(
         row = {each.name: each.read(after) for each in columns if each.name not in unchanged}
         if not trust_defaults:
             _reject_ambiguous_defaults(columns, row)
+        # A key's schema has no source types, and a tombstone must find the row by its key.
+        row |= {e: key[e] for e in key if isinstance(row.get(e), Decimal) and type(key[e]) is str}
         is_update = operation == "update" or _OLD_KEY_HEADER in (event.headers or ())
         if is_update and envelope["before"] is None and source.get("connector") == "postgresql":
             _reject_ambiguous_nulls(columns, after, trust_nulls)

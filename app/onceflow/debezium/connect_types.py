@@ -36,6 +36,8 @@ _DAY_NS: Final = 86_400 * 10**9
 _SINGLE: Final = Struct("<f")
 _UNREPRESENTABLE_TIME: Final = re.compile(r"^-?infinity$|^24:|\.\d{6}0*[1-9]")
 
+_INFINITE_DECIMALS: Final = {"POSITIVE_INFINITY": "Infinity", "NEGATIVE_INFINITY": "-Infinity"}
+
 _INFINITE_DATES: Final = {
     **dict.fromkeys((-622_191_234, -2_147_472_692), "infinity"),
     **dict.fromkeys((-625_821_272, -2_147_472_691), "-infinity"),
@@ -101,7 +103,10 @@ def _create_value_converter(schema: ConnectSchema, read_json: Converter) -> Conv
     if name.startswith("io.debezium.time."):
         raise ValueError(f"{name} is not supported; use the default time.precision.mode")
     if kind == "array":
-        item = create_converter(schema["items"], read_json)
+        items = schema["items"]
+        if items["type"] == "string" and _is_numeric(schema):
+            items = {**items, "parameters": schema["parameters"]}
+        item = create_converter(items, read_json)
         return lambda value: list(map(item, value))
     if kind == "map":
         member = create_converter(schema["values"], read_json)
@@ -109,7 +114,14 @@ def _create_value_converter(schema: ConnectSchema, read_json: Converter) -> Conv
     if kind == "struct":
         fields = {each["field"]: create_converter(each, read_json) for each in schema["fields"]}
         return lambda value: {field: convert(value[field]) for field, convert in fields.items()}
-    return _CONVERTERS_BY_TYPE.get(kind, _keep)
+    is_decimal = kind == "string" and _is_numeric(schema)
+    return _parse_decimal if is_decimal else _CONVERTERS_BY_TYPE.get(kind, _keep)
+
+
+def _is_numeric(schema: ConnectSchema) -> bool:
+    """Return whether ``datatype.propagate.source.type`` names a decimal type, or its array."""
+    source_type: str = schema.get("parameters", {}).get("__debezium.source.column.type", "")
+    return source_type.upper().removeprefix("_") in {"NUMERIC", "MONEY"}
 
 
 def parse_document(text: str) -> object:
@@ -152,6 +164,10 @@ def _to_decimal(scale: int, value: str | bytes | int | Decimal) -> Decimal:
     if isinstance(value, int | Decimal):
         return Decimal(value)
     return decode_decimal(_to_bytes(value), scale)
+
+
+def _parse_decimal(text: str) -> Decimal:
+    return Decimal(_INFINITE_DECIMALS.get(text, text))
 
 
 def _to_date(value: int | date) -> date | str:

@@ -219,3 +219,33 @@ def test_damaged_events_raise_only_change_event_errors():
         except ChangeEventError:
             rejected += 1
     assert 100 < rejected < 400
+
+
+@pytest.mark.parametrize(
+    ("sent", "expected"),
+    {
+        "1.50": "1.50",
+        "NAN": "NaN",
+        "POSITIVE_INFINITY": "Infinity",
+        "NEGATIVE_INFINITY": "-Infinity",
+    }.items(),
+)
+def test_a_numeric_that_is_sent_as_a_string_is_a_decimal_if_its_type_is_named(sent, expected):
+    text, name = {"type": "string"}, "__debezium.source.column.type"
+    array = {"type": "array", "items": text, "parameters": {name: "_NUMERIC"}}
+    found = read_column({**text, "parameters": {name: "NUMERIC"}}, sent)
+    assert repr(found) == f"Decimal('{expected}')"
+    assert repr(read_column(array, [sent, None])) == repr([found, None])
+    assert read_column({**text, "parameters": {name: "TEXT"}}, sent) == sent
+
+
+def test_a_numeric_key_that_is_sent_as_a_string_equals_its_column():
+    event, column = load_event("customers", 0), {"type": "string", "field": "id"}
+    key, value = json.loads(event.message.key), json.loads(event.message.value)
+    key["schema"]["fields"] = [column]
+    typed = {**column, "parameters": {"__debezium.source.column.type": "NUMERIC"}}
+    value["schema"]["fields"][1]["fields"] = [typed]
+    key["payload"] = value["payload"]["after"] = {"id": "0.50"}
+    event.message.key, event.message.value = json.dumps(key).encode(), json.dumps(value).encode()
+    change = read_change(event)
+    assert change.row == change.key == {"id": "0.50"}
