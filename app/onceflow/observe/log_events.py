@@ -562,7 +562,8 @@ class LogEvent(StrEnum):
     OFFSETS_PENDING = "offsets_pending"
     """warning or error: The committed offsets of ``partitions`` cannot be read yet because an open
     transaction includes them. The level is error during a failover, where that transaction belongs
-    to a dead worker. No data is lost.
+    to a dead worker. If ``partitions`` is empty, the transaction blocks the offset backup topic.
+    No data is lost.
 
     Action: Wait for the transaction timeout. If the worker exits with code 3 instead, look for a
     hanging transaction with ``kafka-transactions.sh find-hanging``."""

@@ -25,6 +25,7 @@ from onceflow.decisions.compatibility import (
     KeptBehavior,
     list_behaviors,
 )
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.shared_lookups import SharedLookups
 from onceflow.engine.metadata import kinds
@@ -285,7 +286,7 @@ class CompatibilityResolver:
             try:
                 return await self._backup.read_metadata()
             except OffsetsPending as error:
-                self._context.transient_errors.record(error)
+                log_pending_offsets(self._context, error)
             # The open transaction may be a killed command's. Its guard makes this read raise.
             partitions = await self._list_partitions(inputs)
             await self._clients.read_offsets(partitions, OffsetReadConsistency.LATEST)

@@ -105,15 +105,16 @@ def transactional_ids(app_id: str, incarnation: str) -> tuple[str, ...]:
 
 
 def log_pending_offsets(context: WorkerContext, pending: OffsetsPending) -> None:
-    """Log that an open transaction blocks a read of the committed offsets.
+    """Log that an open transaction blocks a read of the committed offsets, or of their backup.
 
     The error ``pending`` is also remembered as the worker's most recent Kafka error.
     """
     context.transient_errors.record(pending)
+    blocked = "these offsets" if pending.partitions else "records of the offset backup topic"
     log.warning(
         LogEvent.OFFSETS_PENDING,
         partitions=sorted(str(each) for each in pending.partitions),
-        meaning="these offsets are part of an open transaction; the worker waits for it to end",
+        meaning=f"{blocked} are part of an open transaction; the worker waits for it to end",
     )
 
 

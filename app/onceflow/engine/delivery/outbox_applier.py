@@ -30,6 +30,7 @@ from onceflow.decisions.outbox_batch_size import BulkBatchSizer, OutboxBatchSize
 from onceflow.decisions.outbox_buffer import OutboxBuffer
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.outbox_progress import Progress, split_around_rejected_message
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
 from onceflow.engine.delivery.outbox_dead_letters import OutboxDeadLetterSender
@@ -383,7 +384,7 @@ class OutboxSinkWriter(OutboxState):
         elif isinstance(error, ParticipantUnavailable):
             self._record_sink_failure(error)
         elif isinstance(error, OffsetsPending):
-            self.context.transient_errors.record(error)
+            log_pending_offsets(self.context, error)
         else:
             self.context.transient_errors.record_or_raise(error)
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))

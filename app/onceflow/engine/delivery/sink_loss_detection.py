@@ -39,6 +39,7 @@ from onceflow.decisions.commit.sink_commit_history import (
     find_sink_loss,
     resume_history,
 )
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
@@ -200,7 +201,7 @@ class SinkLossDetector:
             try:
                 return await self.clients.retry_transient_errors(self.offset_backup.read_metadata)
             except OffsetsPending as pending:
-                self.context.transient_errors.record(pending)
+                log_pending_offsets(self.context, pending)
         return NO_METADATA
 
     async def _load_histories(

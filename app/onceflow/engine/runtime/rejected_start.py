@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, TopicCreator
 from onceflow.engine.metadata import kinds
@@ -248,7 +249,7 @@ class RejectedStartCleaner:
             try:
                 await self.offset_backup.read_metadata()
             except OffsetsPending as error:
-                self.context.transient_errors.record(error)
+                log_pending_offsets(self.context, error)
             else:
                 self._unpin_released_topics()
                 return

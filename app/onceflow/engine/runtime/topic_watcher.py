@@ -29,6 +29,7 @@ from onceflow.kafka.broker_features import (
     BrokerFeature,
     are_topic_ids_required,
 )
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.limits import ADMIN_RETRY_S, TOPICS_CHECK_INTERVAL_S
 
 if TYPE_CHECKING:
@@ -235,6 +236,8 @@ class TopicChangeWatcher:
             await self.changelog_guard.check_owned()
             await self.conflict_detector.check_conflict()
             await self.topic_creator.refresh_size_limits()
+        except OffsetsPending as pending:
+            self.context.transient_errors.record(pending)
         except OnceflowError as error:
             if self.context.transient_errors.is_transient(error):
                 self.context.transient_errors.record(error)
@@ -249,7 +252,7 @@ class TopicChangeWatcher:
         A topic may have changed since the last periodic check. The worker must then fail instead
         of exiting successfully. The check is skipped if Kafka does not respond in time.
         """
-        with suppress(TimeoutError, Unreachable):
+        with suppress(TimeoutError, Unreachable, OffsetsPending):
             async with asyncio.timeout(TOPICS_FINAL_CHECK_S):
                 await self.check_all()
                 await self.changelog_guard.check_owned()

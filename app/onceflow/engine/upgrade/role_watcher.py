@@ -23,6 +23,7 @@ from onceflow.decisions.upgrade.cutover import (
     UpgradeRole,
     UpgradeStage,
 )
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
@@ -336,7 +337,7 @@ class UpgradeRoleWatcher:
             try:
                 return await request()
             except OffsetsPending as error:
-                self.context.transient_errors.record(error)
+                log_pending_offsets(self.context, error)
 
     async def stop(self) -> None:
         """Stop polling, because the clients are about to be closed."""

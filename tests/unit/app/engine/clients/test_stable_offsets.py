@@ -16,6 +16,7 @@ from onceflow.kafka.committed_offsets import (
     OffsetReadConsistency,
     OffsetsPending,
 )
+from onceflow.testing import TopologyDriver
 
 OURS, THEIRS = Partition("words", 0), Partition("words", 1)
 
@@ -75,3 +76,45 @@ async def test_an_expired_deadline_raises_pending_after_one_read(clients, offset
     with pytest.raises(OffsetsPending):
         await clients.read_stable_offsets([OURS], time.monotonic() - 1)
     assert len(offsets.asked) == 1
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        lambda runtime: runtime.rejected_start._read_releases(),
+        lambda runtime: runtime.sink_losses.read_metadata(),
+    ],
+    ids=["rejected start", "sinks"],
+)
+async def test_a_wait_for_the_offset_backup_is_logged(tmp_path, monkeypatch, caplog, wait):
+    runtime = get_runtime(onceflow.App("stable", http="off", datadir=tmp_path))
+    errors = [OffsetsPending("stable", frozenset(), 5)]
+
+    async def read_metadata():
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(runtime.offset_backup, "is_enabled", True)
+    monkeypatch.setattr(runtime.offset_backup, "read_metadata", read_metadata)
+    await wait(runtime)
+    assert "offset backup topic are part of an open transaction" in caplog.text
+
+
+async def test_an_open_transaction_does_not_fail_the_periodic_check(tmp_path, monkeypatch):
+    app, pending = onceflow.App("stable"), OffsetsPending("stable", frozenset(), 5)
+    runtime = get_runtime(app)
+
+    @app.agent(app.topic("words"))
+    async def read(stream):
+        async for _ in stream:
+            pass
+
+    async def check_conflict(**_):
+        raise pending
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        monkeypatch.setattr(runtime.conflict_detector, "check_conflict", check_conflict)
+        await runtime.topic_watcher._run_periodic_check()
+        await driver.settle()
+        assert runtime.context.transient_errors.get_recent_error() is pending
+        await runtime.topic_watcher.run_final_check()
