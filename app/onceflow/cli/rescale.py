@@ -153,6 +153,7 @@ def rescale(
         is_rescale_in_progress,
         plan_rescale,
     )
+    from onceflow.operate.rescale.preconditions import warn_of_delayed_callbacks
     from onceflow.operate.reset.execute import fence_earlier_reset
     from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 
@@ -170,10 +171,10 @@ def rescale(
         if survey.warning:
             print_message(survey.warning)
     plan = plan_rescale(application.conf.id, request, facts)
-    standby_blockers = asyncio.run(
-        find_standby_copy_blockers(get_runtime(application), has_same_layout=False)
-    )
+    runtime = get_runtime(application)
+    standby_blockers = asyncio.run(find_standby_copy_blockers(runtime, has_same_layout=False))
     plan = replace(plan, refusals=[*plan.refusals, *standby_blockers])
+    warn_of_delayed_callbacks(runtime, plan, facts, print_message)
     if execute:
         check_rescale_allowed(plan)
     moved = (

@@ -285,3 +285,32 @@ def grown_input_is_forwarded_by_partition_number(shop):
     count = re.search(r"partitions=(\d+)", shop.fail_to_start())[1]
     shop.deploy(partial(declare, partitions=int(count)))
     shop.work()
+
+
+def _alarms(app):
+    async def ring(card, _):
+        await topic(app, "totals").send(key=card, value=0)
+
+    silence = app.Timers("silence", on_due=ring, grace=0)
+
+    @app.agent(topic(app, "payments"))
+    async def watch(stream):
+        async for event in stream.events():
+            silence.set(event.key, at=event.timestamp + 5)
+
+
+@follows("event time does not advance, so the callbacks of")
+def split_with_timers(shop):
+    """The command warns that records will overtake timers, unless the producers are stopped."""
+    shop.deploy(_alarms)
+    shop.start()
+    shop.stop()
+    command = "rescale MODULE:APP payments=4 --record-key silence=same"
+    shop.errors.append(warning := shop.run(command))
+    assert "callbacks of silence wait" in warning
+    assert "Warning" not in shop.run(f"{command} --producers-stopped --execute")
+    shop.start()
+    for _ in range(3):
+        paid = shop.pay()
+        shop.sleep(6)
+    shop.wait(lambda: len(shop.read("totals")) == 3 * len(paid))

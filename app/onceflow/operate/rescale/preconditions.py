@@ -14,12 +14,12 @@ The checks run before any partition is added. There are three cases:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from math import inf
 from typing import Any, cast
 
-from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic
+from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic, RescaleStage
 from onceflow.engine.intake.misrouted_records import route_shuffled_record
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.key_mismatch_warnings import iter_misplaced_records
@@ -30,6 +30,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import find_count_of_placement, partition_for
 from onceflow.kafka.records import RecordRun
+from onceflow.operate.rescale.planning import RescaleFacts, RescalePlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 from onceflow.operate.state.scratch_store import ScratchStore
 
@@ -80,6 +81,21 @@ def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_
         "has windows that would expire while their records wait in the new partitions"
         if 0 < expires_s < settle_s
         else ""
+    )
+
+
+def warn_of_delayed_callbacks(
+    runtime: EngineRuntime, plan: RescalePlan, facts: RescaleFacts, report: Callable[[str], None]
+) -> None:
+    """Warn if records could overtake callbacks while a split settles."""
+    names = ", ".join(sorted(each.name for each in runtime.punctuator.order_sensitive_tables))
+    if not names or plan.stage is not RescaleStage.SETTLING or facts.is_shuffle:
+        return
+    report(
+        f"Warning: until the second run, event time does not advance, so the callbacks of {names} "
+        "wait. Records in that period can cancel timers and renew entries that were due before "
+        "them, and do not see the results of due windows. To avoid that, stop the producers and "
+        "pass --producers-stopped. See 'onceflow docs rescaling#why-there-are-two-runs'."
     )
 
 
