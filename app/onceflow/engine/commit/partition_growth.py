@@ -235,7 +235,7 @@ class PartitionGrowthGuard:
         return DataAtRisk(
             f"The topic {topic} had {before} partitions and has {present[topic]} now, so keys no "
             f"longer map to the partitions that hold their state in {state}. "
-            "No record that was fetched after the change was committed. "
+            "No record that was fetched after all brokers knew of the change was committed. "
             f"{advise_rescale(topic, present[topic])}"
         )
 
