@@ -6,7 +6,9 @@ import random
 
 import pytest
 
-from harness.releases.checkouts import python_path, unpack_release
+from harness.releases.checkouts import REPOSITORY, python_path, unpack_release
+from harness.releases.shop_run import ShopRun
+from harness.releases.versions import COMMITS
 from harness.sinks.fault_run import SinkRun
 from harness.sinks.sink_contents import FilesStore, PostgresOutbox, PostgresStore
 from onceflow.decisions.commit.crash_points import CrashPoint
@@ -117,3 +119,27 @@ def test_two_releases_share_tables_and_sinks_through_kills_and_a_rollback(
             work_together(run)
         run.finish()
         assert any(run.resolved())
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("releases", "delivery"), [("old-new-old", "outbox"), ("new-old-new", "two_phase")]
+)
+def test_a_whole_application_is_exact_through_rolling_restarts_with_the_last_release(
+    fault_kafka, postgres_place, tmp_path, releases, delivery
+):
+    """Only commits without a two-phase sink omit offsets. A new application has newer behaviour."""
+    unpack_release([*COMMITS][-1], tmp_path / "old")
+    first, *later = ({"old": tmp_path / "old", "new": REPOSITORY}[e] for e in releases.split("-"))
+    with ShopRun(fault_kafka.bootstrap, postgres_place, tmp_path, delivery) as run:
+        run.start("a", first)
+        run.start("b", first)
+        run.catch_up()
+        for sources in later:
+            assert run.workers["a"].stop() == 0, run.workers["a"].tail()
+            run.start("a", sources)
+            run.catch_up()
+            run.workers["b"].kill()
+            run.start("b", sources)
+            run.catch_up()
+        run.finish(later[-1])
