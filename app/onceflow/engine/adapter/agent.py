@@ -361,11 +361,6 @@ class Agent(KeyOrderMixin):
         return {tuple(each.topics) if isinstance(each, Topic) else id(each) for each in sinks}
 
     @property
-    def has_faust_sinks(self) -> bool:
-        """Whether a sink is a topic, an agent or a function, which any code can write to."""
-        return bool(self._sinks)
-
-    @property
     def has_function_sinks(self) -> bool:
         return not all(isinstance(each, (faust.Agent, faust.Channel)) for each in self._sinks)
 

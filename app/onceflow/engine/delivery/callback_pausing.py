@@ -63,7 +63,9 @@ class CallbackPauser(EpochListener):
         return {
             topic
             for agent, own in zip(agents, targets, strict=True)
-            if agent.has_faust_sinks or any(own & others for others in targets if others is not own)
+            # Any code can write to the other kinds of sink: topics, agents and functions.
+            if agent.sink_ids.difference(map(id, (*agent.participants, *agent.outbox_sinks)))
+            or any(own & others for others in targets if others is not own)
             for topic in get_topic_names(agent.channel)
         }
 
