@@ -280,7 +280,16 @@ def _may_ask(caller: Any, agent: Any) -> bool:
     )
 
 
-def _iter_obstacles(agent: Any) -> Iterator[str]:
+def _stays_concurrent(agent: Any, asked: tuple[Any, ...]) -> bool:
+    """Return whether an agent with ``in_order="key"`` has a pending topic, or will get one."""
+    if agent.key_order is not None or agent in asked:
+        return True
+    is_wanted = agent.concurrency > 1 or bool(agent.rate_limit)
+    return is_wanted and not any(_iter_obstacles(agent, asked))
+
+
+def _iter_obstacles(agent: Any, asked: tuple[Any, ...] = ()) -> Iterator[str]:
+    """``asked`` has the agents whose own check has led here, which ends a cycle of requests."""
     source = agent.channel
     if not isinstance(source, Topic) or len(source.topics) != 1 or source.join_tables:
         yield "does not read exactly one topic"
@@ -288,7 +297,7 @@ def _iter_obstacles(agent: Any) -> Iterator[str]:
         yield 'has order="time"'
     if agent.isolated_partitions:
         yield "has isolated_partitions"
-    yield from _iter_obstacles_in_app(agent)
+    yield from _iter_obstacles_in_app(agent, (*asked, agent))
     for table in _list_tables(agent):
         if not is_plain_table(table):
             yield f"uses {table.name}, which is not a plain table"
@@ -296,7 +305,7 @@ def _iter_obstacles(agent: Any) -> Iterator[str]:
         yield f"calls {method}()"
 
 
-def _iter_obstacles_in_app(agent: Any) -> Iterator[str]:
+def _iter_obstacles_in_app(agent: Any, asked: tuple[Any, ...]) -> Iterator[str]:
     name = shorten_agent_name(agent.name)
     if f"{name}-finished" in agent.app.tables:
         yield f"has a name= for which the table {name}-finished already exists"
@@ -305,9 +314,7 @@ def _iter_obstacles_in_app(agent: Any) -> Iterator[str]:
         if is_keyed and shorten_agent_name(other.name) == name:
             yield f"has a name= that ends like that of {other.name}"
         # A commit would wait for the reply, and vice versa.
-        if not (is_keyed and (other.concurrency > 1 or other.rate_limit)) and _may_ask(
-            other, agent
-        ):
+        if _may_ask(other, agent) and not (is_keyed and _stays_concurrent(other, asked)):
             yield f"answers ask() for {other.name}"
 
 

@@ -178,8 +178,10 @@ async def test_key_order_needs_no_unique_name(app, tmp_path, rival):
         assert outputs(driver) == [2]
 
 
-@pytest.mark.parametrize("in_order", [None, "key"])
-async def test_an_agent_in_key_order_answers_a_service_object(app, tmp_path, in_order):
+@pytest.mark.parametrize(
+    "options", [{}, {"in_order": "key"}, {"in_order": "key", "concurrency": 2, "order": "time"}]
+)
+async def test_an_agent_in_key_order_answers_a_service_object(app, tmp_path, options):
     a, b, out = declare_topics(app, "a", "b", "out")
 
     class Service:
@@ -191,7 +193,7 @@ async def test_an_agent_in_key_order_answers_a_service_object(app, tmp_path, in_
 
     service = Service(app.agent(b, concurrency=2, in_order="key")(double))
 
-    @app.agent(a, sink=[out], in_order=in_order)
+    @app.agent(a, sink=[out], **options)
     async def request(stream):
         async for number in stream:
             yield await service.call(number)
