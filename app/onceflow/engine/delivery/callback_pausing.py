@@ -2,7 +2,8 @@
 
 That is the case while a sink is down or a rejected row awaits its retry, and while older rows wait
 in a rows topic. Releases up to 0.3.0 send all rows of callbacks through that topic, so a worker
-looks for such rows whenever it takes over a task.
+looks for such rows whenever it takes over a task. They can be in any partition, because the
+topic is partitioned by the table's encoded key, which need not be the key of the input.
 
 The inputs that could overtake the callbacks pause with them: those that update a table with a
 callback, and those whose agents write to the same sinks.
@@ -16,12 +17,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.compatibility import KeptBehavior
-from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -31,6 +35,9 @@ if TYPE_CHECKING:
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
+
+_POLL_S: Final = 0.1
+"""The default commit interval, with which other workers publish their progress."""
 
 
 @dataclass(eq=False)
@@ -43,10 +50,13 @@ class CallbackPauser(EpochListener):
     graph: DataflowGraph
     tasks: TaskManager
     paused: SinkPausedPartitions
+    inbox: CommitEventInbox
 
     def __post_init__(self) -> None:
-        self._last_offsets: dict[TaskId, dict[Partition, int]] = {}
-        """For each task that waits for rows topics, the offsets of their last rows."""
+        self._awaited: dict[TaskId, dict[Partition, int]] = {}
+        """For each task that waits for rows topics, the offsets that have yet to be committed."""
+        self._markers = EndOffsetTracker(self.clients)
+        self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
 
     @cached_property
     def _topics_with_shared_sinks(self) -> set[str]:
@@ -101,38 +111,67 @@ class CallbackPauser(EpochListener):
         """Pause the new tasks whose rows topics have rows, until these rows are committed."""
         if not (topics := self._list_rows_topics()):
             return
-        context = self.context
-        for partition in starts:
-            for offsets in self._last_offsets.values():
-                offsets.pop(partition, None)
-        read = [
-            each
+        context, awaited = self.context, dict[Partition, int]()
+        read = {
+            each: starts[each].offset
             for each in sorted(starts)
             if each.topic in topics and context.upgrade.should_consume_topic(each.topic)
-        ]
+        }
         if read and not context.upgrade_policy.is_shadow:
-            ends = await self.clients.admin.fetch_end_offsets(read)
-            # A single offset is the transaction marker after the last row.
-            ranges = {
-                p: range(starts[p].offset, ends[p]) for p in read if ends[p] > starts[p].offset + 1
-            }
-            last: dict[Partition, int] = {}
-            await self.tasks.backfill.read_ranges(
-                ranges, lambda run: last.update({run.partition: run.offsets[-1]})
-            )
-            for task in self.tasks.open.values():
-                for partition in task.partitions & last.keys():
-                    self._last_offsets.setdefault(task.id, {})[partition] = last[partition]
-        for task_id in self._last_offsets:
-            inputs = self.find_dependent_inputs([task_id]).intersection(starts)
-            self.paused.pin(task_id, frozenset(e for e in inputs if e.topic not in topics))
+            awaited = await self._find_ends_of_rows(read)
+        for task in self.tasks.open.values():
+            if not (new := {each.topic for each in task.partitions if each in starts}):
+                continue
+            ends = {p: at for p, at in self._awaited.get(task.id, {}).items() if p.topic not in new}
+            ends |= {p: at for p, at in awaited.items() if p.topic in new}
+            if ends or task.id in self._awaited:
+                self._awaited[task.id] = ends
+                inputs = self.find_dependent_inputs([task.id]).intersection(starts)
+                self.paused.pin(task.id, frozenset(e for e in inputs if e.topic not in topics))
+                self._poller.request()
+
+    async def _find_ends_of_rows(self, own: Mapping[Partition, int]) -> dict[Partition, int]:
+        """Return where the waiting rows end, in all partitions of the topics of ``own``."""
+        counts, topics = self.context.topology.partition_counts, {each.topic for each in own}
+        others = {Partition(each, n) for each in topics for n in range(counts[each])} - own.keys()
+        starts = {**own, **await self._read_offsets(others)}
+        ends = await self.clients.admin.fetch_end_offsets(starts)
+        # A single offset is the transaction marker after the last row.
+        ranges = {p: range(at, ends[p]) for p, at in starts.items() if ends[p] > at + 1}
+        # The other partitions are not read, because their owners may delete records meanwhile.
+        found = {each: ends[each] - 1 for each in ranges if each in others}
+        await self.tasks.backfill.read_ranges(
+            {each: ranges[each] for each in ranges if each in own},
+            lambda run: found.update({run.partition: run.offsets[-1] + 1}),
+        )
+        return found
+
+    async def _read_offsets(self, partitions: set[Partition]) -> dict[Partition, int]:
+        if not partitions:
+            return {}
+        found = await self.clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
+        return {each: found[each].offset or 0 for each in sorted(partitions)}
+
+    async def _poll_offsets(self) -> bool:
+        """Look for the commits of other workers. Return False, so that a long wait polls less."""
+        if offsets := await self._read_offsets(set[Partition]().union(*self._awaited.values())):
+            await self._markers.fetch_end_offsets(offsets)
+        skip = self._markers.skip_offsets_without_records
+        self._resume_tasks({each: skip(each, at) for each, at in offsets.items()})
+        if self._awaited:
+            self._poller.request()
+        return False
+
+    def _resume_tasks(self, committed: Mapping[Partition, int]) -> None:
+        for task, ends in [*self._awaited.items()]:
+            left = {p: end for p, end in ends.items() if committed.get(p, MIN_OFFSET) < end}
+            self._awaited[task] = left
+            if not left or task not in self.tasks.open:
+                del self._awaited[task]
+                self.paused.unpin(task)
 
     def on_commit(self, ended: EpochEnded) -> None:
-        for task, last in [*self._last_offsets.items()]:
-            is_written = all(ended.offsets.get(each, MIN_OFFSET) > at for each, at in last.items())
-            if is_written or task not in self.tasks.open:
-                del self._last_offsets[task]
-                self.paused.unpin(task)
+        self._resume_tasks(ended.offsets)
 
     def on_abort(self, ended: EpochEnded) -> None:
         del ended

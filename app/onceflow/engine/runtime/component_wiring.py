@@ -609,7 +609,13 @@ class EngineComponents:
         paused = SinkPausedPartitions(self.intake.inputs, self.inbox.awake.set)
         callbacks.paused_tasks = paused.tasks
         pauser = self.sink_rows.pauser = CallbackPauser(
-            self.context, self.clients, self.state_registry, self.graph, self.tasks, paused
+            self.context,
+            self.clients,
+            self.state_registry,
+            self.graph,
+            self.tasks,
+            paused,
+            self.inbox,
         )
         return CallbackRowWriter(self.sink_rows, self.failures, callbacks, pauser)
 

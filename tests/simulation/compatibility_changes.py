@@ -1,0 +1,133 @@
+"""Changes of ``compatibility`` with records in flight, for `test_compatibility_changes`."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from confluent_kafka import Producer
+
+import onceflow
+from onceflow.environment import env
+from simulation import outbox_recovery
+
+KEYS = 8
+
+
+def make_app_with_timers(shop):
+    app = onceflow.App("shop", topic_partitions=2, on_error="wait", **shop.settings)
+    sink = shop.database.sink("two_phase")
+    rows = app.Table("rows", default=list)
+    timers = app.Timers("timers", on_due=lambda key, _: rows.pop(key), clock="wall", sink=sink)
+
+    @app.agent(app.topic("payments", key_type=str, value_serializer="json"))
+    async def collect(stream):
+        async for event in stream.events():
+            rows[event.key] += [{"id": event.value}]
+            timers.set(event.key, at=event.timestamp)
+
+    return app
+
+
+def make_app_with_sends(shop):
+    app = onceflow.App("shop", topic_partitions=2, **shop.settings)
+    payments = app.topic("payments", key_type=str, value_serializer="json", idle_after=20)
+    between = app.topic("between", key_type=str, value_serializer="json", internal=True)
+
+    @app.agent(payments)
+    async def forward(stream):
+        async for key, number in stream.items():
+            await between.send(key=key, value=number, partition=number // 2 % 2)
+
+    @app.agent(between, order="time", sink=[shop.database.sink("two_phase")])
+    async def store(stream):
+        async for number in stream:
+            yield {"id": number}
+
+    return app
+
+
+def start(shop, make_app, release, count):
+    shop.settings = {"compatibility": release}
+    workers = [shop.simulation.add_worker(partial(make_app, shop)) for _ in range(count)]
+    for shop.worker in workers:
+        shop.start()
+    return workers
+
+
+def pay(shop):
+    for key in range(KEYS):
+        shop.kafka.append("payments", b"k%d" % key, b"%d" % shop.sent, partition=key % 2)
+        shop.sent += 1
+        shop.sleep(0.01)
+    shop.sleep(2)
+
+
+def restart_in_turn(shop, workers, release):
+    shop.settings = {"compatibility": release}
+    for shop.worker in workers:
+        shop.stop()
+        shop.worker.start()
+        shop.sleep(8)
+        pay(shop)
+
+
+def expect_rows_in_key_order(shop):
+    shop.expect_rows()
+    ids = [row["id"] for row in shop.database.rows]
+    by_key = [[each for each in ids if each % KEYS == key] for key in range(KEYS)]
+    assert by_key == [*map(sorted, by_key)], by_key
+
+
+def switch_with_waiting_rows(old, new, count, shop):
+    """One row is rejected, so its partition of the rows topic lags while the other one drains."""
+    workers = start(shop, make_app_with_timers, old, count)
+    shop.rejected.add(0)
+    pay(shop)
+    pay(shop)
+    restart_in_turn(shop, workers, new)
+    shop.rejected.clear()
+    expect_rows_in_key_order(shop)
+
+
+def switch_after_aborted_rows(shop):
+    """No commit passes the end of another worker's partition, but no row waits there either."""
+    workers = start(shop, make_app_with_timers, "0.3.0", 2)
+    pay(shop)
+
+    async def abort_rows():
+        producer = env.kafka_client(Producer, {"transactional.id": "crashed"})
+        producer.init_transactions(10)
+        producer.begin_transaction()
+        for number in range(2):
+            producer.produce("shop-timers-rows", b"{}", partition=number)
+        producer.flush(10)
+        producer.abort_transaction(10)
+
+    shop.simulation.run_command(abort_rows)
+    restart_in_turn(shop, workers, "0.4.0")
+    expect_rows_in_key_order(shop)
+
+
+def switch_with_held_records(count, shop):
+    workers = start(shop, make_app_with_sends, "0.3.0", count)
+    pay(shop)
+    restart_in_turn(shop, workers, "0.4.0")
+    assert len(shop.database.rows) < shop.sent
+    shop.settings = {"compatibility": "0.3.0"}
+    shop.stop()
+    shop.start()
+    expect_rows_in_key_order(shop)  # No further record has to release them.
+    pay(shop)
+    restart_in_turn(shop, workers, "0.3.0")
+    expect_rows_in_key_order(shop)
+
+
+SCENARIOS = {
+    "waiting_rows": partial(switch_with_waiting_rows, "0.3.0", "0.4.0", 1),
+    "waiting_rows_of_another_worker": partial(switch_with_waiting_rows, "0.3.0", "0.4.0", 2),
+    "rejected_row_in_a_rollback": partial(switch_with_waiting_rows, "0.4.0", "0.3.0", 2),
+    "aborted_rows": switch_after_aborted_rows,
+    "held_records": partial(switch_with_held_records, 1),
+    "held_records_in_a_mixed_fleet": partial(switch_with_held_records, 2),
+}
+play = partial(outbox_recovery.play, scenarios=SCENARIOS)

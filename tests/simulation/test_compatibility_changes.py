@@ -1,0 +1,15 @@
+"""A change of ``compatibility`` loses, repeats and reorders nothing that is in flight."""
+
+import pytest
+
+from onceflow.simulation.runner import run_in_subprocesses
+from simulation.compatibility_changes import SCENARIOS
+
+
+@pytest.mark.parametrize(
+    "names",
+    [["waiting_rows_of_another_worker"], pytest.param([*SCENARIOS], marks=pytest.mark.long)],
+)
+def test_a_rolling_restart_with_another_compatibility_keeps_the_order_of_each_key(names):
+    results = run_in_subprocesses("simulation.compatibility_changes:play", names)
+    assert not [f"{name}: {failure}" for name, failure in results if failure]
