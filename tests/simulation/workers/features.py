@@ -89,6 +89,8 @@ def planned_features(plan: Plan) -> set[str]:
         "static_membership": plan.has_static_membership,
         "consumer_protocol": plan.settings.get("group_protocol") == "consumer",
         "kept_behavior": plan.compatibility != "auto",
+        f"compatibility.{plan.compatibility}": True,
+        "queued_callback_rows": plan.queued_table,
         "table_join": plan.table_join and not plan.table_join.has_foreign_key,
         "foreign_key_join": plan.table_join and plan.table_join.has_foreign_key,
         "idle_timeout": plan.idle_after_s,

@@ -15,6 +15,7 @@ from onceflow.simulation.faults import Fault
 
 APP_ID = "sim"
 KEYS = ("k0", "k1", "k2", "k3", "k4")
+EARLIER_RELEASES = ("0.1.3", "0.2.0", "0.3.0")
 WINDOW_S = 10
 HOP_S = 5
 SESSION_GAP_S = 4
@@ -463,6 +464,8 @@ class Plan:
     restart_at_s: float = 0.0
     external_sends_s: tuple[float, ...] = ()
     rejects_outbox_rows: bool = False
+    expiry_sink: tuple[str, Sink] | None = None
+    """A table with ``on_expire``, and a sink of its own that replaces those of its agent."""
     lake_batches: tuple[float, int] | None = None
     """The batch interval and size, if the target of the outbox is a lake."""
     capacities: tuple[tuple[str, int], ...] = ()
@@ -518,7 +521,26 @@ class Plan:
 
     @property
     def sinks(self) -> list[Sink]:
-        return sorted({sink for agent in self.agents for sink in agent.sinks})
+        lists = *(agent.sinks for agent in self.agents), *self.callback_sinks.values()
+        return sorted({sink for each in lists for sink in each})
+
+    @property
+    def callback_sinks(self) -> dict[str, tuple[Sink, ...]]:
+        """Maps each table with ``on_expire`` to the sinks of its rows."""
+        own = {self.expiry_sink[0]: self.expiry_sink[1:]} if self.expiry_sink else {}
+        return {
+            agent.table(step): own.get(agent.table(step), agent.sinks)
+            for agent in self.agents
+            for step in TTL_CALLBACK_STEPS
+            if step in agent.steps
+        }
+
+    @property
+    def queued_table(self) -> str | None:
+        """The table whose rows pass through a topic; see callback_rows_queued in upgrading.md."""
+        table, sink = self.expiry_sink or (None, None)
+        is_queued = self.compatibility in EARLIER_RELEASES and sink is not Sink.TOPIC
+        return table if is_queued and table in self.callback_sinks else None
 
     @property
     def topics(self) -> list[str]:

@@ -7,6 +7,7 @@ An entry that expires between the bounds may be read or not.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from math import inf
 from typing import Any, NamedTuple
@@ -52,9 +53,14 @@ class Entry(NamedTuple):
 
 
 def check_ttl_commit(ledger: Ledger, processed: Processed) -> Iterator[GuaranteeViolation]:
-    """Check the reports and the changelog of each table with a TTL."""
+    """Check the reports, the changelog and the rows topic of each table with a TTL."""
     for model in _create_models(ledger, processed):
         yield from model.replay()
+    plan = ledger.plan
+    for table, sinks in plan.callback_sinks.items():
+        found = [json.loads(each.value)["tag"] for each in ledger.topic(f"{table}-rows")]
+        expected = expiry_tags_for(sinks[0], ledger) if table == plan.queued_table else []
+        yield from compare("rows topic", found, expected)
 
 
 def check_ttl_results(
@@ -68,11 +74,20 @@ def check_ttl_results(
 
 def expiry_tags_for(sink: Sink, ledger: Ledger) -> list[str]:
     """Return the tags of the rows that ``on_expire`` must have yielded to a sink."""
-    agents = [agent for agent in ledger.plan.agents if sink in agent.sinks]
-    tables = {agent.table(step) for agent in agents for step in TTL_CALLBACK_STEPS}
+    tables = {table for table, sinks in ledger.plan.callback_sinks.items() if sink in sinks}
     reports = (each.fields for each in ledger.outputs["ttl"])
     return [
         f"{name} {tag}" for name, kind, tag, *_ in reports if kind == "expire" and name in tables
+    ]
+
+
+def waiting_tags(ledger: Ledger) -> list[str]:
+    """Return the tags of the rows that are still in a rows topic, and so in no sink."""
+    table = ledger.plan.queued_table
+    return [
+        json.loads(each.value)["tag"]
+        for each in (ledger.topic(f"{table}-rows") if table else ())
+        if each.offset >= ledger.offsets.get(Partition(each.topic, each.partition), 0)
     ]
 
 

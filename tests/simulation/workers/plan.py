@@ -54,6 +54,9 @@ __all__ = ["Plan", "describe", "draw_plan", "simplifications"]
 THEME_EVERY = 4
 """One seed in so many takes its program from a theme."""
 
+FIRST_SEED_WITH_0_3_0 = 1_300_000
+"""Lower seeds skip `_with_behavior_of_0_3_0`, because tests and mutations rely on their plans."""
+
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
 
@@ -99,10 +102,25 @@ def draw_plan(seed: int) -> Plan:
     elif seed == next(upgrade_seeds(seed)):
         plans = iter(lambda: _draw_free_plan(rng, seed), None)
         plan = with_upgrades(rng, with_ttl_features(rng, next(filter(is_small, plans))))
-        plan = with_ttls(rng, plan)
+        plan = _with_behavior_of_0_3_0(with_ttls(rng, plan))
     else:
         plan = _with_set_up(with_sink_loss(rng, _draw_extended_plan(rng, seed)))
     return _with_lake(rng, _with_standby_replicas(rng, with_small_capacities(rng, plan)))
+
+
+def _with_behavior_of_0_3_0(plan: Plan) -> Plan:
+    """Return a plan that may select 0.3.0, and may have a sink that only a callback writes to."""
+    if plan.seed < FIRST_SEED_WITH_0_3_0:
+        return plan
+    rng = Random(f"0.3.0 {plan.seed}")
+    unused = [each for each in (*SINKS, Sink.OUTBOX, Sink.OUTBOX) if each not in plan.sinks]
+    # A version without a TTL would lack the sink, and a skipped row would leave no trace.
+    has_ttl = all(each.ttl_s for each in (plan.first_version, *plan.versions))
+    is_suitable = has_ttl and not plan.skips_failed_callbacks
+    if is_suitable and plan.callback_sinks and unused and rng.random() < 0.6:
+        plan = replace(plan, expiry_sink=(rng.choice([*plan.callback_sinks]), rng.choice(unused)))
+    is_selected = rng.random() < (0.6 if plan.expiry_sink else 0.25)
+    return replace(plan, compatibility="0.3.0") if is_selected else plan
 
 
 def _with_set_up(plan: Plan) -> Plan:
@@ -135,7 +153,7 @@ def _with_standby_replicas(rng: Random, plan: Plan) -> Plan:
 
 def _draw_extended_plan(rng: Random, seed: int, feature: str = "") -> Plan:
     plan = with_ttl_features(rng, _draw_free_plan(rng, seed, feature))
-    return with_extensions(rng, with_ttls(rng, plan))
+    return with_extensions(rng, _with_behavior_of_0_3_0(with_ttls(rng, plan)))
 
 
 def _draw_free_plan(rng: Random, seed: int, feature: str = "") -> Plan:

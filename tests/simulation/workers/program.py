@@ -206,6 +206,7 @@ def _tables(plan: Plan, version: Version, agent: Agent) -> Iterator[str]:
     for step in sorted(set(agent.steps) & TABLE_CODE.keys()):
         if agent.table(step) in version.omitted:
             continue
+        sinks = plan.callback_sinks.get(agent.table(step), ())
         yield TABLE_CODE[step].format(
             table=agent.table(step),
             name=plan.name_in(version, agent.table(step)),
@@ -218,23 +219,23 @@ def _tables(plan: Plan, version: Version, agent: Agent) -> Iterator[str]:
             gap=SESSION_GAP_S,
             history=plan.history_s,
             fee=fee if Step.BALANCE in agent.steps else "",
-            ttl_options=_ttl_options(version, agent, step),
+            ttl_options=_ttl_options(version, agent, step, sinks),
             expiry_time="faust.current_event().timestamp" if plan.reports_expiry_times else None,
-            expiry_row=EXPIRY_ROW_CODE.format(table=agent.table(step)) if agent.sinks else "",
+            expiry_row=EXPIRY_ROW_CODE.format(table=agent.table(step)) if sinks else "",
         )
 
 
-def _ttl_options(version: Version, agent: Agent, step: Step) -> str:
+def _ttl_options(version: Version, agent: Agent, step: Step, sinks: tuple[Sink, ...]) -> str:
     if (ttl_ms := version.ttl_ms(step)) is None:
         return ""
     options = [f"ttl={ttl_ms / 1000}", *['ttl_clock="wall"'] * (step in WALL_TTL_STEPS)]
     if step in TTL_CALLBACK_STEPS:
-        options += [f"on_expire=expire_{agent.table(step)}", *_sink_option(agent)]
+        options += [f"on_expire=expire_{agent.table(step)}", *_sink_option(sinks)]
     return ", ".join(options)
 
 
-def _sink_option(agent: Agent) -> list[str]:
-    return [f"sink=[{', '.join(f'{sink}_sink' for sink in agent.sinks)}]"] if agent.sinks else []
+def _sink_option(sinks: tuple[Sink, ...]) -> list[str]:
+    return [f"sink=[{', '.join(f'{sink}_sink' for sink in sinks)}]"] if sinks else []
 
 
 def _agent(plan: Plan, version: Version, agent: Agent) -> str:
@@ -310,7 +311,7 @@ def _options(agent: Agent) -> str:
     options = [_arguments(values)]
     if agent.style in AHEAD_OPTIONS:
         options.append(AHEAD_OPTIONS[agent.style].format(name=agent.name))
-    options += _sink_option(agent)
+    options += _sink_option(agent.sinks)
     if followed := [table for step, table in FOLLOWED_TABLES.items() if step in agent.steps]:
         options.append(f'after=[{", ".join(followed)}], wait=float("inf")')
     return ", ".join(options)

@@ -31,6 +31,7 @@ SIMPLEST_VALUES = {
     "restart": None,
     "external_sends_s": (),
     "rejects_outbox_rows": False,
+    "expiry_sink": None,
     "lake_batches": None,
     "producer_queue": None,
     "pause": None,
