@@ -17,6 +17,8 @@ DUE_MARKERS = (b"session", b"timer")
 STRING_OR_WHITESPACE = re.compile(rb'("(?:[^"\\]|\\.)*"|\s+)')
 PART_SIZE = re.compile(rb"(\[\d{13},\d{13}),\d+\]")
 """The head of a session or a timer has the size of each value, which includes its notes."""
+INDEX_TIME = re.compile(rb"^\[(\d+),")
+"""The packed sessions of a key begin with the time of the key's index entry."""
 BOOKKEEPING = ("-onceflow-positions", "-outbox")
 """Endings of topics whose records name the worker process. Continued runs depend on them."""
 
@@ -40,9 +42,11 @@ def _output_after(result, earlier):
             continue
         ends = Counter(partition for *_, partition, _ in earlier.records.get(name, ()))
         redundant = _redundant_timer_tombstones(records) if name.endswith("-changelog") else ()
+        has_sessions = name.endswith("-changelog") and any(e[1] == b"session" for e in records)
+        compared = _without_index_times(records) if has_sessions else records
         found[name] = [
             Row(partition, key, value, _timestamp(result, timestamp_s), _stable(headers))
-            for key, value, timestamp_s, headers, partition, offset in records
+            for key, value, timestamp_s, headers, partition, offset in compared
             if offset >= ends[partition] and (partition, offset) not in redundant
         ]
         if name.endswith("-changelog"):  # only the order within one key has a meaning
@@ -66,6 +70,25 @@ def _redundant_timer_tombstones(records):
                 redundant.add((partition, offset))
             values[partition, key] = value
     return redundant
+
+
+def _without_index_times(records):
+    """Yield a session changelog without its index, whose entries are valid at any early time.
+
+    The time in a key's sessions is removed only if the changelog has that index entry.
+    """
+    index = {key for key, value, *_ in records if value == b"session"}
+    last = {}
+    for key, stored, *others, partition, offset in records:
+        value = stored
+        if TIMER_KEY.search(key) and (head := INDEX_TIME.match(stored or b"")):
+            seconds = repr(int(head[1]) / 1000).encode()
+            if key.replace(b"1e+300", seconds) in index:
+                value = b"[" + stored[head.end() :]
+        is_index_move = value != stored and last.get((partition, key)) == value
+        last[partition, key] = value
+        if key not in index and not is_index_move:
+            yield key, value, *others, partition, offset
 
 
 def _timestamp(result, timestamp_s):
