@@ -8,14 +8,26 @@ from confluent_kafka import Producer
 
 import onceflow
 from onceflow.environment import env
+from onceflow.errors import ParticipantUnavailable, RowsRefused
+from onceflow.simulation.sinks import SimulatedOutboxSink
 from simulation import outbox_recovery
 
 KEYS = 8
 
 
-def make_app_with_timers(shop):
+class BlockedSink(SimulatedOutboxSink):
+    """Cannot deliver a row of ``shop.rejected``, so one outbox partition lags behind the other."""
+
+    def write(self, runs):
+        try:
+            super().write(runs)
+        except RowsRefused as error:
+            raise ParticipantUnavailable("the row is locked") from error
+
+
+def make_app_with_timers(shop, *, has_outbox=False):
     app = onceflow.App("shop", topic_partitions=2, on_error="wait", **shop.settings)
-    sink = shop.database.sink("two_phase")
+    sink = BlockedSink(shop.database, "db") if has_outbox else shop.database.sink("two_phase")
     rows = app.Table("rows", default=list)
     timers = app.Timers("timers", on_due=lambda key, _: rows.pop(key), clock="wall", sink=sink)
 
@@ -89,6 +101,78 @@ def switch_with_waiting_rows(old, new, count, shop):
     expect_rows_in_key_order(shop)
 
 
+def switch_with_outbox_backlog(old, new, count, shop):
+    workers = start(shop, partial(make_app_with_timers, has_outbox=True), old, count)
+    shop.rejected.add(0)
+    pay(shop)
+    pay(shop)
+    restart_in_turn(shop, workers, new)
+    restart_in_turn(shop, workers[:1], new)  # The next owner has to continue the wait.
+    shop.rejected.clear()
+    expect_rows_in_key_order(shop)
+    assert shop.events["callback_rows_rerouted"]
+    expect_takeovers_without_wait(shop, workers, new)
+
+
+def expect_takeovers_without_wait(shop, workers, release):
+    shop.events.clear()
+    shop.rejected.add(shop.sent)
+    pay(shop)
+    workers[0].kill()
+    shop.sleep(20)
+    restart_in_turn(shop, workers, release)
+    shop.wait(lambda: len(shop.kafka.records(outbox_recovery.OUTBOX)) == shop.sent)
+    assert not shop.events["callback_rows_rerouted"]
+    shop.rejected.clear()
+    expect_rows_in_key_order(shop)
+
+
+def restart_with_outbox_backlog(release, shop):
+    workers = start(shop, partial(make_app_with_timers, has_outbox=True), release, 2)
+    assert not shop.events["callback_rows_rerouted"]
+    expect_takeovers_without_wait(shop, workers, release)
+
+
+def take_back_from_earlier_release(shop):
+    """A worker of 0.3.0 leaves the record of direct writes, which names the next owner."""
+    make_app = partial(make_app_with_timers, has_outbox=True)
+    [new] = start(shop, make_app, "0.4.0", 1)
+    shop.settings = {"compatibility": "0.3.0"}
+    old = shop.worker = shop.simulation.add_worker(partial(make_app, shop))
+    old.start()
+    shop.wait(lambda: old.runtime)
+    old.runtime.outbox_sinks.list_writers_of = lambda _: []
+    shop.sleep(15)
+    shop.rejected = {*range(KEYS)}
+    pay(shop)
+    assert shop.kafka.records("shop-timers-rows")
+    assert not shop.events["callback_rows_rerouted"]
+    shop.stop()
+    shop.wait(lambda: shop.events["callback_rows_rerouted"])
+    shop.sleep(3)
+    restart_in_turn(shop, [new], "0.4.0")
+    shop.sleep(10)
+    assert len(shop.kafka.records(outbox_recovery.OUTBOX)) == shop.sent - KEYS // 2
+    shop.rejected.clear()
+    expect_rows_in_key_order(shop)
+
+
+def switch_back_and_forth(shop):
+    """Tasks move between workers of both behaviours, with and without a backlog or an outage."""
+    rng = shop.simulation.scheduler.get_random("switches")
+    workers = start(shop, partial(make_app_with_timers, has_outbox=True), "0.3.0", 2)
+    for _ in range(6):
+        shop.rejected = rng.choice((set(), shop.rejected, {shop.sent + rng.randrange(KEYS)}))
+        pay(shop)
+        restart_in_turn(shop, [rng.choice(workers)], rng.choice(("0.3.0", "0.4.0")))
+        shop.database.is_available = False
+        shop.sleep(rng.choice((0, 2)))
+        shop.database.is_available = True
+    shop.rejected.clear()
+    expect_rows_in_key_order(shop)
+    assert not any(each.code for worker in workers for each in worker.exits)
+
+
 def switch_after_aborted_rows(shop):
     """No commit passes the end of another worker's partition, but no row waits there either."""
     workers = start(shop, make_app_with_timers, "0.3.0", 2)
@@ -126,6 +210,14 @@ SCENARIOS = {
     "waiting_rows": partial(switch_with_waiting_rows, "0.3.0", "0.4.0", 1),
     "waiting_rows_of_another_worker": partial(switch_with_waiting_rows, "0.3.0", "0.4.0", 2),
     "rejected_row_in_a_rollback": partial(switch_with_waiting_rows, "0.4.0", "0.3.0", 2),
+    "outbox_backlog": partial(switch_with_outbox_backlog, "0.3.0", "0.4.0", 1),
+    "outbox_backlog_of_two_workers": partial(switch_with_outbox_backlog, "0.3.0", "0.4.0", 2),
+    "outbox_backlog_in_a_rollback": partial(switch_with_outbox_backlog, "0.4.0", "0.3.0", 1),
+    "outbox_rollback_of_two_workers": partial(switch_with_outbox_backlog, "0.4.0", "0.3.0", 2),
+    "outbox_with_queued_rows": partial(restart_with_outbox_backlog, "0.3.0"),
+    "outbox_with_direct_rows": partial(restart_with_outbox_backlog, "0.4.0"),
+    "outbox_after_earlier_release": take_back_from_earlier_release,
+    "outbox_back_and_forth": switch_back_and_forth,
     "aborted_rows": switch_after_aborted_rows,
     "held_records": partial(switch_with_held_records, 1),
     "held_records_in_a_mixed_fleet": partial(switch_with_held_records, 2),

@@ -284,6 +284,15 @@ class LogEvent(StrEnum):
     Action: Move slow functions from ``sink=`` to an agent, or raise ``record_timeout_s``.
     """
 
+    CALLBACK_ROWS_REROUTED = "callback_rows_rerouted"
+    """warning: The rows of a callback start or stop passing through the rows ``topic``, and so
+    enter other outbox partitions. The task of ``partition`` pauses until any older rows are
+    delivered. A worker of 0.3.0 or earlier does not pause, so older rows can overwrite its rows.
+
+    Action: While such workers run, and before a downgrade, start or stop workers only if
+    ``onceflow_outbox_lag`` is 0.
+    """
+
     PARTITION_WAITING = "partition_waiting"
     """warning: A partition has records, but has committed none for ``waited_s``. ``chain`` says
     what it waits for, what that waits for, and so on. The event is repeated every ten minutes.

@@ -219,6 +219,7 @@ class KafkaTransactionRunner:
         pending = self.inbox.machine.pending_transaction
         # These are built on the event loop, because outbox delivery continues during the commit.
         self._sink_records = self.outbox_sinks.build_metadata_records(
+            effect.offsets,
             is_claim=pending is not None and pending.kind is TransactionPurpose.CLAIM,
             is_release=pending is not None and pending.kind is TransactionPurpose.RELEASE,
         )

@@ -4,6 +4,8 @@ That is the case while a sink is down or a rejected row awaits its retry, and wh
 in a rows topic. Releases up to 0.3.0 send all rows of callbacks through that topic, so a worker
 looks for such rows whenever it takes over a task. They can be in any partition, because the
 topic is partitioned by the table's encoded key, which need not be the key of the input.
+If the rows have just started or stopped passing through that topic, the pause also lasts until the
+outboxes have delivered the older rows; see `callback_routes`.
 
 The inputs that could overtake the callbacks pause with them: those that update a table with a
 callback, and those whose agents write to the same sinks.
@@ -21,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
+from onceflow.engine.delivery.callback_routes import OutboxBarrier
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.engine.topology.agent_inspection import get_topic_names
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -51,10 +55,13 @@ class CallbackPauser(EpochListener):
     tasks: TaskManager
     paused: SinkPausedPartitions
     inbox: CommitEventInbox
+    outboxes: OutboxSinks
 
     def __post_init__(self) -> None:
         self._awaited: dict[TaskId, dict[Partition, int]] = {}
         """For each task that waits for rows topics, the offsets that have yet to be committed."""
+        self._barriers: dict[Partition, OutboxBarrier] = {}
+        """What a task waits for after those offsets, by its partition of a rows topic."""
         self._markers = EndOffsetTracker(self.clients)
         self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
 
@@ -108,9 +115,10 @@ class CallbackPauser(EpochListener):
             self.paused.pause_for(self.find_dependent_inputs([task]), for_s)
 
     async def take_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
-        """Pause the new tasks whose rows topics have rows, until these rows are committed."""
-        if not (topics := self._list_rows_topics()):
-            return
+        """Pause the new tasks until their callbacks can overtake no older row."""
+        for each in starts:
+            self._barriers.pop(each, None)
+        topics, barriers = self._list_rows_topics(), await self._create_barriers(starts)
         context, awaited = self.context, dict[Partition, int]()
         read = {
             each: starts[each].offset
@@ -119,16 +127,55 @@ class CallbackPauser(EpochListener):
         }
         if read and not context.upgrade_policy.is_shadow:
             awaited = await self._find_ends_of_rows(read)
+        self._barriers |= barriers
         for task in self.tasks.open.values():
             if not (new := {each.topic for each in task.partitions if each in starts}):
                 continue
             ends = {p: at for p, at in self._awaited.get(task.id, {}).items() if p.topic not in new}
             ends |= {p: at for p, at in awaited.items() if p.topic in new}
-            if ends or task.id in self._awaited:
+            if ends or task.id in self._awaited or task.partitions & barriers.keys():
                 self._awaited[task.id] = ends
                 inputs = self.find_dependent_inputs([task.id]).intersection(starts)
                 self.paused.pin(task.id, frozenset(e for e in inputs if e.topic not in topics))
                 self._poller.request()
+
+    async def _create_barriers(
+        self, starts: Mapping[Partition, PartitionStartPosition]
+    ) -> dict[Partition, OutboxBarrier]:
+        """Return barriers for the partitions of rows topics whose rows change their route."""
+        context, routes = self.context, self.outboxes.callback_routes
+        topics = {e.rows.get_topic_name() for e in self.state.list_tables() if e.rows is not None}
+        writers = {
+            topic: found
+            for topic in sorted(topics.intersection(each.topic for each in starts))
+            if (found := self.outboxes.list_writers_of(topic))
+        }
+        if writers and routes.backup.is_enabled:
+            await routes.backup.read_metadata()
+        barriers, is_active = dict[Partition, OutboxBarrier](), not context.upgrade_policy.is_shadow
+        for topic, found in writers.items():
+            every = [Partition(topic, n) for n in range(context.topology.partition_counts[topic])]
+            ends, barrier = await self.clients.admin.fetch_end_offsets(every), OutboxBarrier(found)
+            for each in every:
+                if each in starts and routes.take_over(
+                    each,
+                    starts[each].last_owner if is_active else None,
+                    is_direct=not self.is_queue(topic),
+                    has_had_rows=is_active and any(ends.values()),
+                ):
+                    barriers[each] = barrier
+        return barriers
+
+    async def _poll_barriers(self) -> None:
+        for barrier in dict.fromkeys(self._barriers.values()):
+            topics = {p.topic for p, each in self._barriers.items() if each is barrier}
+            has_queued_rows = any(p.topic in topics for at in self._awaited.values() for p in at)
+            if topics and not has_queued_rows and await barrier.is_passed():
+                for partition in [p for p, each in self._barriers.items() if each is barrier]:
+                    del self._barriers[partition]
+                    is_direct = not self.is_queue(partition.topic)
+                    self.outboxes.callback_routes.record(partition, is_direct=is_direct)
+        self._resume_tasks({})
 
     async def _find_ends_of_rows(self, own: Mapping[Partition, int]) -> dict[Partition, int]:
         """Return where the waiting rows end, in all partitions of the topics of ``own``."""
@@ -158,15 +205,21 @@ class CallbackPauser(EpochListener):
             await self._markers.fetch_end_offsets(offsets)
         skip = self._markers.skip_offsets_without_records
         self._resume_tasks({each: skip(each, at) for each, at in offsets.items()})
+        await self._poll_barriers()
         if self._awaited:
             self._poller.request()
         return False
 
     def _resume_tasks(self, committed: Mapping[Partition, int]) -> None:
+        if not self._awaited:
+            return
+        owners = {each: task.id for task in self.tasks.open.values() for each in task.partitions}
+        self._barriers = {p: each for p, each in self._barriers.items() if p in owners}
+        blocked = {owners[each] for each in self._barriers}
         for task, ends in [*self._awaited.items()]:
             left = {p: end for p, end in ends.items() if committed.get(p, MIN_OFFSET) < end}
             self._awaited[task] = left
-            if not left or task not in self.tasks.open:
+            if not (left or task in blocked) or task not in self.tasks.open:
                 del self._awaited[task]
                 self.paused.unpin(task)
 

@@ -330,6 +330,17 @@ class OutboxSinkWriter(OutboxState):
         foreign = {p: end for p, end in ends.items() if p.number not in self.partition_numbers}
         return bool(foreign) and await self._checker.has_undelivered_messages(foreign)
 
+    async def flush_up_to(self, ends: Mapping[Partition, int]) -> bool:
+        """End the batch interval, and return whether all workers have delivered up to ``ends``."""
+        self._flush_ends = {p: max(end, self._flush_ends.get(p, 0)) for p, end in ends.items()}
+        own = {p: end for p, end in ends.items() if p.number in self.partition_numbers}
+        if self._open_error or not self._tasks or not self._has_applied_up_to(own):
+            return False
+        try:
+            return not await self._checker.has_undelivered_messages(ends)
+        except ParticipantUnavailable:
+            return False
+
     def _request_verification(self) -> asyncio.Future[bool]:
         """Make the apply loop read the progress rows. The result is False if that fails."""
         self._verifications.append(asyncio.get_running_loop().create_future())

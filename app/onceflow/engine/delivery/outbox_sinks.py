@@ -9,7 +9,8 @@ writes the rows to the target database.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.compatibility import KeptBehavior
@@ -19,6 +20,7 @@ from onceflow.engine.clients.topic_creation import (
     outbox_topic_name,
 )
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.delivery.callback_routes import CallbackRouteStore
 from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore, encode_removals
 from onceflow.engine.delivery.outbox_merging import OutboxMessageMerger
@@ -85,6 +87,7 @@ class OutboxSinks(EpochListener):
         self.inbox = inbox
         self.sender = sender
         self.appliers: dict[str, OutboxSinkWriter] = {}
+        self.callback_routes = CallbackRouteStore(context, offset_backup)
         self._mergers: dict[str, OutboxMessageMerger] = {}
         self._topics: dict[str, set[str]] = {}
         self._final_ends: dict[str, Mapping[Partition, int]] = {}
@@ -204,6 +207,10 @@ class OutboxSinks(EpochListener):
                 found.append(name)
         return found
 
+    def list_writers_of(self, topic: str) -> list[OutboxSinkWriter]:
+        """Return the writers of the sinks to which the agents of an input topic yield rows."""
+        return [each for name, each in self.appliers.items() if topic in self._topics[name]]
+
     def is_checkpoint_due(self) -> bool:
         """Return whether the worker should commit for a checkpoint, even if it is idle."""
         return any(each.checkpoints.is_commit_due() for each in self.appliers.values())
@@ -214,7 +221,7 @@ class OutboxSinks(EpochListener):
             merger.flush()
 
     def build_metadata_records(
-        self, *, is_claim: bool, is_release: bool
+        self, offsets: Iterable[Partition], *, is_claim: bool, is_release: bool
     ) -> list[tuple[bytes, bytes | None]]:
         """Return the keys and values that the committing transaction adds to the offset backup."""
         invariant(
@@ -225,6 +232,8 @@ class OutboxSinks(EpochListener):
         for applier in self.appliers.values():
             copies = applier.dead_letters.list_copies_in_transaction()
             records += applier.checkpoints.build_records(copies, is_release=is_release)
+        owned = chain(offsets, self.inbox.machine.committed_offsets)
+        records += self.callback_routes.build_records(owned)
         if is_claim:
             declared = {each.topic: each.topic_id for each in self.appliers.values()}
             records += encode_removals(self.offset_backup.store.snapshot, declared)
@@ -232,12 +241,14 @@ class OutboxSinks(EpochListener):
 
     def on_commit(self, ended: EpochEnded) -> None:
         del ended
+        self.callback_routes.mark_committed()
         for applier in self.appliers.values():
             applier.checkpoints.mark_committed()
             applier.refresh_assignment()  # The worker may stop before the applier's next poll.
 
     def on_abort(self, ended: EpochEnded) -> None:
         del ended
+        self.callback_routes.discard_uncommitted()
         for applier in self.appliers.values():
             applier.checkpoints.discard_uncommitted()
             applier.dead_letters.withdraw_aborted_copies()  # before the sender queues them again

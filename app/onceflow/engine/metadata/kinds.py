@@ -240,6 +240,12 @@ OUTBOX_REMOVAL = Kind(
 )
 """The topic id of an outbox whose sink the application no longer declares."""
 
+DIRECT_ROWS = Kind(
+    "direct rows ", keys.PARTITION, values.json(str),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The incarnation whose callbacks bypass a partition of a rows topic; see `callback_routes`."""
+
 # -- upgrades --
 
 ROLE = Kind(

@@ -616,6 +616,7 @@ class EngineComponents:
             self.tasks,
             paused,
             self.inbox,
+            self.outbox_sinks,
         )
         return CallbackRowWriter(self.sink_rows, self.failures, callbacks, pauser)
 

@@ -71,6 +71,7 @@ EXAMPLES = {
     "LOAD_SOURCES": (P, [(1, 2)]),
     "SINK_BASELINE": (values.SinkKey("db", is_outbox=False), values.SinkBaseline()),
     "OUTBOX_DEAD_LETTERS": ((P, 2), values.DeadLetterBitmap("id", 26)),
+    "DIRECT_ROWS": (P, "abc"),
     "OUTBOX_REMOVAL": (P, "id"),
     "ROLE": (None, UpgradeRole(UpgradeStage.DRAINING, "v2", 3)),
     "VERSION_INFO": (None, values.AppVersionInfo("v1", frozenset("ba"), {"new": "old"})),

@@ -1,0 +1,107 @@
+"""Detects that a callback's rows move to other outbox partitions, and must wait for older rows.
+
+A row that is written directly enters the outbox partition of its task. A row that passes through
+the rows topic enters the partition of its key. Outbox partitions are delivered independently.
+
+A worker that writes a task's rows directly stores its incarnation as a `kinds.DIRECT_ROWS` record,
+no later than its first row. A worker that queues the rows deletes the record. Releases up to 0.3.0
+do neither, so the record proves direct writes only if it names the task's last owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from onceflow.engine.metadata import kinds
+from onceflow.ids import Incarnation, Partition
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
+    from onceflow.engine.metadata.records import MetadataRecord
+
+log = EventLogger(__name__)
+
+
+@dataclass(eq=False)
+class OutboxBarrier:
+    """Waits for the messages that some outboxes have when `is_passed` is first called."""
+
+    writers: Sequence[OutboxSinkWriter]
+    _ends: dict[str, dict[Partition, int]] = field(default_factory=dict[str, dict[Partition, int]])
+
+    async def is_passed(self) -> bool:
+        for each in self.writers:
+            if each.topic not in self._ends:
+                partitions = [Partition(each.topic, n) for n in range(each.partition_count)]
+                self._ends[each.topic] = await each.clients.admin.fetch_end_offsets(partitions)
+        self.writers = [e for e in self.writers if not await e.flush_up_to(self._ends[e.topic])]
+        return not self.writers
+
+
+class CallbackRouteStore:
+    """Reads and writes the records. A task is identified by its partition of the rows topic."""
+
+    def __init__(self, context: WorkerContext, backup: OffsetBackup) -> None:
+        self.backup = backup
+        self._context = context
+        self._pending: dict[Partition, str | None] = {}
+        self._uncommitted: dict[Partition, str | None] = {}
+
+    def take_over(
+        self,
+        partition: Partition,
+        last_owner: Incarnation | None,
+        *,
+        is_direct: bool,
+        has_had_rows: bool,
+    ) -> bool:
+        """Return whether older rows may have taken the other route. If so, call `record` later."""
+        self._pending.pop(partition, None)
+        self._uncommitted.pop(partition, None)
+        writer = self.backup.store.get(kinds.DIRECT_ROWS, partition)
+        if is_direct:
+            is_changed = writer is None or writer != last_owner
+            must_wait = is_changed and has_had_rows
+            if not must_wait:
+                self._pending[partition] = self._context.incarnation
+            elif writer == self._context.incarnation:
+                self._pending[partition] = ""  # The claim makes this worker the last owner again.
+        else:
+            is_changed = must_wait = writer is not None
+        if must_wait or (is_changed and last_owner and self.backup.is_enabled):
+            log.warning(
+                LogEvent.CALLBACK_ROWS_REROUTED,
+                topic=partition.topic,
+                partition=partition.number,
+                meaning=f"a callback's rows now {'bypass' if is_direct else 'pass through'} this "
+                "topic, and so enter other outbox partitions. The task pauses until the outbox has "
+                "delivered any older rows. A worker of onceflow 0.3.0 or earlier that takes over "
+                "a task does not pause, so older rows can overwrite its rows",
+                action="while such workers run, and before a downgrade, start or stop workers "
+                "only if onceflow_outbox_lag is 0. See 'onceflow docs upgrading'",
+            )
+        return must_wait
+
+    def record(self, partition: Partition, *, is_direct: bool) -> None:
+        """Store a task's new route with the next commit, even if the worker is idle."""
+        self._pending[partition] = self._context.incarnation if is_direct else None
+        self.backup.request_offset_recommit()
+
+    def build_records(self, owned: Iterable[Partition]) -> list[MetadataRecord]:
+        """Return the records for the transaction that is about to commit."""
+        pending = self._pending
+        self._uncommitted = {p: pending[p] for p in owned if p in pending} if pending else {}
+        return [kinds.DIRECT_ROWS.encode(*each) for each in self._uncommitted.items()]
+
+    def mark_committed(self) -> None:
+        self._pending = dict(self._pending.items() - self._uncommitted.items())
+        self.discard_uncommitted()
+
+    def discard_uncommitted(self) -> None:
+        self._uncommitted = {}
