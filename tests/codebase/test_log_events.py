@@ -55,7 +55,8 @@ LEVELS_KEPT = {
         late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
         state_reinterpreted grace_shortened field_renamed field_removed field_dropped
         calls_not_blocked cutover_cancelled deduplication_late
-        callback_rows_deferred callback_rows_rerouted concurrency_ignored calls_conflict
+        callback_rows_deferred callback_rows_rerouted callback_rows_undelivered
+        concurrency_ignored calls_conflict
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """

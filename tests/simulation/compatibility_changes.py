@@ -123,8 +123,11 @@ def expect_takeovers_without_wait(shop, workers, release):
     restart_in_turn(shop, workers, release)
     shop.wait(lambda: len(shop.kafka.records(outbox_recovery.OUTBOX)) == shop.sent)
     assert not shop.events["callback_rows_rerouted"]
+    assert bool(shop.events.pop("callback_rows_undelivered", 0)) == (release == "0.4.0")
     shop.rejected.clear()
     expect_rows_in_key_order(shop)
+    shop.stop()
+    assert not shop.events["callback_rows_undelivered"]
 
 
 def restart_with_outbox_backlog(release, shop):

@@ -293,6 +293,13 @@ class LogEvent(StrEnum):
     ``onceflow_outbox_lag`` is 0.
     """
 
+    CALLBACK_ROWS_UNDELIVERED = "callback_rows_undelivered"
+    """warning: The worker stops with a backlog in the outbox of ``sink``, to which a callback
+    writes directly. If the next worker runs 0.3.0 or earlier, these rows can overwrite newer ones.
+
+    Action: Before a downgrade, run this release until ``onceflow_outbox_lag`` is 0.
+    """
+
     PARTITION_WAITING = "partition_waiting"
     """warning: A partition has records, but has committed none for ``waited_s``. ``chain`` says
     what it waits for, what that waits for, and so on. The event is repeated every ten minutes.

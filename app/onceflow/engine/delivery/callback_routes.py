@@ -50,6 +50,7 @@ class CallbackRouteStore:
     def __init__(self, context: WorkerContext, backup: OffsetBackup) -> None:
         self.backup = backup
         self._context = context
+        self._bypassed: set[str] = set()
         self._pending: dict[Partition, str | None] = {}
         self._uncommitted: dict[Partition, str | None] = {}
 
@@ -66,6 +67,7 @@ class CallbackRouteStore:
         self._uncommitted.pop(partition, None)
         writer = self.backup.store.get(kinds.DIRECT_ROWS, partition)
         if is_direct:
+            self._bypassed.add(partition.topic)
             is_changed = writer is None or writer != last_owner
             must_wait = is_changed and has_had_rows
             if not must_wait:
@@ -87,6 +89,18 @@ class CallbackRouteStore:
                 "only if onceflow_outbox_lag is 0. See 'onceflow docs upgrading'",
             )
         return must_wait
+
+    def warn_of_backlog(self, sink: str, inputs: Iterable[str]) -> None:
+        """Warn if an outbox that a stopping worker could not drain may hold direct rows."""
+        if self._bypassed.intersection(inputs):
+            log.warning(
+                LogEvent.CALLBACK_ROWS_UNDELIVERED,
+                sink=sink,
+                meaning="the next worker delivers the rows that remain in this outbox. If it runs "
+                "onceflow 0.3.0 or earlier, its callbacks write to other outbox partitions, so "
+                "these older rows can overwrite newer ones",
+                action="before a downgrade, run this release until onceflow_outbox_lag is 0",
+            )
 
     def record(self, partition: Partition, *, is_direct: bool) -> None:
         """Store a task's new route with the next commit, even if the worker is idle."""

@@ -330,6 +330,12 @@ class OutboxSinkWriter(OutboxState):
         foreign = {p: end for p, end in ends.items() if p.number not in self.partition_numbers}
         return bool(foreign) and await self._checker.has_undelivered_messages(foreign)
 
+    @property
+    def is_flushed(self) -> bool:
+        """Whether this worker's partitions are delivered as far as the last drain requested."""
+        ends, own = self._flush_ends, self.partition_numbers
+        return self._has_applied_up_to({p: end for p, end in ends.items() if p.number in own})
+
     async def flush_up_to(self, ends: Mapping[Partition, int]) -> bool:
         """End the batch interval, and return whether all workers have delivered up to ``ends``."""
         self._flush_ends = {p: max(end, self._flush_ends.get(p, 0)) for p, end in ends.items()}

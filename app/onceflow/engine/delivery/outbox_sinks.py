@@ -269,6 +269,9 @@ class OutboxSinks(EpochListener):
             for applier in self.appliers.values()
         ]
         await asyncio.gather(*stopping)
+        for name, applier in self.appliers.items():
+            if not applier.is_flushed:
+                self.callback_routes.warn_of_backlog(name, self._topics[name])
 
     def send_rows(
         self, sink: OutboxSink, value: object, reader: StreamReader, columns: ColumnKnowledge
