@@ -28,7 +28,7 @@ LEVELS_KEPT = {
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced
         sink_table_changed
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
-        sensor_failed table_read_ahead tls_not_used
+        sensor_failed table_read_ahead tls_not_used fetch_stalled
         local_time_guessed agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on

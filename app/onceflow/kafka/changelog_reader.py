@@ -46,6 +46,7 @@ from onceflow.kafka.records import (
     split_by_partition,
     total_size_bytes,
 )
+from onceflow.kafka.stalled_fetches import StalledFetchDetector
 
 LOG_START = -1
 """A special start offset that makes a reader begin at the start of the partition."""
@@ -186,7 +187,8 @@ class ChangelogReader:
     silently replaces it with a new consumer at the same positions.
 
     The consumer is also replaced after a `ConfigError`, because librdkafka reports a missing ACL
-    only once. On a retry, the old consumer would make a denied partition look idle.
+    only once. On a retry, the old consumer would make a denied partition look idle. And it is
+    replaced if it stops fetching a partition; see `StalledFetchDetector`.
 
     Args:
         config: The broker addresses and connection options.
@@ -241,6 +243,8 @@ class ChangelogReader:
         buffers = config.buffers
         self._polled = InFlightRecordTracker(buffers.prefetch_records, buffers.prefetch_bytes)
         self._rotation = FetchRotation(self._polled)
+        self._stalls = StalledFetchDetector()
+        self._is_drained = False
 
     def _fetch_watermarks(
         self, partitions: list[Partition]
@@ -276,7 +280,8 @@ class ChangelogReader:
         elif (
             self._is_denied
             or (self._is_reused and (self._has_failed or self._is_stalled()))
-            or self._is_cut_off(self._consumer)
+            or self._is_cut_off(self._consumer, now_s := env.monotonic())
+            or self._has_stalled_partition(self._consumer, now_s)
         ):
             former, self._consumer = self._consumer, _create_consumer(self._config, self._isolation)
             self._is_reused = self._has_failed = self._is_denied = False
@@ -284,18 +289,24 @@ class ChangelogReader:
             former.close()
         return self._consumer
 
-    def _is_cut_off(self, consumer: Consumer) -> bool:
+    def _is_cut_off(self, consumer: Consumer, now_s: float) -> bool:
         """Return whether a consumer that has long been without records can reach no broker."""
-        now_s = env.monotonic()
         if now_s - max(self._progress_s, self._probed_s) < _PROBE_AFTER_S:
             return False
         self._probed_s = now_s
         return not can_reach_a_broker(consumer)
 
+    def _has_stalled_partition(self, consumer: Consumer, now_s: float) -> bool:
+        if not (self._is_drained and self._stalls.is_due(now_s)):
+            return False
+        wanted = {p: at for p, at in self._position.items() if at <= self.stops.get(p, at)}
+        return self._stalls.check(consumer, wanted, now_s)
+
     def _is_stalled(self) -> bool:
         return env.monotonic() - self._progress_s > _REUSED_SILENCE_S and self.count_remaining() > 0
 
     def _assign(self, consumer: Consumer) -> None:
+        self._stalls.reset()
         consumer.assign([TopicPartition(p.topic, p.number, o) for p, o in self._position.items()])
 
     def _resolve_start_offset(self, partition: Partition, wanted: int, low: int) -> int:
@@ -329,6 +340,7 @@ class ChangelogReader:
             if self.takes_turns:
                 self._rotate_partitions(consumer)
             messages = consumer.consume(max_records, 0.0) or consumer.consume(1, timeout_s)
+        self._is_drained = len(messages) < max_records
         if not messages:
             return []
         self._progress_s = env.monotonic()

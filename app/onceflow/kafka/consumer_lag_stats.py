@@ -83,11 +83,7 @@ def parse_consumer_stats(document: str | bytes) -> dict[Partition, PartitionLagS
     Called once per statistics interval. The format is in STATISTICS.md of librdkafka 2.x.
     """
     data = _decode(document)
-    answering = {
-        broker.nodeid: (data.ts - broker.rxidle) / 1_000_000
-        for broker in data.brokers.values()
-        if broker.state == "UP" and 0 <= broker.rxidle < RESPONSE_AGE_S_MAX * 1_000_000
-    }
+    answering = _find_answering_brokers(data)
     return {
         Partition(topic.topic, row.partition): PartitionLagStats(
             lag := _compute_offset_lag(row),
@@ -104,6 +100,30 @@ def parse_consumer_stats(document: str | bytes) -> dict[Partition, PartitionLagS
         for row in topic.partitions.values()
         if row.partition >= 0 and row.desired
     }
+
+
+def _find_answering_brokers(data: _StatsDocument) -> dict[int, float]:
+    """Return the time of the last response of each broker that has responded recently."""
+    return {
+        broker.nodeid: (data.ts - broker.rxidle) / 1_000_000
+        for broker in data.brokers.values()
+        if broker.state == "UP" and 0 <= broker.rxidle < RESPONSE_AGE_S_MAX * 1_000_000
+    }
+
+
+def find_failing_fetches(document: str | bytes) -> frozenset[Partition]:
+    """Return the partitions that cannot be fetched at present, although their broker responds."""
+    data = _decode(document)
+    answering = _find_answering_brokers(data)
+    return frozenset(
+        Partition(topic.topic, row.partition)
+        for topic in data.topics.values()
+        for row in topic.partitions.values()
+        if row.broker >= 0 and row.broker in answering
+        # A fetch response with an error has the high watermark -1.
+        if row.fetch_state in {"validate-epoch-wait", "offset-query", "offset-wait"}
+        or (row.fetch_state == "active" and row.hi_offset == -1)
+    )
 
 
 class _KnownBrokers(Struct):

@@ -121,6 +121,7 @@ from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
 from onceflow.kafka.poll_timing import Gathering, PollTiming
 from onceflow.kafka.position_watch import Positions, PositionWatch
 from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partition
+from onceflow.kafka.stalled_fetches import StalledFetchDetector
 from onceflow.observe.logs import with_current_log_keys
 
 HOLD_POLL_INTERVAL_S = 0.1
@@ -210,7 +211,8 @@ class PollThread:
         self._is_static_member = "group.instance.id" in config and not self._incremental
         self._must_rejoin = False
         self.connection = ConnectionMonitor(config.get("error_cb"))
-        self._settings = {**config, "error_cb": self.connection}
+        self._stalls = StalledFetchDetector()
+        self._settings = self._stalls.watch_statistics({**config, "error_cb": self.connection})
         self._client_log = DisconnectTrackingLogger(self._settings)
         self._commands = PollCommandQueue()
         self._timing = PollTiming(bounds, lambda: self._stopping or self._commands.has_pending)
@@ -627,7 +629,7 @@ class PollThread:
         size = self.flight.limit_poll(self._limits.poll_records_max, self.flow, len(self._position))
         has_backlog = self.backlog is not None and self._deliver_backlog(consumer, self.backlog)
         timing, messages = self._timing, consumer.consume(size, 0.0)
-        is_ended = timing.try_end(gathering)
+        is_drained, is_ended = len(messages) < size, timing.try_end(gathering)
         if not (messages or has_backlog or is_ended):
             messages = timing.await_messages(consumer, size, is_started=bool(self._position))
         if was_gathered := is_ended and 0 < len(messages) < size:
@@ -636,6 +638,10 @@ class PollThread:
         self._post_positions(consumer)
         if is_ended and gathering.on_ended is not None:
             self._post_to_loop(gathering.on_ended, was_gathered)
+        if is_drained and self._stalls.is_due(self._last_iteration_s):
+            fetched = {p: at for p, (at, _) in self._position.items() if p not in self.held_back}
+            if self._stalls.check(consumer, fetched, self._last_iteration_s):
+                self.rejoin(None)
 
     def _deliver_backlog(self, consumer: Consumer, backlog: BacklogReader) -> bool:
         """Deliver records at negative offsets, and return whether any partition waits for them."""

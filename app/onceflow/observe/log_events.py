@@ -594,6 +594,14 @@ class LogEvent(StrEnum):
     lists the required ACLs. Otherwise no action is needed.
     """
 
+    FETCH_STALLED = "fetch_stalled"
+    """warning: A Kafka consumer stopped fetching ``partitions``, although their leader is
+    available. librdkafka can do this after a broker restart. The consumer is replaced, and no data
+    is lost. For input partitions, the worker rejoins the consumer group.
+
+    Action: None, unless it repeats. Then check the log of the broker that leads the partitions.
+    """
+
     KAFKA_UNREACHABLE = "kafka_unreachable"
     """warning: A request to Kafka failed or timed out. The work that depends on it waits.
 

@@ -32,7 +32,10 @@ class Fault(Enum):
     CUT_AFTER = "close the connection in place of the response"
     REFUSE_PRODUCE = "let the broker refuse a Produce; pass the response on after release()"
     FAIL_READ = "let the broker say that it failed to read the first partition of a Fetch"
+    NOT_LEADER = "let the broker say that it does not lead the first partition of a Fetch"
     NO_BROKERS = "let a Metadata response list no broker, as that of a fenced broker does"
+    FUTURE_EPOCH = "let a Metadata response give partition 0 a leader epoch that never existed"
+    NO_LEADER = "let a Metadata response say that partition 0 has no leader"
 
 
 RESPONSE_FAULTS = {

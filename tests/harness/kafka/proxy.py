@@ -23,6 +23,7 @@ import asyncio
 from collections import Counter, deque
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import TYPE_CHECKING, Self
 
 from harness.kafka.fault_rules import RESPONSE_FAULTS, Fault, Rule
@@ -37,8 +38,10 @@ from harness.kafka.wire_format import (
     with_addresses,
     with_correlation_id,
     with_failed_read,
+    with_future_leader_epoch,
     with_unknown_topic,
     without_brokers,
+    without_leader,
 )
 from harness.loop_thread import LoopThread, close_listener, yield_to_loop
 
@@ -48,7 +51,13 @@ if TYPE_CHECKING:
 FIRST_COPY_ID = 0x7F00_0000
 """The base of the correlation ids of duplicates; clients count from 1 and never reach it."""
 
-_REWRITES = {Fault.FAIL_READ: with_failed_read, Fault.NO_BROKERS: without_brokers}
+_REWRITES = {
+    Fault.FAIL_READ: with_failed_read,
+    Fault.NOT_LEADER: partial(with_failed_read, code=6),
+    Fault.NO_BROKERS: without_brokers,
+    Fault.FUTURE_EPOCH: with_future_leader_epoch,
+    Fault.NO_LEADER: without_leader,
+}
 
 
 class KafkaProxy:

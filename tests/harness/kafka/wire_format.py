@@ -244,8 +244,8 @@ def with_unknown_topic(request: Request) -> bytes:
     return request.frame[: reader.at] + b"-" + request.frame[reader.at + 1 :]
 
 
-def with_failed_read(request: Request, response: bytes) -> bytes:
-    """A Fetch response whose first partition has UNKNOWN_SERVER_ERROR.
+def with_failed_read(request: Request, response: bytes, code: int = -1) -> bytes:
+    """A Fetch response whose first partition has an error, by default UNKNOWN_SERVER_ERROR.
 
     The error code is preceded by the correlation id and tags, throttle time, error code, session
     id, the number of topics, a topic id, the number of its partitions, and the partition's own
@@ -253,7 +253,7 @@ def with_failed_read(request: Request, response: bytes) -> bytes:
     """
     assert request.version >= 13, "earlier versions name topics"
     place = 4 + 1 + 4 + 2 + 4 + 1 + 16 + 1 + 4
-    return response[:place] + struct.pack(">h", -1) + response[place + 2 :]
+    return response[:place] + struct.pack(">h", code) + response[place + 2 :]
 
 
 def without_brokers(request: Request, response: bytes) -> bytes:
@@ -269,6 +269,42 @@ def without_brokers(request: Request, response: bytes) -> bytes:
         reader.tags()
     writer.array_length(0)
     return head + writer.data + reader.rest()
+
+
+def with_future_leader_epoch(request: Request, response: bytes) -> bytes:
+    """A Metadata response in which partition 0 of each topic has a huge leader epoch."""
+    return _with_partition_field(request, response, 4, 1 << 24)
+
+
+def without_leader(request: Request, response: bytes) -> bytes:
+    """A Metadata response in which partition 0 of each topic has no leader."""
+    return _with_partition_field(request, response, 0, -1)
+
+
+def _with_partition_field(request: Request, response: bytes, place: int, value: int) -> bytes:
+    """Replace the number that is ``place`` bytes after the index of each partition 0."""
+    assert request.version >= 10, "earlier versions have no topic ids"
+    reader, changed = _after_header(request, response), bytearray(response)
+    reader.number("i")
+    _rewrite_brokers(reader, "s", lambda address: address)
+    reader.string()
+    reader.number("i")
+    for _ in range(reader.array_length()):
+        reader.number("h")
+        reader.string()
+        reader.at += 16 + 1  # TopicId, IsInternal
+        for _ in range(reader.array_length()):
+            reader.number("h")
+            if reader.number("i") == 0:
+                struct.pack_into(">i", changed, reader.at + place, value)
+            reader.at += 4 + 4  # LeaderId, LeaderEpoch
+            for _ in ("ReplicaNodes", "IsrNodes", "OfflineReplicas"):
+                count = reader.array_length()
+                reader.at += 4 * count
+            reader.tags()
+        reader.number("i")
+        reader.tags()
+    return bytes(changed)
 
 
 def _after_header(request: Request, response: bytes) -> Reader:

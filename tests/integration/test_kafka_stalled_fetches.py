@@ -1,0 +1,154 @@
+"""Clients recover after they have stored a leader epoch that never existed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager, closing
+
+import pytest
+
+from harness.awaiting import until
+from harness.kafka.fault_rules import Fault
+from harness.kafka.poll_recorder import PollRecorder
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.topics import fill
+from harness.kafka.wire_format import Api
+from harness.workers.app_workers import Program
+from onceflow.ids import Partition
+from onceflow.kafka import stalled_fetches
+from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
+from onceflow.kafka.changelog_reader import ChangelogReader
+from onceflow.kafka.configuration import ClientConfig, ClientHooks, GroupProtocol
+
+pytestmark = [pytest.mark.kafka, pytest.mark.long]
+
+ALWAYS = 1_000_000
+CLIENTS = ["reader", *GroupProtocol]
+
+SOURCE = """
+    import os
+
+    import onceflow
+
+    app = onceflow.App(
+        os.environ["APP"], broker=os.environ["BROKER"], topic_partitions=1,
+        topic_replication_factor=1, consumer_auto_offset_reset="earliest",
+    )
+    inputs = app.topic(f"in-{app.conf.id}", key_type=str, value_type=int)
+    sums = app.topic(f"out-{app.conf.id}", key_type=str, value_type=int)
+    totals = app.Table("totals", default=int)
+
+    @app.agent(inputs)
+    async def add(stream):
+        async for key, value in stream.items():
+            totals[key] += value
+            await sums.send(key=key, value=totals[key])
+"""
+
+
+def refresh_metadata(proxy):
+    """Make a consumer ask for metadata. It ignores the response to a fetch from before a seek."""
+    proxy.rule(Api.FETCH, Fault.NOT_LEADER, times=4)
+
+
+@asynccontextmanager
+async def reading(client, proxy, topic):
+    """Read two partitions, and provide a function that returns the offsets read from each."""
+    partitions = [Partition(topic, 0), Partition(topic, 1)]
+    if client != "reader":
+        hooks = ClientHooks(on_statistics=lambda _: None, statistics_interval_ms=200)
+        async with PollRecorder(proxy.bootstrap, topic, protocol=client, hooks=hooks) as member:
+            await member.thread.subscribe([topic])
+            yield lambda: [[at for at, _ in member.records.get(p, ())] for p in partitions]
+        return
+    marks = dict.fromkeys(partitions, LogStartAndEndOffsets(0, 0))
+    config, offsets = ClientConfig(proxy.bootstrap), [[], []]
+    with closing(ChangelogReader(config, dict.fromkeys(partitions, 0), watermarks=marks)) as reader:
+
+        def read():
+            for run in reader.poll(100, 0.05):
+                offsets[run.number] += run.offsets
+            return offsets
+
+        yield read
+
+
+@pytest.fixture
+async def topic(kafka, admin, unique, monkeypatch):
+    """A topic with one record in each of two partitions. Consumers are checked often."""
+    monkeypatch.setattr(stalled_fetches, "CHECK_INTERVAL_S", 2.0)
+    name = unique("epoch")
+    await admin.create_topic(name, 2)
+    await fill(kafka.bootstrap, name, 2, 2)
+    return name
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+async def test_a_consumer_that_stops_after_some_records_is_replaced(kafka, topic, client, caplog):
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        async with reading(client, proxy, topic) as read:
+            await until(lambda: read() == [[0], [0]])
+            rule = proxy.rule(Api.METADATA, Fault.FUTURE_EPOCH, times=ALWAYS)
+            refresh_metadata(proxy)
+            await until(lambda: rule.hits > 5)
+            proxy.clear()
+            await fill(kafka.bootstrap, topic, 2, 2)
+            await until(lambda: all(len(each) >= 2 for each in read()))
+            assert read() == [[0, 1], [0, 1]]
+    assert "fetch_stalled" in caplog.text
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+async def test_a_consumer_whose_first_fetch_keeps_failing_is_replaced(kafka, topic, client, caplog):
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        proxy.rule(Api.METADATA, Fault.FUTURE_EPOCH, times=ALWAYS)
+        async with reading(client, proxy, topic) as read:
+            await until(lambda: read() == [[], [0]])
+            proxy.clear()
+            await until(lambda: all(read()))
+            assert read() == [[0], [0]]
+    assert "fetch_stalled" in caplog.text
+
+
+@pytest.mark.parametrize("client", CLIENTS[:2])
+@pytest.mark.parametrize("has_broker", [True, False])
+async def test_no_consumer_is_replaced_without_a_leader(kafka, topic, client, has_broker, caplog):
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        async with reading(client, proxy, topic) as read:
+            await until(lambda: read() == [[0], [0]])
+            if has_broker:
+                rule = proxy.rule(Api.METADATA, Fault.NO_LEADER, times=ALWAYS)
+                refresh_metadata(proxy)
+                await until(lambda: rule.hits > 2)
+            else:
+                proxy.block()
+            await fill(kafka.bootstrap, topic, 2, 2)
+            outage = asyncio.ensure_future(asyncio.sleep(8 * stalled_fetches.CHECK_INTERVAL_S))
+            await until(lambda: read() and outage.done())
+            assert read()[0] == [0]
+            assert "fetch_stalled" not in caplog.text
+            proxy.clear()
+            proxy.unblock()
+            await until(lambda: read() == [[0, 1], [0, 1]])
+
+
+async def test_a_worker_continues_with_exact_results(kafka, unique, tmp_path):
+    name = unique("epoch")
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        program = Program(tmp_path, SOURCE, bootstrap=proxy.bootstrap, app_id=name, static=True)
+        worker = program.start("w0")
+        program.bootstrap = kafka.bootstrap
+        try:
+            worker.wait_ready()
+            program.send(f"in-{name}", [(b"a", b"1", 0, None)])
+            program.wait_values(f"out-{name}", 1)
+            rule = proxy.rule(Api.METADATA, Fault.FUTURE_EPOCH, times=ALWAYS)
+            refresh_metadata(proxy)
+            await until(lambda: rule.hits > 10)
+            proxy.clear()
+            program.send(f"in-{name}", [(b"a", b"2", 0, None), (b"a", b"3", 0, None)])
+            assert [int(value) for *_, value in program.wait_values(f"out-{name}", 3)] == [1, 3, 6]
+            assert "fetch_stalled" in worker.log()
+            assert worker.stop() == 0
+        finally:
+            program.stop_all()
