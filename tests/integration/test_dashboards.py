@@ -63,6 +63,7 @@ people, orders = (
 totals = app.Table("totals", default=int)
 recent = app.Table("recent", default=int).tumbling(1.0, expires=timedelta(seconds=2))
 closed = app.Table("closed", default=int).tumbling(1.0, grace=0)
+hourly = app.Table("hourly", default=int, on_window_close=lambda *_: None).tumbling(3600, grace=0)
 latest, open_orders = app.Table("latest").follow(people), app.Table("open").follow(orders)
 known = app.Table("known", history=1).follow(people)
 COLUMNS = {{"word": "text", "total": "bigint"}}
@@ -89,6 +90,7 @@ async def count(stream):
         totals[word] += 1
         recent[word] += 1
         closed[word] += 1
+        hourly[word] += 1
         await counts.send(key=word, value=totals[word])
         if totals[word] % 10 == 1:
             await people.send(key="ann", value=totals[word])
@@ -126,6 +128,17 @@ async def rate(value):
 async def call_service(stream):
     async for _ in stream:
         pass
+
+
+calls = app.Table("calls", default=int)
+
+
+@app.agent(orders, concurrency=8, in_order="key")
+async def conflict(stream):
+    async for _ in stream:
+        before = calls["all"]
+        await asyncio.sleep(0.05)
+        calls["all"] = before + 1
 
 
 @app.agent(counts, after=[latest], wait=0.001)
