@@ -150,10 +150,10 @@ def _to_settings(argument: str, given: object) -> dict[str, str]:
 
 
 def _check_pattern(pattern: str) -> None:
-    with suppress(ValueError, re.error):
-        datetime.strptime(_EPOCH.strftime(pattern), pattern)  # noqa: DTZ007 - only a trial
-        is_complete = _YEAR_DIRECTIVE.search(pattern) or not re.search("%[dmbBj]", pattern)
-        if "%" in pattern and is_complete and "%Z" not in pattern:  # strptime discards a %Z.
+    is_complete = _YEAR_DIRECTIVE.search(pattern) or not re.search("%[dmbBj]", pattern)
+    if "%" in pattern and is_complete and "%Z" not in pattern:  # strptime discards a %Z.
+        with suppress(ValueError, re.error):
+            datetime.strptime(_EPOCH.strftime(pattern), pattern)  # noqa: DTZ007 - only a trial
             return
     raise ConfigError(
         f"time_format={pattern!r} is not valid. No records were processed. Use the directives of "
