@@ -57,7 +57,7 @@ class Stage:
         for _ in range(self.world.random.choice((0, 1, 6))):
             self.world.act(self)  # anything may happen in between
         now_ms, patience = self.world.now_ms, PartitionIdleTimeout(idle_after_ms)
-        self.known = self.known.with_poll_result(looks, now_ms, lambda _: 0, patience)
+        self.known = self.known.with_poll_result(looks, now_ms, lambda _: 0, lambda _: patience)
         self.marks.discard_reached_watermarks(self.marker_ms)
         self.marks.add(len(self.log), self.known)
 

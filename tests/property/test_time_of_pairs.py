@@ -133,7 +133,7 @@ class Behind:
             for each in self.sources
         }
         self.known = self.known.with_poll_result(
-            looks, self.world.now_ms, self.world.age_ms, PATIENCE
+            looks, self.world.now_ms, self.world.age_ms, lambda _: PATIENCE
         )
         self.marks.add(0, self.known)
         read, self.log = self.log, []

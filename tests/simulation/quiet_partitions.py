@@ -10,6 +10,7 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 
 LIVE, QUIET = 0, 1
+TOPICS = "doors", "parsed", "alarms", "gates"
 DAY_S = 86_400
 SOON_S = 10
 
@@ -19,15 +20,16 @@ class Doors:
 
     def __init__(self, simulation, route):
         self.simulation, self.kafka, self.route = simulation, simulation.kafka, route
-        for topic in ("doors", "parsed", "alarms"):
+        for topic in TOPICS:
             self.kafka.create_topic(topic, 2)
         self.sent, self.timeout_s = 0, 1
+        self.idle_after_s = None
 
     def _make_app(self, settings):
         app = onceflow.App("doors", topic_partitions=2, web_enabled=False, **settings)
-        doors, parsed, alarms = (
-            app.topic(name, key_type=str, value_serializer="json")
-            for name in ("doors", "parsed", "alarms")
+        doors, parsed, alarms, gates = (
+            app.topic(name, key_type=str, value_serializer="json", idle_after=self.idle_after_s)
+            for name in TOPICS
         )
 
         async def alarm(_, number):
@@ -46,11 +48,13 @@ class Doors:
                     number = event.message.partition
                     await parsed.send(key=event.key, value=event.value, partition=number)
 
-        @app.agent(source)
         async def watch(stream):
             async for event in stream.events():
                 timers.set(event.key, at=event.timestamp + self.timeout_s, value=event.value)
 
+        app.agent(source)(watch)
+        if self.route == "two_topics":
+            app.agent(app.group_by(gates, str, name="gate"), name="watch_gates")(watch)
         return app
 
     def start(self, workers=2, **settings):
@@ -145,6 +149,30 @@ def hour_of_an_existing_application(doors):
         assert not doors.is_on_time()
         doors.restart(down_s)
     doors.stay_live(15)
+    assert doors.is_on_time()
+
+
+def short_timeout_of_an_empty_partition(doors):
+    doors.idle_after_s = 2
+    number = doors.send(LIVE, DAY_S)
+    doors.start(workers=1)
+    assert doors.simulation.wait_until(lambda: doors.has_fired(number), 30)
+
+
+def long_timeout_of_an_empty_partition(doors):
+    """Its first records may be older than those of the others."""
+    doors.idle_after_s = 40
+    doors.start(workers=1)
+    doors.stay_live(20)
+    assert not doors.has_fired(1)
+    doors.stay_live(25)
+    assert doors.is_on_time()
+
+
+def empty_partition_of_an_existing_application(doors):
+    doors.idle_after_s = 3600
+    doors.start(workers=1, compatibility="0.3.0")
+    doors.stay_live(10)
     assert doors.is_on_time()
 
 

@@ -10,6 +10,10 @@ REGULAR = (
     "silent_at_first_start direct",
     "pause_in_history group_by",
     "hour_of_an_existing_application group_by",
+    "short_timeout_of_an_empty_partition group_by",
+    "long_timeout_of_an_empty_partition group_by",
+    "short_timeout_of_an_empty_partition two_topics",
+    "empty_partition_of_an_existing_application group_by",
 )
 OTHERS = (
     *(
@@ -20,6 +24,9 @@ OTHERS = (
     "pause_in_history direct",
     "pause_in_history send",
     "hour_of_an_existing_application send",
+    "short_timeout_of_an_empty_partition send",
+    "long_timeout_of_an_empty_partition send",
+    "long_timeout_of_an_empty_partition two_topics",
 )
 
 

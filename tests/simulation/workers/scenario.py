@@ -37,7 +37,7 @@ from simulation.workers.protocol import ProtocolChecker, check_open_tasks
 from simulation.workers.sink_loss import SinkLossOracle
 from simulation.workers.sorted_order import Releases, observe_releases
 from simulation.workers.store_invariants import StoreChecker
-from simulation.workers.time_bound import check_in_time, idle_lag_s, plan_terms
+from simulation.workers.time_bound import check_in_time, empty_partition_s, idle_lag_s, plan_terms
 from simulation.workers.upgrader import SESSION_S, Upgrader
 from simulation.workers.versions import app_id, internal_topics
 
@@ -275,7 +275,7 @@ class _Run:
         """Wait until the workers are idle and everything is right; report what is wrong or late."""
         simulation, ledger = self._simulation, self._ledger
         begin_s = fault_ended_s = simulation.scheduler.now
-        deadline_s = begin_s + PROGRESS_S + idle_lag_s(self._plan)
+        deadline_s = begin_s + PROGRESS_S + idle_lag_s(self._plan) + empty_partition_s(self._plan)
         problems: list[GuaranteeViolation] = []
         late: list[GuaranteeViolation] = []
         wait_s = QUIET_S

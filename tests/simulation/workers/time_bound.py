@@ -110,6 +110,7 @@ def plan_terms(plan: Plan, session_s_max: float) -> Terms:
         "retries": sum(_retries_s(plan, each) for each in plan.all_agents),
         "callbacks": _callbacks_s(plan),
         "idle watermark": idle_s,
+        "empty partition": empty_partition_s(plan),
         "wall-clock timers": wall_s,
         "clock skew": SKEW_S * len(faults & _CLOCK_FAULTS) if idle_s or wall_s else 0,
         "resumed agent": RESUME_S if plan.pause else 0,
@@ -122,6 +123,15 @@ def idle_lag_s(plan: Plan) -> float:
     """Return how far an idle watermark, which starts at its partition's last record, can lag."""
     times_s = [each.time_ms / 1000 for each in plan.records if plan.idle_after_s]
     return max(times_s, default=0) - min(times_s, default=0)
+
+
+def empty_partition_s(plan: Plan) -> float:
+    """Return how long an outage makes an existing application wait for an empty source partition.
+
+    Its timeout is twice the delay of the data (``delay_per_partition`` in upgrading.md).
+    """
+    outages_s = [e.duration_s for e in plan.all_faults if e.kind is FaultKind.LONG_BROKER_OUTAGE]
+    return 2 * sum(outages_s) if plan.idle_after_s and plan.compatibility != "auto" else 0
 
 
 def _item_ids(plan: Plan, agent: Agent) -> list[str]:

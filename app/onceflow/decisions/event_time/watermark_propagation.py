@@ -18,9 +18,10 @@ commits the watermark once a second, while anything waits for it (`engine.event_
 
 A source whose watermark stands still, or advances far behind the wall clock, holds back the
 combined watermark. So a source is ignored once it has been fully read and has had no record for
-`HOLD_MS_MAX`. There are three exceptions:
+`HOLD_MS_MAX`, or for its idle timeout if that is longer. There are three exceptions:
 
-- A source that never had a record may be ignored sooner, if the other sources have live data.
+- A source that never had a record is ignored after its idle timeout. Unless its topic declares
+  one, that follows from the delay of the other sources.
 - A source may itself be downstream of a ``group_by``. It may then look idle just because its own
   sources are slow. So once it has a watermark, it is never ignored.
 - A source may cause output without a new record, for example through its timers. It is ignored only
@@ -141,7 +142,7 @@ class SourceWatermarks:
         snapshots: Mapping[Partition, SourcePartitionSnapshot],
         now_ms: int,
         age_ms: Callable[[int], int],
-        idle_timeout: PartitionIdleTimeout,
+        idle_timeout: Callable[[str], PartitionIdleTimeout],
     ) -> SourceWatermarks:
         """Return a copy that is updated with newly polled watermarks of the source partitions.
 
@@ -149,7 +150,7 @@ class SourceWatermarks:
             snapshots: the committed offset and watermark of each source partition.
             now_ms: the current monotonic time.
             age_ms: returns how far a given event time is behind the wall clock.
-            idle_timeout: determines how long to wait for a source that has never had a record.
+            idle_timeout: returns the idle timeout of a source topic.
         """
         sources = {
             each: self._next_source_state(each, snapshot, now_ms, age_ms)
@@ -160,8 +161,9 @@ class SourceWatermarks:
             for at in sources.values()
             if at.snapshot.watermark_ms is not None
         ]
-        unused_ms = idle_timeout.max_hold_back_ms(max(ages_ms, default=0))
-        idle = {each: at.get_idle_since_ms(now_ms, idle_timeout) for each, at in sources.items()}
+        delay_ms = max(ages_ms, default=0)
+        timeouts = {topic: idle_timeout(topic) for topic in {each.topic for each in sources}}
+        idle = {p: at.get_idle_since_ms(now_ms, timeouts[p.topic]) for p, at in sources.items()}
         marks = [
             WatermarkBlockingPartition(partition, at.snapshot.watermark_ms)
             for partition, at in sorted(sources.items())
@@ -170,7 +172,8 @@ class SourceWatermarks:
             each
             for each in marks
             if (since_ms := idle[each.partition]) is None
-            or now_ms - since_ms < (unused_ms if each.watermark_ms is None else HOLD_MS_MAX)
+            or now_ms - since_ms
+            < timeouts[each.partition.topic].max_upstream_hold_back_ms(each.watermark_ms, delay_ms)
         ] or [each for each in marks if sources[each.partition].is_idle_advancing]
         holder = min(holding, key=lambda each: each.watermark_ms or -1, default=None)
         times_ms = [since_ms for since_ms in idle.values() if since_ms is not None]

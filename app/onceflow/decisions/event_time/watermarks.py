@@ -133,6 +133,11 @@ class PartitionIdleTimeout(NamedTuple):
     is_exact: bool = False
     is_per_partition: bool = False
 
+    @property
+    def hold_limit_ms(self) -> int:
+        """The longest time for which an idle partition holds back a watermark, at any delay."""
+        return max(HOLD_MS_MAX, self.idle_after_ms)
+
     def idle_ms_before_advancing(self, delay_ms: int) -> int:
         """Return how long a partition must be idle before its watermark advances by itself.
 
@@ -151,10 +156,16 @@ class PartitionIdleTimeout(NamedTuple):
 
         ``delay_ms`` is the usual lag of the partition's event times behind the wall clock.
         """
-        timeout_ms = self.idle_ms_before_advancing(delay_ms)
-        return (
-            timeout_ms if self.is_exact else min(timeout_ms, max(HOLD_MS_MAX, self.idle_after_ms))
-        )
+        return min(self.idle_ms_before_advancing(delay_ms), self.hold_limit_ms)
+
+    def max_upstream_hold_back_ms(self, watermark_ms: int | None, peer_delay_ms: int) -> int:
+        """Return `max_hold_back_ms` for a watermark that another task maintains.
+
+        That task advances it after the idle timeout, unless there has never been a record.
+        """
+        if watermark_ms is None:
+            return self.max_hold_back_ms(peer_delay_ms)
+        return HOLD_MS_MAX if self.is_per_partition else self.hold_limit_ms
 
 
 class Progress(NamedTuple):
@@ -357,8 +368,9 @@ class InputWatermark(Struct, frozen=True):
         if now_ms - self.idle_since_ms < idle_timeout.idle_after_ms and not self.follows_upstream:
             return True  # No timeout is shorter.
         idle_ms = self._idle_duration_ms(now_ms, idle_timeout)
-        if self.follows_upstream and self.watermark_ms is not None:
-            return idle_ms < HOLD_MS_MAX
+        if self.follows_upstream:
+            limit_ms = idle_timeout.max_upstream_hold_back_ms(self.watermark_ms, peer_delay_ms)
+            return idle_ms < limit_ms
         return idle_ms < idle_timeout.max_hold_back_ms(
             peer_delay_ms if self.watermark_ms is None else self.delay_ms
         )

@@ -13,11 +13,33 @@ from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
 def get_idle_timeout(context: WorkerContext, topic: str) -> PartitionIdleTimeout:
     """Return the idle timeout that the application has set for a topic, or else the default."""
-    return context.topology.idle_timeouts.get(topic) or PartitionIdleTimeout(
+    return context.topology.idle_timeouts.get(topic) or _get_default(context)
+
+
+def get_inherited_idle_timeout(
+    context: WorkerContext, graph: DataflowGraph, topic: str
+) -> PartitionIdleTimeout:
+    """Return the idle timeout of a topic, as it applies behind repartitions and sends.
+
+    The topic of a repartition or join has the longest timeout of its sources.
+    """
+    default, declared = _get_default(context), context.topology.idle_timeouts
+    if default.is_per_partition or not declared:
+        return default
+    roots = graph.find_origin_topics([topic]).difference(graph.origins)
+    timeouts = [declared.get(each, default) for each in roots] or [default]
+    return declared.get(topic) or PartitionIdleTimeout(
+        max(each.idle_after_ms for each in timeouts), all(each.is_exact for each in timeouts)
+    )
+
+
+def _get_default(context: WorkerContext) -> PartitionIdleTimeout:
+    return PartitionIdleTimeout(
         context.settings.idle_after_ms,
         is_per_partition=KeptBehavior.DELAY_PER_PARTITION in context.compatibility.kept,
     )

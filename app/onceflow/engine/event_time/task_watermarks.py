@@ -35,7 +35,7 @@ from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.fed_tables import FedTable, FedTableCache
 from onceflow.engine.event_time.history_readers import iter_reader_times_ms
 from onceflow.engine.event_time.idle_mode import IDLE_PROPAGATION_MS, IdleMode
-from onceflow.engine.event_time.idle_timeout import get_idle_timeout
+from onceflow.engine.event_time.idle_timeout import get_inherited_idle_timeout
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.shortened_grace_warning import ShortenedGraceWarner
@@ -390,7 +390,8 @@ class TaskWatermarks(EpochListener):
         return closed
 
     def _get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:
-        return get_idle_timeout(self._context, topic)
+        declared = self._context.topology.idle_timeouts.get(topic)
+        return declared or get_inherited_idle_timeout(self._context, self._graph, topic)
 
     def measured_delay_ms(self, partition: Partition) -> int | None:
         """Return how far a partition's event times lag behind the wall clock, as measured.

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
@@ -31,6 +32,7 @@ from onceflow.decisions.event_time.watermarks import (
     WatermarkBlockingPartition,
 )
 from onceflow.decisions.order.sort_state import SortState, get_key_time_ms
+from onceflow.engine.event_time.idle_timeout import get_inherited_idle_timeout
 from onceflow.engine.event_time.quiet_partitions import QuietPartitions
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
@@ -176,7 +178,7 @@ class UpstreamWatermarks:
         self.quiet.add_poll(markers, now_ms)
         if self._refresh_senders() != causes or counts is not self._counts:
             return
-        idle_timeout = PartitionIdleTimeout(self._context.settings.idle_after_ms)
+        idle_timeout = partial(get_inherited_idle_timeout, self._context, self._graph)
         self._markers = markers
         self._find_backlogs(markers, ends)
         for topic, partitions in sources.items():

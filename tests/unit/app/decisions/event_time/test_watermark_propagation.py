@@ -21,14 +21,16 @@ PATIENCE = PartitionIdleTimeout(5_000)
 class Looked:
     """Two sources, looked at once a second."""
 
-    def __init__(self):
-        self.now_ms = 0
+    def __init__(self, timeout=PATIENCE):
+        self.now_ms, self.timeout = 0, timeout
         self.clocks = SourceWatermarks.initial()
 
     def look(self, one, two, *, age_ms=0, after_ms=1_000):
         self.now_ms += after_ms
         looks = {ONE: one, TWO: two}
-        self.clocks = self.clocks.with_poll_result(looks, self.now_ms, lambda _: age_ms, PATIENCE)
+        self.clocks = self.clocks.with_poll_result(
+            looks, self.now_ms, lambda _: age_ms, lambda _: self.timeout
+        )
         return self.clocks.watermark_ms
 
 
@@ -41,6 +43,15 @@ def test_a_source_with_a_stalled_watermark_holds_the_others_back_for_an_hour():
     assert sources.look(busy, quiet) == 1_000
     assert sources.look(busy, quiet, after_ms=HOLD_MS_MAX - 1) == 1_000
     assert sources.clocks.find_blocking_source() == WatermarkBlockingPartition(TWO, 1_000)
+    assert sources.look(busy, quiet) == 90_000
+
+
+def test_a_source_is_waited_for_beyond_an_hour_if_its_idle_timeout_is_longer():
+    sources = Looked(PartitionIdleTimeout(2 * HOLD_MS_MAX, is_exact=True))
+    busy = SourcePartitionSnapshot(9, 90_000, is_read=False)
+    quiet = SourcePartitionSnapshot(5, 1_000, is_read=True)
+    assert sources.look(busy, quiet) == 1_000
+    assert sources.look(busy, quiet, after_ms=2 * HOLD_MS_MAX - 1) == 1_000
     assert sources.look(busy, quiet) == 90_000
 
 
