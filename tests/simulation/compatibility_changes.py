@@ -149,7 +149,7 @@ def take_back_from_earlier_release(shop):
     shop.rejected = {*range(KEYS)}
     pay(shop)
     assert shop.kafka.records("shop-timers-rows")
-    assert not shop.events["callback_rows_rerouted"]
+    assert shop.events.pop("callback_rows_rerouted", 0) == 1  # The previous owner warns.
     shop.stop()
     shop.wait(lambda: shop.events["callback_rows_rerouted"])
     shop.sleep(3)

@@ -7,7 +7,7 @@ from functools import partial
 
 import onceflow
 from onceflow.operate.agent_pause import PauseAction, fetch_deployed_agents, pause_or_resume_agent
-from onceflow.operate.target_app import prepare_runtime
+from onceflow.operate.target_app import build_app_target, prepare_runtime
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 
@@ -19,9 +19,11 @@ class Desk:
         self.simulation, self.kafka, self.exits, self.rounds = simulation, simulation.kafka, [], 0
         simulation.is_expected_exit = lambda ended: not self.exits.append(ended)
         self.kafka.create_topic("tickets", 4, {})
+        self.logged = []
+        simulation.on_log.append(lambda record: self.logged.extend(str(record.msg).split()[:1]))
 
-    def make_app(self, name="answer", *, has_key_order=True, call_s=0, discards=False):
-        app = onceflow.App("desk", topic_partitions=4)
+    def make_app(self, name="answer", *, has_key_order=True, call_s=0, discards=False, **settings):
+        app = onceflow.App("desk", topic_partitions=4, **settings)
         counts = app.Table("counts", default=int)
         options = {"concurrency": 4, "in_order": "key"} if has_key_order else {}
 
@@ -76,6 +78,38 @@ def added_in_a_rolling_restart(desk):
         desk.send()
         ready.append(new.runtime is not None and new.runtime.context.health.check_readiness().ok)
     return f"{desk.describe()}, ready {sum(ready)}"
+
+
+def run_and_find_input(desk, **options):
+    """Return which topic the agent reads, for its worker and for a command."""
+    desk.logged.clear()
+    worker = desk.start(**options)
+    desk.send()
+    apps = [worker.runtime.app]
+    desk.stop(worker)
+
+    def load():
+        apps.append(build_app_target(desk.make_app(), "simulated.invalid:9092").app)
+
+    desk.simulation.run_command(lambda: asyncio.to_thread(load))
+    [topic] = {each.agents["answer"].channel.get_topic_name() for each in apps}
+    return topic + " with a warning" * ("key_order_ignored" in desk.logged)
+
+
+def ignored_until_adopted(desk):
+    found = [run_and_find_input(desk, compatibility=each) for each in ("0.3.0", "auto", "0.4.0")]
+    return f"{found[1]}, {found[2]}; {desk.describe()}"
+
+
+def lose_the_release(desk, release):
+    run_and_find_input(desk, compatibility=release)
+    desk.kafka.delete_topic("desk-onceflow-positions")
+    [found] = {run_and_find_input(desk) for _ in range(2)}
+    return f"{found}; {desk.describe()}"
+
+
+ignored_with_unknown_release = partial(lose_the_release, release="0.3.0")
+kept_with_unknown_release = partial(lose_the_release, release="auto")
 
 
 def leave_pending_records(desk, **change):

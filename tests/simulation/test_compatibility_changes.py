@@ -9,7 +9,7 @@ from simulation.compatibility_changes import SCENARIOS
 @pytest.mark.parametrize(
     "names",
     [
-        ["waiting_rows_of_another_worker"],
+        ["waiting_rows_of_another_worker", "outbox_with_direct_rows"],
         ["outbox_backlog", "outbox_backlog_in_a_rollback", "outbox_after_earlier_release"],
         pytest.param([*SCENARIOS], marks=pytest.mark.long),
     ],

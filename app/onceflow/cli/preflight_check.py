@@ -69,7 +69,7 @@ def check(
 
     wanted = {OptionalPreflightCheck.TRANSACTION: probe, OptionalPreflightCheck.SINKS: sinks}
     probes = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
-    target = options.resolve_app_and_cluster(app_path)
+    target = options.resolve_app_and_cluster(app_path, options.timeout_s)
     if target.runtime is not None:
         adopt_repartition_names(target.runtime)
     report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s))

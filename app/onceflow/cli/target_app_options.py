@@ -60,17 +60,19 @@ class KafkaConnectionOptions:
         ),
     ] = 10.0
 
-    def resolve_app_and_cluster(self, app_path: str | None) -> CommandTarget:
+    def resolve_app_and_cluster(
+        self, app_path: str | None, offline_after_s: float | None = None
+    ) -> CommandTarget:
         """Return the Kafka cluster and the application that a command should operate on.
 
         The application is imported from ``app_path``. If ``app_path`` is None, the result has no
-        application.
+        application. See `build_app_target` for ``offline_after_s``.
         """
         from onceflow.engine.adapter.worker import import_app
         from onceflow.operate.target_app import build_app_target, build_broker_target
 
         if app_path is not None:
-            return build_app_target(import_app(app_path), self.broker)
+            return build_app_target(import_app(app_path), self.broker, offline_after_s)
         broker = self.broker or os.environ.get("ONCEFLOW_BROKER")
         return build_broker_target(broker, load_effective_settings())
 

@@ -13,7 +13,6 @@ from onceflow.cli.target_app_options import (
     AppPath,
     KafkaConnectionOptions,
     adopt_existing_topic_names,
-    load_runtime,
 )
 from onceflow.errors import OnceflowError
 
@@ -76,6 +75,7 @@ def topology(
 
     Example: onceflow topology shop:app --resources -o commands --principal User:shop
     """
+    from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.engine.runtime.topology_description import describe_topology
     from onceflow.operate.topology_export import (
         format_setup_commands,
@@ -84,7 +84,8 @@ def topology(
         use_prefixed_acls,
     )
 
-    runtime = adopt_existing_topic_names(load_runtime(app_path))
+    target = KafkaConnectionOptions().resolve_app_and_cluster(app_path, _BROKER_WAIT_S)
+    runtime = adopt_existing_topic_names(get_runtime(target.app))
     _load_observed_edges(runtime)
     described = describe_topology(runtime)
     needed = list_required_resources(described, runtime.context.settings)

@@ -64,6 +64,7 @@ class KeptBehavior(StrEnum):
     FIXED_THREAD_POOL = "fixed_thread_pool"
     FIXED_STATE_MEMORY = "fixed_state_memory"
     FULL_FETCHES = "full_fetches"
+    KEY_ORDER_IGNORED = "key_order_ignored"
 
 
 class Difference(NamedTuple):
@@ -221,6 +222,9 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.FULL_FETCHES: Difference(
         "0.1.0", "0.3.0", "fetches follow the memory budget only if memory_budget_bytes is set"
+    ),
+    KeptBehavior.KEY_ORDER_IGNORED: Difference(
+        "0.1.0", "0.3.0", 'in_order="key" has no effect without ahead= or rate_limit='
     ),
     KeptBehavior.FAUST_APPS_MERGED: Difference(
         "0.3.0", "0.3.0", "the agents of a plain faust.App are merged if they share a table"

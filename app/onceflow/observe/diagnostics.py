@@ -38,6 +38,7 @@ NEVER_ERRORS: Final = frozenset(
         LogEvent.GRACE_SHORTENED,
         LogEvent.ORDER_NOT_GUARANTEED,
         LogEvent.CONCURRENCY_IGNORED,
+        LogEvent.KEY_ORDER_IGNORED,
         LogEvent.CALLS_CONFLICT,
     }
 )

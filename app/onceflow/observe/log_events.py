@@ -288,6 +288,7 @@ class LogEvent(StrEnum):
     """warning: The rows of a callback start or stop passing through the rows ``topic``, and so
     enter other outbox partitions. The task of ``partition`` pauses until any older rows are
     delivered. A worker of 0.3.0 or earlier does not pause, so older rows can overwrite its rows.
+    If such a worker takes over, the task's previous owner logs this event.
 
     Action: While such workers run, and before a downgrade, start or stop workers only if
     ``onceflow_outbox_lag`` is 0.
@@ -939,6 +940,12 @@ class LogEvent(StrEnum):
     processes one record at a time.
 
     Action: Move that feature to another agent, or remove ``concurrency=``."""
+
+    KEY_ORDER_IGNORED = "key_order_ignored"
+    """warning: An agent with ``in_order="key"`` keeps no order, because the application has the
+    behaviour of 0.3.0 or earlier, where that argument needs ``ahead=``.
+
+    Action: For key order, set ``compatibility="0.4.0"``. Otherwise remove ``in_order=``."""
 
     CALLS_CONFLICT = "calls_conflict"
     """warning: An entry of ``table`` keeps changing while a record of an agent with

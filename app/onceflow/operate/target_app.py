@@ -8,16 +8,20 @@ precedence.
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, cast
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.engine.adapter.transport import Transport
+from onceflow.engine.runtime.key_order_rollout import needs_history_for_key_order, settle_key_order
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, OnceflowError
 from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.errors import check_local_broker_listens
 from onceflow.settings import BROKER_VARIABLE, Settings, bootstrap_of
 
 CLIENT_ID = "onceflow-command"
@@ -48,6 +52,12 @@ class CommandTarget:
 
 def prepare_runtime(app: Any) -> EngineRuntime:
     """Import all of an application's agents and tables, and return its unstarted runtime."""
+    runtime = _discover_agents(app)
+    runtime.state_registry.declare_hidden_state()
+    return runtime
+
+
+def _discover_agents(app: Any) -> EngineRuntime:
     if not isinstance(app.transport, Transport):
         raise ConfigError(
             f"The application {app.conf.id} does not use onceflow: its broker URL is "
@@ -56,22 +66,42 @@ def prepare_runtime(app: Any) -> EngineRuntime:
         )
     if app.conf.autodiscover:
         app.discover()
-    runtime = get_runtime(app)
-    runtime.state_registry.declare_hidden_state()
-    return runtime
+    return get_runtime(app)
 
 
-def build_app_target(app: Any, broker: str | None) -> CommandTarget:
+def _read_key_order_history(runtime: EngineRuntime, offline_after_s: float | None) -> None:
+    clients = runtime.clients
+    try:
+        check_local_broker_listens(clients.config.bootstrap_servers)
+        with closing(clients.admin) as admin:
+            admin.timeout_s = offline_after_s or admin.timeout_s
+            asyncio.run(settle_key_order(runtime))
+    except OnceflowError:
+        if offline_after_s is None:
+            raise
+    finally:
+        clients.discard_closed_admin_client()
+
+
+def build_app_target(
+    app: Any, broker: str | None, offline_after_s: float | None = None
+) -> CommandTarget:
     """Return the Kafka connection settings and the runtime that a CLI command uses for ``app``.
 
     ``broker``, if given, overrides the application's broker. The runtime's Kafka clients are
     reconfigured to use the returned connection settings.
+
+    The topology can depend on the application's history in Kafka. With ``offline_after_s``, a
+    cluster that does not respond in that time causes no error, and the application counts as new.
     """
-    runtime = prepare_runtime(app)
+    runtime = _discover_agents(app)
     config = _silence_client_logs(runtime.clients.config)
     if broker is not None:
         config = dataclasses.replace(config, bootstrap_servers=bootstrap_of(broker))
     runtime.clients.config = config
+    if needs_history_for_key_order(runtime):
+        _read_key_order_history(runtime, offline_after_s)
+    runtime.state_registry.declare_hidden_state()
     return CommandTarget(config, runtime.context.settings, runtime)
 
 

@@ -22,6 +22,7 @@ from faust.agents.actor import AwaitableActor
 from faust.exceptions import Skip
 from faust.types import ChannelT, StreamT
 
+from onceflow.decisions.compatibility import ADOPTION_ADVICE, Compatibility, KeptBehavior
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.detached_actor import DetachedActor
 from onceflow.engine.adapter.repartition import forward_unchanged, readdress_key_header
@@ -40,7 +41,11 @@ from onceflow.engine.pending.pending_record import KeyOrderedAgent, compute_mark
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.detached_partition import is_plain_table
 from onceflow.engine.tables.table import Table
-from onceflow.engine.topology.agent_inspection import find_agent_connections, unwrap_table
+from onceflow.engine.topology.agent_inspection import (
+    find_agent_connections,
+    get_topic_names,
+    unwrap_table,
+)
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
 from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt
 from onceflow.observe.log_events import LogEvent
@@ -59,6 +64,10 @@ def shorten_agent_name(name: str) -> str:
     return re.sub(r"[^\w-]", "_", name.rpartition(".")[2], flags=re.ASCII)
 
 
+def _name_pending_topic(agent: Any) -> str:
+    return f"{agent.app.conf.id}-{shorten_agent_name(agent.name)}{PENDING_SUFFIX}"
+
+
 class KeyOrder:
     """The pending topic of an agent, and the table that marks its finished records."""
 
@@ -74,7 +83,7 @@ class KeyOrder:
             help="The pending records that have taken effect.",
         )
         app.tables.add(self.finished)
-        names, runtime = [f"{app.conf.id}-{name}{PENDING_SUFFIX}"], get_runtime(app)
+        names, runtime = [_name_pending_topic(agent)], get_runtime(app)
         self.topic = self.source.derive(topics=names, internal=True, config=REPARTITION_CONFIG)
         self.finished.fed_by, self.finished.split_keys = frozenset(names), None
         clear_declared_partition_counts(
@@ -166,8 +175,30 @@ class KeyOrderMixin(faust.Agent):
     """The methods of Faust's agent that work differently with a pending topic."""
 
     key_order: KeyOrder | None = None
+    _is_key_order_settled = False
+
+    @property
+    def may_ignore_key_order(self: Any) -> bool:
+        """Whether 0.3.0 would run the agent without key order, and its release is yet to decide."""
+        is_keyed = self.in_order == "key" and self.ahead is None and self.concurrency > 1
+        return is_keyed and self.rate_limit is None and not self._is_key_order_settled
+
+    async def settle_key_order_by_history(self: Any) -> None:
+        """Ask Kafka whether the agent runs in key order. Its declaration has to follow."""
+        resolver, inputs = get_runtime(self.app).compatibility, get_topic_names(self.channel)
+        is_ignored = await resolver.is_key_order_ignored(inputs, _name_pending_topic(self))
+        self._settle_key_order(is_ignored=is_ignored)
+
+    def _settle_key_order(self: Any, *, is_ignored: bool) -> None:
+        self._is_key_order_settled = True
+        if is_ignored:
+            self.in_order = None
+            get_runtime(self.app).context.declaration_checks.append(partial(_report_ignored, self))
 
     def _declare_key_order(self: Any) -> None:
+        if self.may_ignore_key_order:
+            kept = Compatibility(get_runtime(self.app).context.settings.compatibility).kept
+            self._settle_key_order(is_ignored=KeptBehavior.KEY_ORDER_IGNORED in kept)
         is_keyed = self.in_order == "key" and self.ahead is None and self.key_order is None
         if is_keyed and (self.concurrency > 1 or self.rate_limit):
             self.key_order = declare_key_order(self)
@@ -234,6 +265,16 @@ def _check_no_rate_limit(agent: Any, obstacle: str) -> None:
             "Move that to another agent, or remove rate_limit=. See "
             "'onceflow docs key-order#limits'."
         )
+
+
+def _report_ignored(agent: Any) -> None:
+    get_runtime(agent.app).context.diagnostics.report(
+        LogEvent.KEY_ORDER_IGNORED,
+        agent=agent.name,
+        meaning="the records of one key run concurrently and in any order, because the application "
+        'keeps the behaviour of an earlier release, where in_order="key" needs ahead=',
+        action=f"for key order, {ADOPTION_ADVICE}; otherwise remove in_order=",
+    )
 
 
 def _report_sequential(agent: Any, obstacle: str) -> None:

@@ -203,6 +203,20 @@ class CompatibilityResolver:
             self._adopt(history or (_NO_BACKUP if own is None else _NEW))
             self._is_loaded = True
 
+    async def is_key_order_ignored(self, inputs: Collection[str], pending_topic: str) -> bool:
+        """Return whether the history gives an agent `KEY_ORDER_IGNORED`, and adopt nothing."""
+        app_id = str(self._context.app.conf.id)
+        own = find_release_history(await self._read_metadata(app_id) or NO_METADATA)
+        history = own or await self._read_inherited_history(app_id)
+        if history and not history.source.is_assumption:
+            return KeptBehavior.KEY_ORDER_IGNORED in list_behaviors(history.release)
+        # An assumption must neither add a pending topic to a running application, nor abandon it.
+        has_run, has_topic = own is not None, False
+        with suppress(ConfigError):  # ACLs that hide the topic prove that it is not used.
+            has_run = has_run or await self._has_run(inputs, ())
+            has_topic = bool(await self._clients.admin.describe_topics([pending_topic]))
+        return has_run and not has_topic
+
     async def _read_inherited_history(self, app_id: str) -> ReleaseHistory | None:
         predecessor = self._context.settings.predecessor
         other = predecessor or get_original_app_id(app_id)

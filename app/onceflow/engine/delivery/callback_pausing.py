@@ -17,6 +17,7 @@ its inputs need not pause for them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
@@ -28,7 +29,7 @@ from onceflow.engine.execution.commit_event_queue import CommitEventInbox, Epoch
 from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
-from onceflow.kafka.committed_offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -64,6 +65,7 @@ class CallbackPauser(EpochListener):
         """What a task waits for after those offsets, by its partition of a rows topic."""
         self._markers = EndOffsetTracker(self.clients)
         self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
+        self._owner_poller = OnDemandPoller(self.context, self.inbox, self._poll_owners, _POLL_S)
 
     @cached_property
     def _topics_with_shared_sinks(self) -> set[str]:
@@ -176,6 +178,28 @@ class CallbackPauser(EpochListener):
                     is_direct = not self.is_queue(partition.topic)
                     self.outboxes.callback_routes.record(partition, is_direct=is_direct)
         self._resume_tasks({})
+
+    def watch_next_owners(self) -> None:
+        """Check in the background how the next owners of this worker's former tasks route rows."""
+        if self._find_released_records() and not self.context.is_stopping:
+            self._owner_poller.request()
+
+    def _find_released_records(self) -> dict[Partition, str]:
+        recorded = self.outboxes.callback_routes.recorded
+        return {p: e for p, e in recorded.items() if p not in self.inbox.machine.committed_offsets}
+
+    async def _poll_owners(self) -> bool:
+        if not (released := self._find_released_records()):
+            return False
+        routes = self.outboxes.callback_routes
+        found = await self.clients.read_offsets(released, OffsetReadConsistency.LATEST)
+        moved = {p for p, at in found.items() if at.marker and at.marker.incarnation != released[p]}
+        if moved:
+            with suppress(OffsetsPending):  # The next poll tries again.
+                await routes.backup.read_metadata()
+                for each in sorted(moved.intersection(self._find_released_records())):
+                    routes.check_next_owner(each)
+        return bool(moved)
 
     async def _find_ends_of_rows(self, own: Mapping[Partition, int]) -> dict[Partition, int]:
         """Return where the waiting rows end, in all partitions of the topics of ``own``."""

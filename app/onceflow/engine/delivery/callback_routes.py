@@ -6,6 +6,9 @@ the rows topic enters the partition of its key. Outbox partitions are delivered 
 A worker that writes a task's rows directly stores its incarnation as a `kinds.DIRECT_ROWS` record,
 no later than its first row. A worker that queues the rows deletes the record. Releases up to 0.3.0
 do neither, so the record proves direct writes only if it names the task's last owner.
+
+Those releases cannot wait or warn either, so the worker from which they take a task warns. Giving
+direct rows the partition of their key would avoid the change, but agents' rows could overtake them.
 """
 
 from __future__ import annotations
@@ -51,6 +54,8 @@ class CallbackRouteStore:
         self.backup = backup
         self._context = context
         self._bypassed: set[str] = set()
+        self.recorded: dict[Partition, str] = {}
+        """The records that this worker has committed, until the next owner is known."""
         self._pending: dict[Partition, str | None] = {}
         self._uncommitted: dict[Partition, str | None] = {}
 
@@ -63,6 +68,7 @@ class CallbackRouteStore:
         has_had_rows: bool,
     ) -> bool:
         """Return whether older rows may have taken the other route. If so, call `record` later."""
+        self.recorded.pop(partition, None)
         self._pending.pop(partition, None)
         self._uncommitted.pop(partition, None)
         writer = self.backup.store.get(kinds.DIRECT_ROWS, partition)
@@ -77,18 +83,13 @@ class CallbackRouteStore:
         else:
             is_changed = must_wait = writer is not None
         if must_wait or (is_changed and last_owner and self.backup.is_enabled):
-            log.warning(
-                LogEvent.CALLBACK_ROWS_REROUTED,
-                topic=partition.topic,
-                partition=partition.number,
-                meaning=f"a callback's rows now {'bypass' if is_direct else 'pass through'} this "
-                "topic, and so enter other outbox partitions. The task pauses until the outbox has "
-                "delivered any older rows. A worker of onceflow 0.3.0 or earlier that takes over "
-                "a task does not pause, so older rows can overwrite its rows",
-                action="while such workers run, and before a downgrade, start or stop workers "
-                "only if onceflow_outbox_lag is 0. See 'onceflow docs upgrading'",
-            )
+            _warn_of_new_route(partition, is_direct=is_direct)
         return must_wait
+
+    def check_next_owner(self, partition: Partition) -> None:
+        """Warn if another worker has claimed a partition without replacing this worker's record."""
+        if self.backup.store.get(kinds.DIRECT_ROWS, partition) == self.recorded.pop(partition):
+            _warn_of_new_route(partition, is_direct=False)
 
     def warn_of_backlog(self, sink: str, inputs: Iterable[str]) -> None:
         """Warn if an outbox that a stopping worker could not drain may hold direct rows."""
@@ -114,8 +115,24 @@ class CallbackRouteStore:
         return [kinds.DIRECT_ROWS.encode(*each) for each in self._uncommitted.items()]
 
     def mark_committed(self) -> None:
+        if self.backup.is_enabled:
+            self.recorded |= {each: writer for each, writer in self._uncommitted.items() if writer}
         self._pending = dict(self._pending.items() - self._uncommitted.items())
         self.discard_uncommitted()
 
     def discard_uncommitted(self) -> None:
         self._uncommitted = {}
+
+
+def _warn_of_new_route(partition: Partition, *, is_direct: bool) -> None:
+    log.warning(
+        LogEvent.CALLBACK_ROWS_REROUTED,
+        topic=partition.topic,
+        partition=partition.number,
+        meaning=f"a callback's rows now {'bypass' if is_direct else 'pass through'} this "
+        "topic, and so enter other outbox partitions. The task pauses until the outbox has "
+        "delivered any older rows. A worker of onceflow 0.3.0 or earlier that takes over "
+        "a task does not pause, so older rows can overwrite its rows",
+        action="while such workers run, and before a downgrade, start or stop workers "
+        "only if onceflow_outbox_lag is 0. See 'onceflow docs upgrading'",
+    )

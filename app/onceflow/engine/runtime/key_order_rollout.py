@@ -1,7 +1,11 @@
-"""Keeps a worker out of its group while other members run without its pending topics.
+"""Introduces key order to an application that has run without it.
 
-Those of onceflow 0.3.0 do so even with the same program. The group would assign an input topic and
-its pending topic independently, and `check_tasks_not_split` would stop this worker.
+Releases up to 0.3.0 ignore ``in_order="key"`` without ``ahead=``. So the application's history
+decides whether such an agent has a pending topic, and must be read before that topic is declared.
+
+A worker stays out of its group while other members run without its pending topics. The group would
+assign an input topic and its pending topic independently, and `check_tasks_not_split` would stop
+this worker.
 """
 
 from __future__ import annotations
@@ -24,6 +28,18 @@ log = EventLogger(__name__)
 
 _RECHECK_S: Final = 1.0
 _LOG_INTERVAL_S: Final = 60.0
+
+
+def needs_history_for_key_order(components: EngineComponents) -> bool:
+    """Return whether `settle_key_order` has to precede the declaration of hidden state."""
+    return components.context.settings.compatibility == "auto" and any(
+        each.may_ignore_key_order for each in components.app.agents.values()
+    )
+
+
+async def settle_key_order(components: EngineComponents) -> None:
+    for agent in [each for each in components.app.agents.values() if each.may_ignore_key_order]:
+        await agent.settle_key_order_by_history()
 
 
 async def wait_for_key_order_rollout(components: EngineComponents) -> bool:

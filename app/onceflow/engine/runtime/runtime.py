@@ -26,7 +26,11 @@ from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
-from onceflow.engine.runtime.key_order_rollout import wait_for_key_order_rollout
+from onceflow.engine.runtime.key_order_rollout import (
+    needs_history_for_key_order,
+    settle_key_order,
+    wait_for_key_order_rollout,
+)
 from onceflow.engine.runtime.lifespan import LifespanRunner
 from onceflow.engine.runtime.program_checks import (
     check_declarations,
@@ -64,6 +68,7 @@ from onceflow.limits import (
     ADMIN_S_MAX,
     COORDINATOR_STOP_S,
     OUTAGE_AT_STOP_S,
+    START_S_MAX,
     TRIM_INTERVAL_S,
     YOUNG_OBJECTS_MAX,
 )
@@ -193,19 +198,15 @@ class EngineRuntime(EngineComponents):
         self._trimmed_s = env.monotonic()
         for source in HeartbeatSource:
             self.context.health.record_heartbeat(source)
-        self.state_registry.declare_hidden_state()
-        for table in self.state_registry.list_tables():
-            table.validate_declaration()
         self._acquire_worker_id()
         self.bind_log_context()
-        check_declarations(self)
-        self.context.diagnostics.raise_if_strict()
+        if not (needs_history := needs_history_for_key_order(self)):
+            self._complete_declarations()
         self.status.publish_identity()
         self._start_http_server()
         worker = self.app.conf.id, self.context.settings.worker_id or ""
         versions = version("onceflow"), python_version(), librdkafka_version()
         self.context.metrics.update(metric_definitions.BUILD_INFO, 1, *worker, *versions)
-        self._configure_agents()
         if not await self.lifespan.start():
             return
         self.branches.start_early_fencing(self.stores.liveness_files.find_dead_workers())
@@ -217,6 +218,10 @@ class EngineRuntime(EngineComponents):
         await self.clients.start(
             topics.union(self._leader_topics, self.context.topology.other_names.values())
         )
+        if needs_history:
+            until_s = env.monotonic() + START_S_MAX
+            await self.clients.retry_transient_errors(partial(settle_key_order, self), until_s)
+            self._complete_declarations()
         self.membership.connect()  # Its fetch size depends on the number of brokers.
         await check_repartition_names(self.context, self.clients)
         await self._load_rescale_state()
@@ -253,6 +258,14 @@ class EngineRuntime(EngineComponents):
         print_to_console(
             f"{self.app.conf.id} is running against Kafka at {where}.{page}  Press Ctrl-C to stop."
         )
+
+    def _complete_declarations(self) -> None:
+        self.state_registry.declare_hidden_state()
+        for table in self.state_registry.list_tables():
+            table.validate_declaration()
+        check_declarations(self)
+        self.context.diagnostics.raise_if_strict()
+        self._configure_agents()
 
     def _acquire_worker_id(self) -> None:
         settings = self.context.settings
@@ -553,6 +566,7 @@ class EngineRuntime(EngineComponents):
         self.clients.poll_producers()
         self.context.health.set_outage_reason(self.membership.outage)
         self.topic_watcher.schedule_check_if_due(now_s)  # also while idle: it notices paused agents
+        self.callback_rows.pauser.watch_next_owners()
         seen = self.inbox.machine.commit_epoch, self.membership.assigned
         if seen == self._seen and now_s - self._housekeeping_s < _IDLE_S and self.epochs.is_idle():
             return

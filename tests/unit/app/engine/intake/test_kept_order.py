@@ -158,14 +158,35 @@ async def double(stream):
         yield 2 * number
 
 
+async def test_ignored_key_order_keeps_the_input_and_the_concurrency(tmp_path, caplog):
+    app = onceflow.App("shop", topic_partitions=1, compatibility="0.3.0", strict=True)
+    seen = {}
+    listed = app.agent(app.topic("b", "c"), concurrency=2, in_order="key")(double)
+
+    @app.agent(*declare_topics(app, "a"), concurrency=2, in_order="key")
+    async def store(stream):
+        async for event in stream.events():
+            seen[event.value] = event.message.topic, event.offset
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, ("a", 1), ("a", 2))
+        await driver.settle()
+    assert seen == {1: ("a", 0), 2: ("a", 1)}
+    assert listed.concurrency == 2
+    assert "key_order_ignored" in caplog.text
+
+
 async def test_a_record_in_key_order_keeps_a_long_record_timeout(app, tmp_path):
-    agent = app.agent(*declare_topics(app, "a"), concurrency=2, in_order="key")(double)
+    agent = app.agent(*declare_topics(app, "a"), concurrency=2, in_order="key", rate_limit=9)(
+        double
+    )
     async with TopologyDriver(app, tmp_path):
         assert agent.key_order._runner.timeout_s == 90
 
 
 @pytest.mark.parametrize("rival", ["agent", "table"])
-async def test_key_order_needs_no_unique_name(app, tmp_path, rival):
+async def test_key_order_needs_no_unique_name(tmp_path, rival):
+    app = onceflow.App("shop", topic_partitions=1)
     a, b, out = declare_topics(app, "a", "b", "out")
     app.agent(a, name="orders.process", concurrency=2, in_order="key", sink=[out])(double)
     if rival == "agent":
@@ -181,7 +202,8 @@ async def test_key_order_needs_no_unique_name(app, tmp_path, rival):
 @pytest.mark.parametrize(
     "options", [{}, {"in_order": "key"}, {"in_order": "key", "concurrency": 2, "order": "time"}]
 )
-async def test_an_agent_in_key_order_answers_a_service_object(app, tmp_path, options):
+async def test_an_agent_in_key_order_answers_a_service_object(tmp_path, options):
+    app = onceflow.App("shop", topic_partitions=1)
     a, b, out = declare_topics(app, "a", "b", "out")
 
     class Service:
