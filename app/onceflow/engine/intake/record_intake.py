@@ -213,6 +213,8 @@ class RecordIntake(EpochListener):
         self.records = self.size_bytes = 0
         self.poll: PollThreadProtocol | None = None
         self._began_s: dict[int, float] = {}
+        self._backlogged: set[Partition] = set()
+        """The partitions whose queues have had records ever since the epoch began."""
         self._read_s: dict[str, float] = {}
         """Maps each topic to the monotonic time at which its agents last finished a slice.
 
@@ -455,6 +457,7 @@ class RecordIntake(EpochListener):
         held = self.get_waiting_partitions(
             DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS, DeliveryWaitReason.EPOCH_SIZE
         )
+        self._backlogged = {at.partition for at in held}
         # An epoch that is reserved for a record that the role forbids would block all other input.
         runs = [at.queue[0].run for at in held]
         allowed = filter(self.context.upgrade.count_processable_records, runs)
@@ -692,6 +695,11 @@ class RecordIntake(EpochListener):
             at, run, self._read_s.get(run.topic, 0.0)
         ):
             self._read_s[run.topic] = env.monotonic()
+            if not at.queue:
+                self._backlogged.discard(at.partition)
+            elif at.partition in self._backlogged:
+                for cursor in self.get_cursors(at.partition):
+                    cursor.was_idle = False  # It has only waited for the other readers.
             self.deliver_queued(at)
 
     # -- aborts, and partitions that come and go --
