@@ -55,10 +55,12 @@ class OrderGap(NamedTuple):
 
     @property
     def action(self) -> str:
-        remedy = _REMEDIES[self.cause].format_map(self._asdict())
         if self.cause is DisorderCause.UNSORTED and not self.is_sortable:
-            return f"{remedy}. To have {self.origin} sorted, also {ADOPTION_ADVICE}"
-        return remedy
+            return (
+                f'to have {self.origin} sorted, {ADOPTION_ADVICE}, with order="time" on agent '
+                f'{self.agent}. If the order does not matter, give that agent order="arrival"'
+            )
+        return _REMEDIES[self.cause].format_map(self._asdict())
 
 
 def list_order_gaps(plan: OrderPlan) -> list[OrderGap]:

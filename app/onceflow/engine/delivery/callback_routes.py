@@ -130,9 +130,9 @@ def _warn_of_new_route(partition: Partition, *, is_direct: bool) -> None:
         topic=partition.topic,
         partition=partition.number,
         meaning=f"a callback's rows now {'bypass' if is_direct else 'pass through'} this "
-        "topic, and so enter other outbox partitions. The task pauses until the outbox has "
-        "delivered any older rows. A worker of onceflow 0.3.0 or earlier that takes over "
-        "a task does not pause, so older rows can overwrite its rows",
+        "topic, and so enter other outbox partitions. If the task's new owner runs onceflow 0.3.0 "
+        "or earlier, older rows can arrive after its rows, and overwrite them in a sink with a "
+        "key. Later releases pause the task until the older rows are delivered",
         action="while such workers run, and before a downgrade, start or stop workers "
         "only if onceflow_outbox_lag is 0. See 'onceflow docs upgrading'",
     )

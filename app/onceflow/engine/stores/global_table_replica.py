@@ -93,7 +93,7 @@ class GlobalTableReplica:
                 LogEvent.STORE_REBUILT,
                 table=self.spec.name,
                 partition=number,
-                reason=str(reason),
+                reason=f"{reason.reason.value}: {reason.text}",
                 meaning="the local replica is discarded, and the table is restored from its "
                 "changelog",
             )

@@ -178,7 +178,7 @@ def _report_rebuilt_tables(restoring: RestoringStore) -> None:
             LogEvent.STORE_REBUILT,
             task=format_task_name(restoring.task),
             table=name,
-            reason=str(reason),
+            reason=f"{reason.reason.value}: {reason.text}",
             meaning="the local state is discarded, and the table is restored from its changelog",
         )
     restoring.store.rebuild_reasons.clear()  # A standby replica is admitted again and again.
