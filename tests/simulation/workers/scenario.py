@@ -37,7 +37,13 @@ from simulation.workers.protocol import ProtocolChecker, check_open_tasks
 from simulation.workers.sink_loss import SinkLossOracle
 from simulation.workers.sorted_order import Releases, observe_releases
 from simulation.workers.store_invariants import StoreChecker
-from simulation.workers.time_bound import check_in_time, empty_partition_s, idle_lag_s, plan_terms
+from simulation.workers.time_bound import (
+    check_in_time,
+    empty_partition_s,
+    idle_lag_s,
+    join_cleanup_s,
+    plan_terms,
+)
 from simulation.workers.upgrader import SESSION_S, Upgrader
 from simulation.workers.versions import app_id, internal_topics
 
@@ -276,6 +282,7 @@ class _Run:
         simulation, ledger = self._simulation, self._ledger
         begin_s = fault_ended_s = simulation.scheduler.now
         deadline_s = begin_s + PROGRESS_S + idle_lag_s(self._plan) + empty_partition_s(self._plan)
+        deadline_s += join_cleanup_s(self._plan)
         problems: list[GuaranteeViolation] = []
         late: list[GuaranteeViolation] = []
         wait_s = QUIET_S
@@ -301,6 +308,7 @@ class _Run:
             # A transaction in doubt is no result. If its rows are missing, they are listed too.
             if pending := [e for e in problems if not e.kind.endswith("transaction in doubt")]:
                 elapsed_s = simulation.scheduler.now - fault_ended_s
+                elapsed_s -= join_cleanup_s(self._plan) * all(map(_is_join_buffer_left, pending))
                 late = [*self._check_in_time(elapsed_s, ": ".join(pending[0]))] or late
             wait_s = min(2.0, wait_s * 1.3) if is_quiet else QUIET_S
         if not simulation.problems:
@@ -357,6 +365,10 @@ class _Run:
     def _report(self, problems: Iterable[GuaranteeViolation]) -> None:
         for problem in problems:
             self._simulation.report_problem(*problem)
+
+
+def _is_join_buffer_left(problem: GuaranteeViolation) -> bool:
+    return ": ".join(problem).startswith("store: expired state is left: joined: ")
 
 
 def _has_partitions(worker: SimulatedWorker) -> bool:

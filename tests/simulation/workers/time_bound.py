@@ -134,6 +134,13 @@ def empty_partition_s(plan: Plan) -> float:
     return 2 * sum(outages_s) if plan.idle_after_s and plan.compatibility != "auto" else 0
 
 
+def join_cleanup_s(plan: Plan) -> float:
+    """Return how long a join may store records that can no longer match (joins.md)."""
+    lower_s, upper_s = plan.stream_join.within_s
+    has_join = any(each.source in JOIN_SOURCES for each in plan.agents)
+    return 4 * (upper_s - lower_s) + 60 if has_join and plan.idle_after_s else 0
+
+
 def _item_ids(plan: Plan, agent: Agent) -> list[str]:
     """Return the ids of the records and pairs that an agent may receive."""
     records = [each for each in plan.records if each.topic in plan.topics_of(agent)]
