@@ -610,6 +610,30 @@ async def test_a_late_log_start_response_does_not_move_a_started_partition(kafka
     assert offsets == list(range(900, 1_051))
 
 
+@pytest.mark.parametrize("protocol", list(GroupProtocol))
+async def test_a_move_to_the_log_start_within_one_poll_delivers_no_duplicates(
+    kafka, admin, unique, protocol
+):
+    topic, group = unique("in"), unique("group")
+    await admin.create_topic(topic, 1)
+    await fill(kafka.bootstrap, topic, 100, 1)
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        asked = proxy.rule(Api.LIST_OFFSETS, Fault.HOLD_RESPONSE)
+        async with PollRecorder(proxy.bootstrap, group, start=False, protocol=protocol) as reader:
+            await reader.thread.subscribe([topic])
+            await asyncio.to_thread(asked.wait_hit)
+            await until(lambda: reader.of("assigned"))
+            started = reader.thread.start_at({Partition(topic, 0): 90})
+            # While the thread is busy, the client prefetches from both offsets.
+            reader.thread._commands.submit(lambda _: time.sleep(3), "be busy")
+            await started
+            asked.release()
+            await until(lambda: reader.delivered >= 10)
+            await fill(kafka.bootstrap, topic, 1, 1)
+            await until(lambda: reader.delivered >= 11)
+    assert [offset for offset, _ in reader.records[Partition(topic, 0)]] == list(range(90, 101))
+
+
 async def test_a_late_log_start_response_does_not_hide_deleted_records(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 1)

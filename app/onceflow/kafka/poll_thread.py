@@ -31,9 +31,10 @@ it seeks to this position. Correctness therefore does not depend on the position
 librdkafka remembers across pauses and rebalances.
 
 Unexpected offsets: After an assignment, librdkafka sometimes ignores the seek and moves to the
-start of the log. The first record can then be on either side of the thread's position:
+start of the log. The next record can then be on either side of the thread's position:
 
-- Before the position. The thread drops the fetched records and seeks again.
+- Before the position. The thread drops the fetched records and seeks again. The move can come
+  in the middle of a poll, so every offset is checked.
 - After the position. The gap may be harmless, or the log may have lost the records in it.
   Kafka reports such a loss only to a fetch at exactly the position. So the thread seeks again
   in this case too.
@@ -120,7 +121,7 @@ from onceflow.kafka.group_membership import (
 from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
 from onceflow.kafka.poll_timing import Gathering, PollTiming
 from onceflow.kafka.position_watch import Positions, PositionWatch
-from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partition
+from onceflow.kafka.records import RecordRun, build_record_runs, has_rewind, split_by_partition
 from onceflow.kafka.stalled_fetches import StalledFetchDetector
 from onceflow.observe.logs import with_current_log_keys
 
@@ -682,7 +683,7 @@ class PollThread:
             first = new[0].offsets[0]
             # A gap is legal, but the first one may hide records that the log has lost: a seek to
             # the position makes the broker report that.
-            if first < position or (first > position and partition in self._unread):
+            if has_rewind(new, position) or (first > position and partition in self._unread):
                 self._seek_back_to_position(consumer, partition, first)
                 continue
             self._unread.discard(partition)
@@ -705,7 +706,7 @@ class PollThread:
     def _seek_back_to_position(self, consumer: Consumer, partition: Partition, offset: int) -> None:
         """Seek to a partition's expected position, because librdkafka delivered another offset.
 
-        ``offset`` is the offset that librdkafka delivered.
+        ``offset`` is the first offset of the dropped records.
         """
         position, _ = self._position[partition]
         self._unread.discard(partition)

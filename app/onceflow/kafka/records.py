@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
+from operator import ge
 from types import MappingProxyType
 from typing import Final, NamedTuple, TypeAlias, cast
 
@@ -181,3 +182,16 @@ def build_record_runs(
         build_record_run(partition, messages[start : start + records_max], fetch)
         for start in range(0, len(messages), records_max)
     ]
+
+
+def has_rewind(runs: Sequence[RecordRun], position: int) -> bool:
+    """Return whether any record of one partition's ``runs`` repeats or precedes an earlier offset.
+
+    ``position`` is the offset after the records that came before ``runs``.
+    """
+    for run in runs:
+        offsets = run.offsets
+        if offsets[0] < position or any(map(ge, offsets, offsets[1:])):
+            return True
+        position = offsets[-1] + 1
+    return False

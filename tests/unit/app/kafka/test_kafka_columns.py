@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
 from confluent_kafka import KafkaError, Message
 
 from onceflow.ids import Partition
-from onceflow.kafka.records import build_record_run, build_record_runs, split_by_partition
+from onceflow.kafka.records import (
+    build_record_run,
+    build_record_runs,
+    has_rewind,
+    split_by_partition,
+)
 
 
 def message(topic, number, offset, **parts):
@@ -77,3 +83,13 @@ def test_a_long_group_is_cut_into_runs():
     runs = build_record_runs(Partition("a", 0), messages, 1, 3)
     assert [run.offsets for run in runs] == [[0, 1, 2], [3, 4, 5], [6]]
     assert [len(run) for run in build_record_runs(Partition("a", 0), messages, 1, 7)] == [7]
+
+
+@pytest.mark.parametrize("run_records", [1, 2, 9])
+@pytest.mark.parametrize(
+    ("offsets", "expected"),
+    [([5, 6, 9], False), ([7], False), ([4, 5], True), ([5, 5], True), ([5, 9, 8, 10], True)],
+)
+def test_a_rewind_is_found_before_within_and_between_runs(offsets, expected, run_records):
+    messages = [message("a", 0, each) for each in offsets]
+    assert has_rewind(build_record_runs(Partition("a", 0), messages, 1, run_records), 5) is expected
