@@ -23,12 +23,13 @@ class Doors:
         for topic in TOPICS:
             self.kafka.create_topic(topic, 2)
         self.sent, self.timeout_s = 0, 1
-        self.idle_after_s = None
+        self.idle_after_s, self.topics_with_timeout = None, TOPICS
 
     def _make_app(self, settings):
         app = onceflow.App("doors", topic_partitions=2, web_enabled=False, **settings)
+        timeouts = dict.fromkeys(self.topics_with_timeout, self.idle_after_s)
         doors, parsed, alarms, gates = (
-            app.topic(name, key_type=str, value_serializer="json", idle_after=self.idle_after_s)
+            app.topic(name, key_type=str, value_serializer="json", idle_after=timeouts.get(name))
             for name in TOPICS
         )
 
@@ -167,6 +168,27 @@ def long_timeout_of_an_empty_partition(doors):
     assert not doors.has_fired(1)
     doors.stay_live(25)
     assert doors.is_on_time()
+
+
+def timeout_of_over_an_hour(doors):
+    doors.idle_after_s, doors.topics_with_timeout = 3700, ["doors"]
+    doors.start(workers=1, commit_interval_ms=2000)
+    doors.simulation.sleep(10)
+    numbers = doors.send(LIVE), doors.send(QUIET)
+    doors.simulation.sleep(3680)
+    assert not any(map(doors.has_fired, numbers))
+    doors.simulation.sleep(60)
+    assert all(map(doors.has_fired, numbers))
+
+
+def long_timeout_of_an_empty_sender(doors):
+    """Another producer writes to the topic that the application sends to."""
+    doors.idle_after_s, doors.topics_with_timeout = 40, ["doors"]
+    doors.start(workers=1)
+    doors.kafka.append("parsed", b"1", b"1", partition=LIVE)
+    doors.simulation.sleep(30)
+    assert not doors.has_fired(1)
+    assert doors.simulation.wait_until(lambda: doors.has_fired(1), 20)
 
 
 def empty_partition_of_an_existing_application(doors):

@@ -16,7 +16,7 @@ from onceflow.simulation.simulation import Simulation
 RECORDS = 60
 
 
-def _make_app(is_repartitioned: bool) -> onceflow.App:
+def _make_app(*, is_repartitioned: bool) -> onceflow.App:
     app = onceflow.App("bank", topic_partitions=1, web_enabled=False)
     payments, paid = app.topic("payments", value_serializer="json"), app.topic("paid")
     counts = app.Table("counts", default=int)
@@ -45,7 +45,7 @@ def play(seed: int) -> tuple[int, list[str]]:
     def scenario() -> list[str]:
         for topic in ("payments", "paid"):
             kafka.create_topic(topic, 1)
-        simulation.add_worker(lambda: _make_app(seed % 2 == 1)).start()
+        simulation.add_worker(lambda: _make_app(is_repartitioned=seed % 2 == 1)).start()
         simulation.sleep(2)
         kafka.network.latency_s = (0.0001,)
         for number in range(RECORDS):

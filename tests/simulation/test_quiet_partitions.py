@@ -13,6 +13,7 @@ REGULAR = (
     "short_timeout_of_an_empty_partition group_by",
     "long_timeout_of_an_empty_partition group_by",
     "short_timeout_of_an_empty_partition two_topics",
+    "long_timeout_of_an_empty_sender send",
     "empty_partition_of_an_existing_application group_by",
 )
 OTHERS = (
@@ -23,6 +24,7 @@ OTHERS = (
     ),
     "pause_in_history direct",
     "pause_in_history send",
+    "timeout_of_over_an_hour send",
     "hour_of_an_existing_application send",
     "short_timeout_of_an_empty_partition send",
     "long_timeout_of_an_empty_partition send",

@@ -290,6 +290,7 @@ class IdleMode(EpochListener):
             self.is_on
             and now_s - self._active_s >= _NOTICE_AFTER_S
             and now_s - self._polled_s < _POLL_INTERVAL_S
+            and not upstream.is_timing_empty_source()
             and (self._is_alone or await upstream.is_unchanged_before(self._until_ms))
         ):
             return False

@@ -38,6 +38,14 @@ def get_inherited_idle_timeout(
     )
 
 
+def get_longest_declared_timeout_ms(
+    context: WorkerContext, graph: DataflowGraph, topics: Iterable[str]
+) -> int:
+    """Return the longest ``idle_after=`` that applies behind these topics, or 0."""
+    timeouts = {get_inherited_idle_timeout(context, graph, each) for each in topics}
+    return max((each.idle_after_ms for each in timeouts - {_get_default(context)}), default=0)
+
+
 def _get_default(context: WorkerContext) -> PartitionIdleTimeout:
     return PartitionIdleTimeout(
         context.settings.idle_after_ms,

@@ -32,7 +32,10 @@ from onceflow.decisions.event_time.watermarks import (
     WatermarkBlockingPartition,
 )
 from onceflow.decisions.order.sort_state import SortState, get_key_time_ms
-from onceflow.engine.event_time.idle_timeout import get_inherited_idle_timeout
+from onceflow.engine.event_time.idle_timeout import (
+    get_inherited_idle_timeout,
+    get_longest_declared_timeout_ms,
+)
 from onceflow.engine.event_time.quiet_partitions import QuietPartitions
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
@@ -137,6 +140,12 @@ class UpstreamWatermarks:
         with self._noting_failure():
             return await self.poller.read_commits(known) == self._markers
         return False
+
+    def is_timing_empty_source(self) -> bool:
+        """Return whether the ``idle_after=`` of an empty source runs, which only a poll can end."""
+        holders = [each.holder for each in self._sources.values() if each.holder is not None]
+        empty = [each.partition.topic for each in holders if each.watermark_ms is None]
+        return get_longest_declared_timeout_ms(self._context, self._graph, empty) > 0
 
     @contextmanager
     def _noting_failure(self) -> Generator[None]:
@@ -353,9 +362,14 @@ class UpstreamWatermarks:
         if pending is None or sources is None:
             return 0
         watermark_ms, idle_since_ms = self._get_progress_at(pending, partition, position)
-        holds_ms = idle_timeout.max_hold_back_ms(delay_ms) if watermark_ms is None else HOLD_MS_MAX
-        if idle_since_ms is not None and sources.polled_ms - idle_since_ms >= holds_ms:
-            return None
+        if idle_since_ms is not None:
+            holds_ms = get_longest_declared_timeout_ms(self._context, self._graph, causes.topics)
+            if watermark_ms is None:
+                holds_ms = max(holds_ms, idle_timeout.max_hold_back_ms(delay_ms))
+            else:  # The sources' watermark is expected to stand still until their timeout.
+                holds_ms += HOLD_MS_MAX
+            if sources.polled_ms - idle_since_ms >= holds_ms:
+                return None
         return 0 if watermark_ms is None else max(0, watermark_ms - causes.later_ms)
 
     def trace_holder(self, partition: Partition, watermark_ms: int | None) -> Partition:
