@@ -26,6 +26,8 @@ def _make_app(agents: int, shape: list[str]) -> onceflow.App:
             await done.send(value=value)
 
     source = app.group_by(orders, str, name="number") if "repartitioned" in shape else orders
+    if "merged" in shape:
+        source = app.topic("orders", "refunds", value_serializer="json")
     for number in range(agents):
         app.agent(source, name=f"work{number}", order="time" if "sorted" in shape else None)(work)
     return app
@@ -39,13 +41,14 @@ def measure_lag_s(request: str) -> float:
         kafka = simulation.kafka
 
         def scenario() -> float:
-            for topic in ("orders", "done"):
+            for topic in ("orders", "refunds", "done"):
                 kafka.create_topic(topic, 2)
             simulation.add_worker(lambda: _make_app(int(agents), shape)).start()
             simulation.sleep(2)
             kafka.network.latency_s = (ROUND_TRIP_S / 2,)
             for number in range(RECORDS):
-                kafka.append("orders", b"%d" % number, b"%d" % number)
+                topic = "refunds" if "merged" in shape and number % 2 else "orders"
+                kafka.append(topic, b"%d" % number, b"%d" % number)
                 simulation.sleep(INTERVAL_S)
             ended_s, results = simulation.scheduler.now, RECORDS * int(agents)
             simulation.wait_until(lambda: len(kafka.records("done")) == results, 60)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from onceflow.simulation.runner import run_in_subprocesses
 
-SHAPES = "1", "4", "4 repartitioned", "4 sorted repartitioned"
+SHAPES = "1", "4", "4 repartitioned", "4 sorted repartitioned", "2 sorted merged"
 LAG_S_MAX = 6
 """Two transactions of the longest default interval, and their commits."""
 
