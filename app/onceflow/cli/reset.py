@@ -189,6 +189,11 @@ def reset(
         *iter_key_warnings(plan, request, state),
     ):
         print_message(line)
+    if plan.applied_twice:
+        print_message(
+            f"Processed records of {', '.join(plan.applied_twice)} will be applied to the kept "
+            "tables a second time. Use --to kept to resume after them."
+        )
     if plan.obsolete_letters:
         print_message(
             f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "

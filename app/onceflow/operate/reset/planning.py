@@ -269,6 +269,7 @@ class ResetPlan:
             DLQ, because the reset reprocesses the original records.
         first_id_records: The records that preserve the topic ids on which idempotency keys depend.
         guard: The guard prefix of the command that executes this plan.
+        applied_twice: The topics whose offsets move back although the tables are kept.
     """
 
     app_id: str
@@ -290,6 +291,7 @@ class ResetPlan:
     rescale: RescaleState | None = None
     batch_bytes: int = SAFE_BATCH_BYTES
     guard: str = RESET_GUARD
+    applied_twice: Sequence[str] = ()
 
 
 def plan_reset(
@@ -302,7 +304,7 @@ def plan_reset(
             f"The application does not read {', '.join(unknown_topics)}. Nothing was changed. Its "
             f"input topics are: {', '.join(sorted(read)) or 'none yet'}."
         )
-    if request.tables is TableResetMode.KEPT and state.changelogs:
+    if keeps_state := request.tables is TableResetMode.KEPT and bool(state.changelogs):
         state = _discard_rewound_offsets(state)
     known = {p: at.offset for p, at in state.kept.items()}
     known |= {p: at.offset for p, at in state.committed.items() if at.offset is not None}
@@ -343,6 +345,9 @@ def plan_reset(
         rescale=state.rescale,
         batch_bytes=state.batch_bytes,
         guard=guard,
+        applied_twice=sorted(
+            {p.topic for p, _, to in moves if keeps_state and to < known.get(p, to)}
+        ),
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],

@@ -205,3 +205,21 @@ def test_the_offset_of_a_sorted_partition_cannot_move_into_its_held_records():
     wish = ResetRequest(ResetStartPosition.KEPT, offsets={ORDERS: 6}, tables=TableResetMode.KEPT)
     with pytest.raises(ConfigError, match="would skip some records and repeat others"):
         plan_reset("shop", wish, state)
+
+
+@pytest.mark.parametrize(
+    ("start", "tables", "topics"),
+    [
+        ("time", "kept", ["orders"]),
+        ("kept", "kept", []),
+        ("latest", "kept", []),
+        ("time", "emptied", []),
+    ],
+)
+def test_a_plan_names_the_topics_that_kept_tables_would_get_twice(start, tables, topics):
+    request = ResetRequest(
+        ResetStartPosition(start), 1_000, {MORE: 0}, tables=TableResetMode(tables)
+    )
+    state = standing(changelogs=[ChangelogInfo("totals", "shop-totals-changelog", [], 3)])
+    assert plan_reset("shop", request, state).applied_twice == topics
+    assert plan_reset("shop", request, standing()).applied_twice == []
