@@ -190,9 +190,11 @@ def reset(
     ):
         print_message(line)
     if plan.applied_twice:
+        # Once the offsets have moved, --to kept keeps the new ones.
+        advice = "" if execute else " To resume after them, use --to kept without --offset."
         print_message(
             f"Processed records of {', '.join(plan.applied_twice)} will be applied to the kept "
-            "tables a second time. Use --to kept to resume after them."
+            f"tables a second time.{advice}"
         )
     if plan.obsolete_letters:
         print_message(
