@@ -187,15 +187,9 @@ def reset(
         *(each.format_warning() for each in lost),
         *format_duplicate_output_warnings(plan.again),
         *iter_key_warnings(plan, request, state),
+        *_iter_kept_table_warnings(plan, is_dry_run=not execute),
     ):
         print_message(line)
-    if plan.applied_twice:
-        # Once the offsets have moved, --to kept keeps the new ones.
-        advice = "" if execute else " To resume after them, use --to kept without --offset."
-        print_message(
-            f"Processed records of {', '.join(plan.applied_twice)} will be applied to the kept "
-            f"tables a second time.{advice}"
-        )
     if plan.obsolete_letters:
         print_message(
             f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
@@ -216,6 +210,16 @@ def reset(
             "An earlier reset was interrupted. Workers cannot start until a reset has finished."
         )
     print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
+
+
+def _iter_kept_table_warnings(plan: ResetPlan, *, is_dry_run: bool) -> Iterator[str]:
+    if plan.applied_twice:
+        # Once the offsets have moved, --to kept keeps the new ones.
+        advice = " To resume after them, use --to kept without --offset." if is_dry_run else ""
+        yield (
+            f"Processed records of {', '.join(plan.applied_twice)} will be applied to the kept "
+            f"tables a second time.{advice}"
+        )
 
 
 def load_app_and_in_doubt_txns(
