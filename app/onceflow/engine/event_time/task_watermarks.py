@@ -911,7 +911,9 @@ class TaskWatermarks(EpochListener):
                 if own and table.closes_windows() and part.has_pending_rows(limit_ms):
                     at_ms = known.table_watermark_ms(feeds)
                     holder = self.upstream.trace_holder(own, known.inputs[own].watermark_ms)
-                    yield WaitingTable(table.name, at_ms and self.age_ms(at_ms), holder)
+                    due = part.due_time_range(limit_ms) if at_ms is None else None
+                    overdue_ms = self.age_ms(due.first_ms) if due else 0
+                    yield WaitingTable(table.name, at_ms and self.age_ms(at_ms), holder, overdue_ms)
 
     def iter_watermark_statuses(self) -> Iterator[WatermarkStatus]:
         now_ms = self.process_ms()

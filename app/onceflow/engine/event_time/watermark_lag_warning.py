@@ -28,12 +28,14 @@ _LAG_MS_MAX: Final = 600_000
 class WaitingTable(NamedTuple):
     """A table partition with open windows or timers, and the input partition that it waits for.
 
-    ``lag_ms`` is the age of its watermark, or None if it has none.
+    ``lag_ms`` is the age of its watermark, or None if it has none. ``overdue_ms`` is then the age
+    of its first due time, which also shows a wait that began before this process.
     """
 
     name: str
     lag_ms: int | None
     holder: Partition
+    overdue_ms: int
 
 
 class WatermarkLagWarner:
@@ -54,8 +56,9 @@ class WatermarkLagWarner:
             return
         before, holders = self._lags_ms, dict[str, "Partition"]()
         self._checked_ms, self._lags_ms = now_ms, dict.fromkeys(before, 0)
-        for name, known_ms, holder in waiting:
-            lag_ms = before.get(name, 0) + elapsed_ms if known_ms is None else known_ms
+        for name, known_ms, holder, overdue_ms in waiting:
+            waited_ms = max(before.get(name, 0) + elapsed_ms, overdue_ms)
+            lag_ms = waited_ms if known_ms is None else known_ms
             if lag_ms >= self._lags_ms.get(name, 0):
                 self._lags_ms[name], holders[name] = lag_ms, holder
         for name, lag_ms in self._lags_ms.items():
