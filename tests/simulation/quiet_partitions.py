@@ -6,6 +6,7 @@ import time
 import traceback
 
 import onceflow
+from onceflow.ids import Partition
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 
@@ -196,6 +197,36 @@ def empty_partition_of_an_existing_application(doors):
     doors.start(workers=1, compatibility="0.3.0")
     doors.stay_live(10)
     assert doors.is_on_time()
+
+
+def expired_transaction_marker(doors):
+    """Retention empties a partition whose records were all processed."""
+    doors.kafka.has_transactional_input = True
+    doors.start(workers=1)
+    for restarts in (1, 0):
+        number = doors.send(QUIET)
+        doors.stay_live(15)
+        assert doors.has_fired(number)
+        for topic in TOPICS[:2]:
+            for last in [e for e in doors.kafka.records(topic) if e.partition == QUIET][-1:]:
+                doors.kafka.delete_records(Partition(topic, QUIET), last.offset + 2)
+        if restarts:
+            doors.restart(1)
+    number = doors.send(QUIET)
+    assert doors.simulation.wait_until(lambda: doors.has_fired(number), 30)
+
+
+def restarts_within_the_timeout(doors):
+    """The timeout starts again at each restart, and the log says what the timers wait for."""
+    warnings, doors.idle_after_s = [], 900
+    doors.simulation.on_log.append(warnings.append)
+    number = doors.send(LIVE)
+    doors.start(workers=1, commit_interval_ms=2000)
+    for _ in range(4):
+        doors.simulation.sleep(300)
+        doors.restart(1)
+    assert not doors.has_fired(number)
+    assert any(str(each.msg).startswith("watermark_behind") for each in warnings)
 
 
 def play(request: str) -> str:

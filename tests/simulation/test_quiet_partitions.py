@@ -15,6 +15,7 @@ REGULAR = (
     "short_timeout_of_an_empty_partition two_topics",
     "long_timeout_of_an_empty_sender send",
     "empty_partition_of_an_existing_application group_by",
+    "expired_transaction_marker direct",
 )
 OTHERS = (
     *(
@@ -23,6 +24,9 @@ OTHERS = (
         for route in ("group_by", "send")
     ),
     "pause_in_history direct",
+    "expired_transaction_marker send",
+    "restarts_within_the_timeout direct",
+    "restarts_within_the_timeout group_by",
     "pause_in_history send",
     "timeout_of_over_an_hour send",
     "hour_of_an_existing_application send",

@@ -42,6 +42,16 @@ def to_topic_partitions(partitions: Iterable[Partition]) -> list[TopicPartition]
     return [TopicPartition(topic, number) for topic, number in partitions]
 
 
+def assign_partitions(
+    consumer: Consumer, starts: list[TopicPartition], *, is_incremental: bool
+) -> None:
+    """Add partitions to the assignment, or replace it under the eager rebalance protocol."""
+    if is_incremental:
+        consumer.incremental_assign(starts)
+    else:
+        consumer.assign(starts)
+
+
 def seek_with_retry(consumer: Consumer, offsets: Mapping[Partition, int]) -> None:
     deadline = env.monotonic() + SEEK_S_MAX
     for (topic, number), offset in offsets.items():

@@ -27,8 +27,8 @@ two steps:
 
 Positions: The thread tracks the position of each started partition. The position is the last
 delivered offset + 1, or initially the start offset. Whenever the thread resumes a partition,
-it seeks to this position. Correctness therefore does not depend on the positions that
-librdkafka remembers across pauses and rebalances.
+it seeks to this position, or past the transaction markers that it has seen there. Correctness
+therefore does not depend on the positions that librdkafka remembers across pauses and rebalances.
 
 Unexpected offsets: After an assignment, librdkafka sometimes ignores the seek and moves to the
 start of the log. The next record can then be on either side of the thread's position:
@@ -37,7 +37,7 @@ start of the log. The next record can then be on either side of the thread's pos
   in the middle of a poll, so every offset is checked.
 - After the position. The gap may be harmless, or the log may have lost the records in it.
   Kafka reports such a loss only to a fetch at exactly the position. So the thread seeks again
-  in this case too.
+  at a partition's first gap, and at any gap before the log start offset of the last fetch.
 
 Assigning the partition at an explicit offset would not solve this. If that offset is below
 the log start, all later seeks fail (librdkafka #2961).
@@ -95,6 +95,7 @@ from onceflow.kafka.backpressure import (
 from onceflow.kafka.blocking_call_thread import call_reporting_errors
 from onceflow.kafka.configuration import Settings
 from onceflow.kafka.consumer_seeking import (
+    assign_partitions,
     resume_and_wake_fetcher,
     seek_with_retry,
     to_topic_partitions,
@@ -120,7 +121,7 @@ from onceflow.kafka.group_membership import (
 )
 from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
 from onceflow.kafka.poll_timing import Gathering, PollTiming
-from onceflow.kafka.position_watch import Positions, PositionWatch
+from onceflow.kafka.position_watch import Positions, PositionWatch, has_deleted_gap
 from onceflow.kafka.records import RecordRun, build_record_runs, has_rewind, split_by_partition
 from onceflow.kafka.stalled_fetches import StalledFetchDetector
 from onceflow.observe.logs import with_current_log_keys
@@ -224,7 +225,8 @@ class PollThread:
         # Present fetch generation of each started partition; set on the loop's side.
         self._generation: dict[Partition, int] = {}
         self._generations = count(1)
-        self._watch: PositionWatch | None = None
+        self._watch = PositionWatch()
+        self._on_position: Callable[[Partition, int], None] = lambda _partition, _offset: None
         # From here on only the thread uses these.
         self.flow = BackpressureState.OPEN
         self.held_back: frozenset[Partition] = frozenset()
@@ -357,14 +359,16 @@ class PollThread:
     def watch_positions(
         self, topics: frozenset[str], report: Callable[[Partition, int], None]
     ) -> None:
-        """Call ``report`` with each new position in these topics, after the records before it."""
-        if topics and (self._watch is None or self._watch.topics != topics):
-            self._watch = PositionWatch(topics, report)
+        """Call ``report`` with each new position in these topics, after the records before it.
+
+        In other topics, only the positions behind transaction markers are reported.
+        """
+        self._on_position, self._watch.topics = report, topics
 
     def _report_positions(self, positions: Positions) -> None:
         for partition, (offset, generation) in positions.items():
-            if self._watch is not None and self._generation.get(partition) == generation:
-                self._watch.report(partition, offset)
+            if self._generation.get(partition) == generation:
+                self._on_position(partition, offset)
 
     def post_after_records(self, call: Callable[..., object], argument: object) -> None:
         """Schedule ``call(argument)`` on the event loop, after all records polled so far.
@@ -570,7 +574,10 @@ class PollThread:
                     self._resume_congested_partitions(consumer, drained)
 
     def _post_positions(self, consumer: Consumer) -> None:
-        if self._watch and (changed := self._watch.find_changes(consumer, self._position)):
+        changed, suspects = self._watch.find_changes(consumer, self._position)
+        for partition, offset in suspects.items():
+            self._seek_back_to_position(consumer, partition, offset)
+        if changed:
             self._post_to_loop(self._report_positions, changed)
 
     def _wait_under_backpressure(self, consumer: Consumer) -> None:
@@ -680,14 +687,19 @@ class PollThread:
                 continue
             position, generation = started
             new = build_record_runs(partition, group, generation, self._limits.run_records_max)
-            first = new[0].offsets[0]
-            # A gap is legal, but the first one may hide records that the log has lost: a seek to
-            # the position makes the broker report that.
-            if has_rewind(new, position) or (first > position and partition in self._unread):
+            first, end = new[0].offsets[0], new[-1].offsets[-1] + 1
+            passed = range(self._watch.skip_markers(partition, started), end)
+            # A gap is legal, but it may hide records that the log has lost: a seek to the
+            # position makes the broker report that.
+            if (
+                has_rewind(new, position)
+                or (first > passed.start and partition in self._unread)
+                or has_deleted_gap(consumer, partition, passed, new)
+            ):
                 self._seek_back_to_position(consumer, partition, first)
                 continue
             self._unread.discard(partition)
-            self._position[partition] = (new[-1].offsets[-1] + 1, generation)
+            self._position[partition] = (end, generation)
             runs += new
         if runs:
             if self._failed_reads:
@@ -703,12 +715,16 @@ class PollThread:
         if self.flow is BackpressureState.PAUSED:
             self._pause_congested_partitions(consumer, of)
 
+    def _get_seek_offset(self, partition: Partition) -> int:
+        """Return where a started partition continues. The markers before that may be deleted."""
+        return self._watch.skip_markers(partition, self._position[partition])
+
     def _seek_back_to_position(self, consumer: Consumer, partition: Partition, offset: int) -> None:
         """Seek to a partition's expected position, because librdkafka delivered another offset.
 
         ``offset`` is the first offset of the dropped records.
         """
-        position, _ = self._position[partition]
+        position = self._get_seek_offset(partition)
         self._unread.discard(partition)
         self._moved[partition] += 1
         invariant(
@@ -733,17 +749,14 @@ class PollThread:
         if error.code() == KafkaError._AUTO_OFFSET_RESET:
             partition = Partition(str(message.topic()), message.partition() or 0)
             self._halted.add(partition)
-            position = self._position.get(partition)
-            if position is None:
+            if partition not in self._position:
                 # The partition is not started; its placeholder position was deleted from the log.
                 return
-            if position[0] != message.offset():
+            if (position := self._get_seek_offset(partition)) != message.offset():
                 self._restart_fetchers(consumer)
             else:
                 reason = str(classify_error(error, where))
-                self._post_to_loop(
-                    self._on_failure, OffsetOutOfRange(reason, partition, position[0])
-                )
+                self._post_to_loop(self._on_failure, OffsetOutOfRange(reason, partition, position))
             return
         self._needs_new_client |= is_instance_id_unreleased(error)
         failure = classify_error(error, where)
@@ -776,13 +789,11 @@ class PollThread:
         """
         again = sorted(self._halted if self._incremental else self._owned)
         self._halted.clear()
-        offsets = {each: at for each, (at, _) in self._position.items() if at >= 0}
+        offsets = {each: at for each in self._position if (at := self._get_seek_offset(each)) >= 0}
         starts = [TopicPartition(*each, offsets.get(each, OFFSET_BEGINNING)) for each in again]
         if self._incremental:
             consumer.incremental_unassign(to_topic_partitions(again))
-            consumer.incremental_assign(starts)
-        else:
-            consumer.assign(starts)
+        assign_partitions(consumer, starts, is_incremental=self._incremental)
         self._unread.update(again)
         idle = [p for p in again if p in self.held_back or p not in offsets]
         consumer.pause(to_topic_partitions(idle))
@@ -799,7 +810,7 @@ class PollThread:
     def _fetch_from_positions(self, consumer: Consumer, partitions: AbstractSet[Partition]) -> None:
         if self._halted & partitions:
             self._restart_fetchers(consumer)
-        offsets = {each: at for each in partitions if (at := self._position[each][0]) >= 0}
+        offsets = {each: at for each in partitions if (at := self._get_seek_offset(each)) >= 0}
         if in_backlog := partitions - offsets.keys():
             consumer.pause(to_topic_partitions(in_backlog))
         seek_with_retry(consumer, offsets)
@@ -817,12 +828,8 @@ class PollThread:
         # Any position will do, since the partitions are paused at once and seeked later. The
         # committed offset must not be requested: a pending transaction would block that.
         starts = [TopicPartition(t, n, OFFSET_BEGINNING) for t, n in sorted(added)]
-        if self._incremental:
-            consumer.incremental_assign(starts)
-            self._owned |= added
-        else:
-            consumer.assign(starts)
-            self._owned = added
+        assign_partitions(consumer, starts, is_incremental=self._incremental)
+        self._owned = self._owned | added if self._incremental else added
         consumer.pause(starts)
         self._unread |= added
         self._publish_assignment(consumer, added)
@@ -831,10 +838,7 @@ class PollThread:
         """Decline an assignment that arrives while this member is leaving the group."""
         # While the consumer is closing, librdkafka may start to reject group calls at any moment.
         with contextlib.suppress(KafkaException):
-            if self._incremental:
-                consumer.incremental_assign([])
-            else:
-                consumer.assign([])
+            assign_partitions(consumer, [], is_incremental=self._incremental)
 
     def _publish_assignment(self, consumer: Consumer, added: frozenset[Partition]) -> None:
         self._idle.reset()

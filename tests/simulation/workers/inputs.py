@@ -17,6 +17,14 @@ ID = "id"
 SENTINEL_AHEAD_MS = 2_500_000
 """How much later than all other records a sentinel is: longer than any chain of grace periods."""
 
+FIRST_TRANSACTIONAL_SEED = 1_400_000
+"""Lower seeds have no markers in their input, because tests and mutations rely on their runs."""
+
+
+def is_transactional(seed: int) -> bool:
+    """Return whether a transaction marker follows each input record of a seed."""
+    return seed >= FIRST_TRANSACTIONAL_SEED and seed % 7 < 3
+
 
 def append(cluster: Cluster, record: Record) -> None:
     """Append a record to the partition of its key."""

@@ -23,6 +23,7 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.workers.capacities import override_capacities
+from simulation.workers.inputs import is_transactional
 from simulation.workers.outage_design import (
     DERIVED_PRICES,
     FIRST_EXTENDED_SEED,
@@ -195,6 +196,7 @@ def run_request(request: dict) -> dict:
     capacities = [("engine.intake.sort_buffer._CHUNK_RECORDS", 2)] * (seed % 2)
     with temporary_run_directory() as directory, override_capacities(capacities):
         simulation = Simulation(seed, directory)
+        simulation.kafka.has_transactional_input = is_transactional(seed)
         if request.get("is_verbose"):
             print_events(simulation)
         design = Design.parse(request["design"]) if request.get("design") else None

@@ -17,6 +17,7 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
 from simulation.workers.directed_catalogue import SCENARIOS
+from simulation.workers.inputs import is_transactional
 from simulation.workers.kafka_sink import KAFKA_SINK_SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
 from simulation.workers.rescales import rescales
@@ -38,6 +39,7 @@ def run_request(request: dict) -> dict:
     started_s = time.process_time()
     with temporary_run_directory() as directory:
         simulation = Simulation(seed, directory)
+        simulation.kafka.has_transactional_input = is_transactional(seed)
         pairs = record_pairs(simulation)
         if request.get("is_verbose"):
             print_events(simulation)

@@ -214,15 +214,17 @@ class SortedInputs(EpochListener):
         return self._intake.inputs[partition].progress.skip_markers(position)
 
     def publish_progress(self, offsets: MutableMapping[Partition, Offset]) -> bool:
-        """Advance ``offsets`` over transaction markers, and return whether sorters need a commit.
+        """Advance ``offsets`` over transaction markers, and return whether a commit is needed.
 
-        Readers downstream would take a trailing marker for lag. They also need to see how far a
-        sorted source has been read, even if it has released nothing.
+        Once retention has deleted a trailing marker, it looks like a lost record. Repartition
+        topics have no retention, but readers downstream would take the marker for lag. They also
+        need to see how far a sorted source has been read, even if it has released nothing.
         """
         sources, inputs, is_needed = self._graph.polled_topics, self._intake.inputs, False
+        unobserved = self._context.topology.repartition_topics - sources
         for partition in [*offsets]:
             offset = offsets[partition]
-            if not (partition.topic in sources or partition in self.committed or offset < 0):
+            if partition.topic in unobserved and partition not in self.committed and offset >= 0:
                 continue
             if inputs[partition].progress.fetched_to <= offset and partition not in self.sorters:
                 continue

@@ -37,6 +37,7 @@ class Cluster:
         on_commit: Callbacks that receive each committed transaction. When they run, the methods
             ``records`` and ``committed`` already show the whole transaction. Kafka clients see the
             transaction slightly later.
+        has_transactional_input: Whether a commit marker follows each record from `append`.
     """
 
     def __init__(self, scheduler: Scheduler, number: int = 1) -> None:
@@ -46,6 +47,7 @@ class Cluster:
         self._random = scheduler.get_random("kafka.cluster")
         self._producers: list[tuple[object, Producer]] = []
         self.clients_created = 0
+        self.has_transactional_input = False
         self.on_commit: list[Callable[[CommittedTransaction], None]] = (
             self._broker.transactions.on_commit
         )
@@ -102,6 +104,8 @@ class Cluster:
             timestamp_ms = self._broker.now_ms
         log.high_watermark += gap
         (stored,) = log.append([Record(key, value, timestamp_ms, headers or None)], None)
+        if self.has_transactional_input:
+            log.append_control_record(-1, is_commit=True)
         return stored.partition, stored.offset
 
     def records(self, topic: str) -> list[StoredRecord]:

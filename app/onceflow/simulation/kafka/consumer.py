@@ -73,11 +73,13 @@ class AssignableConsumer:
     def get_watermark_offsets(
         self, partition: TopicPartition, *, cached: Literal[True]
     ) -> tuple[int, int]:
-        """Return an unknown start offset, and the high watermark of the last fetch."""
+        """Return the log start offset and the high watermark of the last fetch."""
         del cached
         self._require_open()
         cursor = self._fetcher.cursors.get(_to_partition(partition))
-        return OFFSET_INVALID, OFFSET_INVALID if cursor is None else cursor.ends.high_watermark
+        if cursor is None:
+            return OFFSET_INVALID, OFFSET_INVALID
+        return cursor.log_start_offset, cursor.ends.high_watermark
 
     def pause(self, partitions: Iterable[TopicPartition]) -> None:
         """Pause fetching from these partitions."""

@@ -57,6 +57,7 @@ class _PartitionFetchResult(NamedTuple):
     timestamp_type: int
     next_offset: int
     ends: _EndOffsets
+    log_start_offset: int
 
 
 _FetchResponse = dict[Partition, _PartitionFetchResult | int]
@@ -84,6 +85,7 @@ class _PartitionFetchState:
     version: int = 0
     queued: int = 0
     ends: _EndOffsets = _UNKNOWN_ENDS
+    log_start_offset: int = OFFSET_INVALID
     are_ends_current: bool = False
     eof_offset: int = OFFSET_INVALID
     is_halted: bool = False
@@ -192,7 +194,7 @@ class _LongPollFetchRequest:
         if limit is not None and len(records) > limit:
             records, offset = records[:limit], records[limit].offset
         kind = TIMESTAMP_LOG_APPEND_TIME if log.topic.has_append_time else TIMESTAMP_CREATE_TIME
-        return _PartitionFetchResult(records, kind, offset, ends)
+        return _PartitionFetchResult(records, kind, offset, ends, log.start_offset)
 
     def _resolve_logical_offset(self, log: PartitionLog, offset: int, end: int) -> int:
         """Convert a logical offset, such as ``OFFSET_END``, to a real offset.
@@ -373,6 +375,7 @@ class Fetcher:
         has_advanced = 0 <= cursor.next_offset < fetched.next_offset or bool(messages)
         cursor.next_offset = fetched.next_offset
         cursor.ends, cursor.are_ends_current = fetched.ends, True
+        cursor.log_start_offset = fetched.log_start_offset
         if has_advanced:
             self._enqueue(cursor, messages, fetched.next_offset)
         elif cursor.position < 0 and not cursor.queued:
