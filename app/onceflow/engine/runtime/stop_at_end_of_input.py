@@ -71,6 +71,9 @@ STALL_TIMEOUT_S = 300.0
 The timeout is longer than a broker restart takes.
 """
 
+_MARKER_WAIT_S = 10.0
+"""The longest wait for a commit past transaction markers, on which no result depends."""
+
 _WATERMARK_WAIT_S = 10.0
 """How many seconds a bounded run waits for the watermarks of internal topics to catch up.
 
@@ -226,6 +229,7 @@ class BoundedRunDriver:
             await self._close_all_windows()
         while left := await self._find_pending_sinks():
             await self._wait_for_progress(left)
+        await self._wait_until_markers_are_passed()
         self.is_over, self.context.is_bounded = True, False
         log.info(LogEvent.RUN_OVER)
 
@@ -241,6 +245,20 @@ class BoundedRunDriver:
                 return
             while left := await self._count_unread_records(ends):
                 await self._wait_for_progress(left)
+
+    async def _wait_until_markers_are_passed(self) -> None:
+        """Let the worker commit its offsets past trailing markers and aborted records.
+
+        Once retention has deleted them, the next run would take them for lost records.
+        """
+        context, until_s = self.context, env.monotonic() + _MARKER_WAIT_S
+        while env.monotonic() < until_s and any(
+            at < (end := self._ends.skip_offsets_without_records(partition, at))
+            and partition.topic not in context.topology.repartition_topics
+            and context.upgrade.can_process(partition, end - 1)
+            for partition, at in self.inbox.machine.committed_offsets.items()
+        ):
+            await self._wait_for_progress({"transaction markers": 1})
 
     async def _fetch_end_offsets(
         self, topics: Collection[str] | None = None
