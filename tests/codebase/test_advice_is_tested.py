@@ -51,6 +51,7 @@ WITHOUT_EXIT_CODE_4 = (
     "operate.check",
     "operate.records",
     "operate.reset.lost_input.format_warning",
+    "operate.reset.planning._check_start_offsets",
     "operate.savepoint.storage",
     "operate.simulation",
     "operate.state.scratch_store",

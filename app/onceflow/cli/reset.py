@@ -215,10 +215,21 @@ def reset(
 def _iter_kept_table_warnings(plan: ResetPlan, *, is_dry_run: bool) -> Iterator[str]:
     if plan.applied_twice:
         # Once the offsets have moved, --to kept keeps the new ones.
-        advice = " To resume after them, use --to kept without --offset." if is_dry_run else ""
+        advice = " To resume after them, use --to kept without --offset or --at-end."
         yield (
             f"Processed records of {', '.join(plan.applied_twice)} will be applied to the kept "
-            f"tables a second time.{advice}"
+            f"tables a second time.{advice if is_dry_run else ''}"
+        )
+    if plan.uncertain:
+        yield (
+            f"A worker was killed, and its last offsets in {', '.join(plan.uncertain)} are gone. "
+            "Up to the last minute of input before the kill may be applied to the kept tables "
+            "twice, even with --to kept. A reset without --keep-tables recomputes the tables."
+        )
+    if plan.skipped:
+        yield (
+            f"--at-end skips unprocessed offsets of {', '.join(plan.skipped)}. The kept tables "
+            "will lack their records, unless they are sent again."
         )
 
 

@@ -201,8 +201,8 @@ _MEANING: dict[type[OnceflowError], str] = {
     ),
     DataAtRisk: (
         "records between the committed offset and the oldest retained offset may be lost, and "
-        "onceflow does not reset the offset silently. Check the topic's retention, then decide "
-        "where to resume (see 'onceflow docs troubleshooting')"
+        "onceflow does not reset the offset silently. Check the topic's retention. 'onceflow lag' "
+        "lists the affected inputs, and says how to resume (see 'onceflow docs troubleshooting')"
     ),
     Fenced: (
         "this producer was fenced, because another producer took over its transactional id or the "

@@ -6,10 +6,12 @@ import json
 from collections import Counter
 
 from onceflow.engine.clients.kafka_clients import transactional_ids
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.operate.reset import execute
+from onceflow.simulation.kafka.partition_log import Record
 from simulation.advice.shop import CONFIG, PAYMENTS, balances, follows, interrupt, topic
 
 
@@ -124,6 +126,33 @@ def _delete_unread_input(shop):
 
 
 @follows("were deleted before they were processed (by")
+def deleted_input_is_skipped_with_the_listed_offsets(shop):
+    shop.work()
+    _delete_unread_input(shop)
+    shop.pay()
+    error = shop.fail_to_start()
+    options = shop.follow(error, "reset", code=2).partition("add: ")[2]
+    shop.follow(error, "reset", options)
+    shop.work()
+
+
+@follows()
+def bounded_run_passes_aborted_records_before_they_expire(shop):
+    shop.work()
+    log = shop.kafka._broker.topics["payments"].logs[0]
+    log.append([Record(b"card0", b"1", 0, None)], 999)
+    log.append_control_record(999, is_commit=False)
+    shop.deploy(balances, commit_interval_ms=3000)
+    shop.worker.start()
+    shop.wait(lambda: shop.worker.app is not None and shop.kafka.has_members("shop"))
+    shop.worker.call(lambda app: get_runtime(app).bounded_run.run_to_end(), 60)
+    assert shop.kafka.committed("shop")[PAYMENTS[0]].offset == log.high_watermark
+    shop.stop()
+    shop.kafka.delete_records(PAYMENTS[0], log.high_watermark)
+    shop.work()
+
+
+@follows("were deleted before they were processed (by")
 def deleted_input_is_skipped_and_closed_windows_stay_closed(shop):
     shop.kafka.create_topic("closed", 1)
     shop.deploy(_with_windows)
@@ -133,7 +162,7 @@ def deleted_input_is_skipped_and_closed_windows_stay_closed(shop):
     _delete_unread_input(shop)
     starts = shop.find_ends()
     shop.pay(timestamp_ms=first_ms)
-    assert "kafka-consumer-groups.sh --reset-offsets" in shop.fail_to_start(shop.add_machine())
+    shop.fail_to_start(shop.add_machine())
     shop.commit_offsets(starts)
     shop.work()
     windows = Counter((card, start) for card, (start, _) in shop.read("closed"))

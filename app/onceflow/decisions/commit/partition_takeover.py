@@ -389,18 +389,12 @@ def _check_offset_in_log(partition: Partition, offset: Offset, bounds: LogBounds
         return
     where = f"{partition.topic}[{partition.number}]"
     if offset < bounds.log_start_offset:
-        doubt = (
-            "If the topic is written in transactions, this single offset may have held only a "
-            "transaction marker, in which case nothing is lost. "
-            if offset + 1 == bounds.log_start_offset
-            else ""
-        )
         raise _TakeoverError(
-            f"records {offset} to {bounds.log_start_offset - 1} of {where} were deleted before "
-            "they were processed (by retention or manually). Continuing would lose them silently. "
-            "Restore the records, or accept the loss: stop all workers and move the group's offset "
-            "forward (kafka-consumer-groups.sh --reset-offsets). "
-            f"{doubt}See 'onceflow docs troubleshooting'.",
+            f"offsets {offset} to {bounds.log_start_offset - 1} of {where} were deleted before "
+            "they were processed (by retention or manually). Their records are lost, unless they "
+            "held only transaction markers and aborted records. To accept the loss, stop all "
+            "workers and run 'onceflow reset MODULE:APP --keep-tables --to kept --execute', which "
+            "lists the --offset options to add. See 'onceflow docs troubleshooting'.",
             exit_code=4,
         )
     raise _TakeoverError(

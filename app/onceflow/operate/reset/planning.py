@@ -270,6 +270,8 @@ class ResetPlan:
         first_id_records: The records that preserve the topic ids on which idempotency keys depend.
         guard: The guard prefix of the command that executes this plan.
         applied_twice: The topics whose offsets move back although the tables are kept.
+        uncertain: The topics for which kept tables may include more than the offset backup shows.
+        skipped: The topics in which ``--at-end`` passes offsets that kept tables do not include.
     """
 
     app_id: str
@@ -292,6 +294,8 @@ class ResetPlan:
     batch_bytes: int = SAFE_BATCH_BYTES
     guard: str = RESET_GUARD
     applied_twice: Sequence[str] = ()
+    uncertain: Sequence[str] = ()
+    skipped: Sequence[str] = ()
 
 
 def plan_reset(
@@ -316,6 +320,7 @@ def plan_reset(
         for p, at in sorted(starts.items())
         if at is not None
     ]
+    resumed = {p: to for p, _, to in moves if keeps_state}
     return ResetPlan(
         app_id,
         moves,
@@ -345,12 +350,25 @@ def plan_reset(
         rescale=state.rescale,
         batch_bytes=state.batch_bytes,
         guard=guard,
-        applied_twice=sorted(
-            {p.topic for p, _, to in moves if keeps_state and to < known.get(p, to)}
+        applied_twice=sorted({p.topic for p, to in resumed.items() if to < known.get(p, to)}),
+        uncertain=sorted({p.topic for p, to in resumed.items() if _may_be_processed(p, to, state)}),
+        skipped=sorted(
+            request.at_end & {p.topic for p, to in resumed.items() if to > known.get(p, to)}
         ),
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],
+    )
+
+
+def _may_be_processed(partition: Partition, offset: int, state: StoppedAppState) -> bool:
+    """Return whether a killed worker may have passed ``offset`` in a commit that is now gone."""
+    backup = state.kept.get(partition)
+    return (
+        backup is not None
+        and not (backup.is_last or state.committed[partition].metadata)
+        and partition not in state.made_again
+        and offset < state.bounds[partition].high
     )
 
 
@@ -466,15 +484,22 @@ def _check_start_offsets(
             "changed. Specify the start with --offset, or pass a time such as --to "
             "2026-01-31T15:00:00Z."
         )
+    problems, options = list[str](), list[str]()
     for partition, name in names.items():
         if partition not in bounds:
             raise ConfigError(f"{name} does not exist. Nothing was changed.")
         (low, high, _), offset = bounds[partition], starts[partition]
         if offset is not None and offset > BACKLOG_OFFSET_MAX and not low <= offset <= high:
-            raise ConfigError(
-                f"Offset {offset} is out of range for {name}, which has the offsets {low} to "
-                f"{high}. Nothing was changed."
-            )
+            problems.append(f"{name} would start at {offset}, outside its log ({low} to {high})")
+            if offset < low:
+                options.append(f"--offset {partition.topic}:{partition.number}={low}")
+    if problems:
+        advice = (
+            f"To skip the deleted offsets, and lose any records in them, add: {' '.join(options)}"
+            if len(options) == len(problems)
+            else "Choose an offset in each log with --offset TOPIC:PARTITION=OFFSET."
+        )
+        raise ConfigError(f"{'; '.join(problems)}. Nothing was changed. {advice}")
 
 
 def strip_offset_guard(metadata: str) -> str:

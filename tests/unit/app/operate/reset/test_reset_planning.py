@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from onceflow.cli.reset import _iter_kept_table_warnings
 from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     OffsetBackupRecord,
@@ -116,7 +117,7 @@ def test_an_application_resumes_from_its_previous_offsets_where_they_are_known()
     assert (plan.changelogs, plan.directories, plan.to_fence) == ([], (), ["k", "w"])
     with pytest.raises(ConfigError, match=r"no committed offset or offset backup for orders\[1\]"):
         plan_reset("shop", wish, standing())
-    with pytest.raises(ConfigError, match=r"Offset 8 is out of range .* offsets 0 to 7"):
+    with pytest.raises(ConfigError, match=r"would start at 8, outside its log \(0 to 7\)"):
         plan_reset("shop", wish, standing(kept=kept(MORE, 8)))
     # As the error advises.
     for said, after in (({"offsets": {MORE: 3}}, 3), ({"at_end": frozenset({"orders"})}, 7)):
@@ -223,3 +224,23 @@ def test_a_plan_names_the_topics_that_kept_tables_would_get_twice(start, tables,
     state = standing(changelogs=[ChangelogInfo("totals", "shop-totals-changelog", [], 3)])
     assert plan_reset("shop", request, state).applied_twice == topics
     assert plan_reset("shop", request, standing()).applied_twice == []
+
+
+def find_kept_table_warnings(request, **facts):
+    state = standing(changelogs=[ChangelogInfo("totals", "shop-totals-changelog", [], 3)], **facts)
+    request = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT, **request)
+    return [*_iter_kept_table_warnings(plan_reset("shop", request, state), is_dry_run=True)]
+
+
+def test_a_reset_warns_if_kept_tables_miss_the_records_before_the_end():
+    [warning] = find_kept_table_warnings({"at_end": frozenset({"orders"})})
+    assert "--at-end skips unprocessed offsets of orders" in warning
+
+
+@pytest.mark.parametrize(
+    ("offset", "is_last", "count"), [(3, False, 1), (3, True, 0), (7, False, 0)]
+)
+def test_a_reset_warns_if_kept_tables_may_be_ahead_of_the_offset_backup(offset, is_last, count):
+    backup = OffsetBackupRecord("id", offset, marker(PartitionReleaseState.HELD), is_last)
+    warnings = find_kept_table_warnings({}, kept={MORE: backup})
+    assert ["its last offsets in orders are gone" in each for each in warnings] == [True] * count
