@@ -86,6 +86,7 @@ _FAILING_RECORDS = (
         "shared-sink-blames-other-agent",
         "A sink that two agents share rejects a row without naming it; the last agent is blamed.",
         Edit("engine.delivery.two_phase_commit", "if not rejected and (", "if False and ("),
+        scenario="shared_sink_rejects_rows",
     ),
     Mutation(
         "retry-of-overtaken-record",
