@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture.junkdrawer import gc_cumulative_time
 
 from harness.programs.prerequisites import search_path
 from harness.sampling import SAMPLE_EXAMPLES
@@ -22,6 +23,11 @@ GC_THRESHOLDS = (20_000, 5, 5)
 
 # Importing and collecting tests creates millions of objects and hardly any garbage.
 gc.disable()
+
+# Hypothesis installs a callback that times collections, once. Tests have no deadlines, and the
+# callback fails a test if a collection starts at the recursion limit, where deep input takes it.
+gc_cumulative_time()
+gc.callbacks.clear()
 
 # How long an example takes is up to what else the machine does, and tells nothing of the code.
 settings.register_profile(
