@@ -163,7 +163,8 @@ def idle_consumer_forgets_all_brokers(shop):
     shop.start(_forward, group_protocol="consumer")
     for client in gc.get_objects():
         if type(client) is SimulatedClientCore and "group.remote.assignor" in client.settings:
-            client.close()
+            client.data.close()
+            client.coordinator.close()
             client.queue_callback(client.settings["stats_cb"], _WITHOUT_BROKERS)
     shop.send(8)
     shop.await_output(120)

@@ -35,11 +35,11 @@ async def test_a_failed_fetch_is_retried_up_to_a_limit():
 async def test_a_successful_fetch_resets_the_failure_count():
     recorder = PollRecorder("localhost:1", "reads", **FAR)
     record = Message(topic="in", partition=0, offset=7, value=b"v", timestamp=(1, 0))
-    recorder.thread._position[("in", 0)] = (0, 1)
+    recorder.thread._position[("in", 0)] = (7, 1)
     for _ in range(FAILED_READS_MAX):
         recorder.thread._handle_error_message(None, failed(KafkaError.INVALID_MSG))
         recorder.thread._deliver_messages(None, [record])
-        recorder.thread._position[("in", 0)] = (0, 1)
+        recorder.thread._position[("in", 0)] = (7, 1)
     assert {*await kinds(recorder)} == {Unreachable}
 
 
