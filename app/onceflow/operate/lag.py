@@ -173,8 +173,8 @@ _ERROR_BY_STATE = {
         "processed, or the topic was recreated. Workers will not resume from this offset. Find "
         "the cause. To continue with the present tables, run 'onceflow reset MODULE:APP "
         "--keep-tables --to kept --execute', with --offset TOPIC:PARTITION=OFFSET for each of "
-        "these partitions. Without them, it shows the valid offsets. See 'onceflow docs "
-        "troubleshooting'."
+        "these partitions. Without them, it shows the valid offsets. See "
+        "'onceflow docs troubleshooting'."
     ),
     CommittedOffsetState.NOT_OURS: (
         "Workers of this version do not accept the committed offset of {}: it was committed by "
