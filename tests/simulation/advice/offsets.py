@@ -138,13 +138,17 @@ def deleted_input_is_skipped_with_the_listed_offsets(shop):
 
 @follows()
 def bounded_run_passes_aborted_records_before_they_expire(shop):
-    shop.work()
+    shop.start()
+    shop.expect_exact()
+    shop.worker.restart_s = None
+    shop.worker.kill()
+    shop.sleep(4)  # The rest of its session delays the next worker's takeover.
     log = shop.kafka._broker.topics["payments"].logs[0]
     log.append([Record(b"card0", b"1", 0, None)], 999)
     log.append_control_record(999, is_commit=False)
-    shop.deploy(balances, commit_interval_ms=3000)
+    shop.worker = shop.add_machine()
     shop.worker.start()
-    shop.wait(lambda: shop.worker.app is not None and shop.kafka.has_members("shop"))
+    shop.sleep(1)
     shop.worker.call(lambda app: get_runtime(app).bounded_run.run_to_end(), 60)
     assert shop.kafka.committed("shop")[PAYMENTS[0]].offset == log.high_watermark
     shop.stop()

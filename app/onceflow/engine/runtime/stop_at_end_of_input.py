@@ -208,6 +208,8 @@ class BoundedRunDriver:
         self.until = WorkerExitCondition.STOPPED
         self.is_over = False
         self._ends = EndOffsetTracker(self.clients)
+        self._offsets: dict[Partition, int] = {}
+        """The group's committed offsets, as `_count_unread_records` has last read them."""
         self._last_progress: object = None
         self._open_windows = 0
         self._progressed_s = self._logged_s = env.monotonic()
@@ -247,18 +249,20 @@ class BoundedRunDriver:
                 await self._wait_for_progress(left)
 
     async def _wait_until_markers_are_passed(self) -> None:
-        """Let the worker commit its offsets past trailing markers and aborted records.
+        """Let the workers commit their offsets past trailing markers and aborted records.
 
-        Once retention has deleted them, the next run would take them for lost records.
+        Once retention has deleted them, the next run would take them for lost records. A run
+        without new records gets here before the worker has claimed its partitions.
         """
         context, until_s = self.context, env.monotonic() + _MARKER_WAIT_S
         while env.monotonic() < until_s and any(
             at < (end := self._ends.skip_offsets_without_records(partition, at))
             and partition.topic not in context.topology.repartition_topics
             and context.upgrade.can_process(partition, end - 1)
-            for partition, at in self.inbox.machine.committed_offsets.items()
+            for partition, at in self._offsets.items()
         ):
             await self._wait_for_progress({"transaction markers": 1})
+            await self._count_unread_records(self._offsets)
 
     async def _fetch_end_offsets(
         self, topics: Collection[str] | None = None
@@ -287,6 +291,7 @@ class BoundedRunDriver:
             offsets = {p: at.offset for p, at in committed.items() if at.offset is not None}
             # For this worker's partitions, count only offsets already applied to the stores.
             offsets |= self.inbox.machine.committed_offsets
+            self._offsets |= offsets
             # Looking for records takes a new consumer, so leave out those that the worker has.
             inputs, own = (
                 self.tasks.watermarks.progress.inputs,
