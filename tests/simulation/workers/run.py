@@ -21,10 +21,15 @@ from simulation.workers.inputs import is_transactional
 from simulation.workers.kafka_sink import KAFKA_SINK_SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
 from simulation.workers.rescales import rescales
-from simulation.workers.savepoints import savepoints
+from simulation.workers.savepoints import savepoint_of_sorted_backlog, savepoints
 from simulation.workers.scenario import run_plan
 
-GENERATED = {"rescales": rescales, "savepoints": savepoints, **KAFKA_SINK_SCENARIOS}
+GENERATED = {
+    "rescales": rescales,
+    "savepoints": savepoints,
+    "savepoint_of_sorted_backlog": savepoint_of_sorted_backlog,
+    **KAFKA_SINK_SCENARIOS,
+}
 """The scenarios that draw their own programs and faults from the seed."""
 
 

@@ -31,7 +31,7 @@ from simulation.savepoint_command import (
 )
 from simulation.workers import rescales
 from simulation.workers.capacities import SMALL_COMMAND_CAPACITIES, override_capacities
-from simulation.workers.rescale_design import FIRST, INPUT, Design
+from simulation.workers.rescale_design import FIRST, GROUPED, INPUT, Agent, Design, draw_settings
 from simulation.workers.rescales import RunFailedError
 from simulation.workers.savepoint_design import KEYS, Round, draw_design, draw_rounds
 from simulation.workers.savepoint_oracle import Oracle
@@ -339,7 +339,18 @@ class Run(rescales.Run):
 
 def savepoints(simulation: Simulation) -> None:
     rng = simulation.scheduler.get_random("savepoints")
-    design, rounds = draw_design(rng), draw_rounds(rng)
+    _run_design(simulation, draw_design(rng), draw_rounds(rng))
+
+
+def savepoint_of_sorted_backlog(simulation: Simulation) -> None:
+    """Cut while a sorted topic has processed records behind unprocessed ones."""
+    agents = Agent(FIRST, "plain", ()), Agent(GROUPED, "plain", ("timers",))
+    settings = draw_settings(simulation.scheduler.get_random("savepoints"), ("sorted",))
+    rounds = [Round(("lag partly read",), (), ())]
+    _run_design(simulation, Design(agents, ("sorted",), settings, ()), rounds)
+
+
+def _run_design(simulation: Simulation, design: Design, rounds: list[Round]) -> None:
     simulation.scheduler.trace("design", str(design), str(rounds))
     with override_capacities(_CAPACITIES * design.has("small limits")), suppress(RunFailedError):
         Run(simulation, design).run_rounds(rounds)

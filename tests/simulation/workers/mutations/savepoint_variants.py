@@ -38,6 +38,7 @@ MUTATIONS = (
         "savepoint-position-as-offset",
         "The committed position in a sorted topic is taken for an offset.",
         Edit(_CREATE, "sort.is_done(sort_key, offset)", "offset < saved.offset"),
+        scenario="savepoint_of_sorted_backlog",
     ),
     _mutation(
         "savepoint-read-after-compaction",
