@@ -42,7 +42,7 @@ LEVELS_KEPT = {
         rows_in_clear changelog_config table_wait_over table_keys_changed table_begins_late
         edge_observed_late subscribed_late repartition_topic_shared
         global_table_conflict late_after_silence positions_recalled positions_not_kept
-        watermark_behind
+        watermark_behind markers_not_passed
         compatibility_assumed compatibility_differs producer_cluster_unknown
         producer_cluster_ignored
         memory_budget_shrinks_fetches

@@ -86,6 +86,12 @@ class LogEvent(StrEnum):
     RUN_OVER = "run_over"
     """info: A bounded run (``--until-end``) has processed and committed all of its input."""
 
+    MARKERS_NOT_PASSED = "markers_not_passed"
+    """warning: A bounded run ended before its offsets were committed past the last transaction
+    markers of its input. Once retention has deleted them, they look like lost records.
+
+    Action: Run the application again within the retention of these topics."""
+
     INVARIANT_VIOLATED = "invariant_violated"
     """critical: An internal consistency check failed, which is a bug in onceflow. The open
     transaction is not committed, and the worker exits with code 4.

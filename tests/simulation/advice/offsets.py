@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from functools import partial
+from itertools import accumulate
 
 from onceflow.engine.clients.kafka_clients import transactional_ids
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env
+from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.operate.reset import execute
 from onceflow.simulation.kafka.partition_log import Record
+from simulation.advice.restores import relay
 from simulation.advice.shop import CONFIG, PAYMENTS, balances, follows, interrupt, topic
 
 
@@ -136,11 +140,61 @@ def deleted_input_is_skipped_with_the_listed_offsets(shop):
     shop.work()
 
 
+def _skip_deleted_sorted_records(shop, deleted):
+    """Delete the start of a sorted partition, of which only the middle has been processed."""
+
+    def accepts(cents):
+        if cents == 8:
+            raise ConnectionError("unavailable")
+
+    declare = partial(relay, is_internal=False, order="time", transient=ConnectionError)
+    shop.deploy(partial(declare, accepts=accepts))
+    shop.start()
+    at_ms = shop.kafka._broker.now_ms
+    shop.kafka.network.stalled_partitions.add(PAYMENTS[0])
+    for n in range(10):
+        place = {"partition": n // 5, "timestamp_ms": at_ms + n}
+        shop.kafka.append("payments", b"card0", b"%d" % 2**n, **place)
+    shop.sleep(3)
+    shop.stop()
+    shop.kafka.network.stalled_partitions.clear()
+    shop.stop(shop.start())
+    assert [total for _, total in shop.read("totals")] == [1, 3, 7], shop.read("totals")
+    last = shop.kafka.records("deposits")[deleted - 1]
+    shop.kafka.delete_records(Partition("deposits", last.partition), last.offset + 1)
+    shop.deploy(declare)
+    error = shop.fail_to_start()
+    options = shop.follow(error, "reset", code=2).partition("add: ")[2]
+    shop.before(execute, "_iter_final_records", interrupt)
+    shop.follow(error, "reset", options, code=3)
+    shop.follow(error, "reset", options)
+    shop.start()
+    shop.kafka.append("payments", b"card0", b"1024")
+    shop.sleep(5)
+    remaining = [cents for _, cents in shop.read("deposits")[deleted:]]
+    expected = [*accumulate(sorted({1, 2, 4, *remaining}))]
+    assert [total for _, total in shop.read("totals")] == expected, shop.read("totals")
+
+
+@follows("is no longer in its log")
+def sorted_records_before_the_committed_position_are_deleted(shop):
+    _skip_deleted_sorted_records(shop, 1)
+
+
 @follows()
-def bounded_run_passes_aborted_records_before_they_expire(shop):
+def sorted_records_are_deleted_with_some_processed_ones(shop):
+    _skip_deleted_sorted_records(shop, 6)
+
+
+@follows()
+def sorted_records_are_all_deleted(shop):
+    _skip_deleted_sorted_records(shop, 10)
+
+
+def _run_to_end_after_a_kill(shop):
+    """Return the log of an input whose only new record is aborted."""
     shop.start()
     shop.expect_exact()
-    shop.worker.restart_s = None
     shop.worker.kill()
     shop.sleep(4)  # The rest of its session delays the next worker's takeover.
     log = shop.kafka._broker.topics["payments"].logs[0]
@@ -150,6 +204,21 @@ def bounded_run_passes_aborted_records_before_they_expire(shop):
     shop.worker.start()
     shop.sleep(1)
     shop.worker.call(lambda app: get_runtime(app).bounded_run.run_to_end(), 60)
+    return log
+
+
+@follows()
+def bounded_run_warns_if_it_cannot_pass_aborted_records(shop):
+    logged = []
+    shop.simulation.on_log.append(lambda record: logged.append(record.getMessage()))
+    shop.deploy(balances, broker_session_timeout=45)
+    _run_to_end_after_a_kill(shop)
+    assert any("markers_not_passed" in each for each in logged), logged
+
+
+@follows()
+def bounded_run_passes_aborted_records_before_they_expire(shop):
+    log = _run_to_end_after_a_kill(shop)
     assert shop.kafka.committed("shop")[PAYMENTS[0]].offset == log.high_watermark
     shop.stop()
     shop.kafka.delete_records(PAYMENTS[0], log.high_watermark)

@@ -96,6 +96,11 @@ class SortState(NamedTuple):
     next_offset: int = -1
 
     @property
+    def fetch_offset(self) -> int:
+        """The lowest offset that the next owner needs, for its record or as a position."""
+        return min(self.start, self.position)
+
+    @property
     def end(self) -> int:
         """The offset after all records that this state refers to."""
         after_next = self.position if self.next_offset == -1 else self.next_offset + 1
@@ -112,6 +117,13 @@ class SortState(NamedTuple):
         if end <= self.start:
             return LAST_KEY
         return max([each.bound[0] for each in self.done if each.end >= end], default=NO_KEY)
+
+    def skip_to(self, offset: int) -> SortState:
+        """Return the state that remains once the records before ``offset`` are deleted."""
+        start = max(self.start, offset)
+        next_offset = self.next_offset if self.next_offset >= start else -1
+        done = reduce_ranges(self.done, start)
+        return SortState(max(self.position, offset), start, done, next_offset)
 
     def encode(self) -> str:
         """Return the state as text without colons: MessagePack in Base64."""

@@ -295,7 +295,15 @@ class GroupMembership:
         # them from an internal topic. That is harmless.
         is_taken_over = marker is not None and marker.incarnation != self.context.incarnation
         if not (is_taken_over and offset is not None and offset > error.offset):
-            self.failures.on_client_error(error)
+            message = (
+                f"Offset {error.offset} of {partition.topic}[{partition.number}] is no longer in "
+                "its log: unprocessed records were deleted (by retention or manually), or the "
+                "topic was truncated or recreated. Continuing could lose records. To accept the "
+                "loss, stop all workers and run 'onceflow reset MODULE:APP --keep-tables --to kept "
+                "--execute', which says where it needs --offset. "
+                "See 'onceflow docs troubleshooting'."
+            )
+            self.failures.on_client_error(OffsetOutOfRange(message, partition, error.offset))
 
     def _get_partition_counts(self, topics: Collection[str]) -> dict[str, int]:
         """Return the partition count of each of these topics."""

@@ -81,7 +81,7 @@ class PartitionSorter:
         self._is_emptied = False
         """Whether compaction has removed all records that the restored state was waiting for."""
         self.held = 0
-        self.read = min(state.start, state.position)
+        self.read = state.fetch_offset
         if self._delivered:
             self.read = self._delivered[-1].offsets[-1] + 1
 

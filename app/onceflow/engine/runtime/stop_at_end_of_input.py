@@ -72,7 +72,7 @@ The timeout is longer than a broker restart takes.
 """
 
 _MARKER_WAIT_S = 10.0
-"""The longest wait for a commit past transaction markers, on which no result depends."""
+"""The wait for a commit past transaction markers, after any restore. No result depends on it."""
 
 _WATERMARK_WAIT_S = 10.0
 """How many seconds a bounded run waits for the watermarks of internal topics to catch up.
@@ -254,15 +254,31 @@ class BoundedRunDriver:
         Once retention has deleted them, the next run would take them for lost records. A run
         without new records gets here before the worker has claimed its partitions.
         """
-        context, until_s = self.context, env.monotonic() + _MARKER_WAIT_S
-        while env.monotonic() < until_s and any(
-            at < (end := self._ends.skip_offsets_without_records(partition, at))
-            and partition.topic not in context.topology.repartition_topics
-            and context.upgrade.can_process(partition, end - 1)
-            for partition, at in self._offsets.items()
-        ):
+        restored, until_s = self.stores.restored, env.monotonic() + _MARKER_WAIT_S
+        while topics := self._find_topics_with_trailing_markers():
+            if restored != self.stores.restored:
+                restored, until_s = self.stores.restored, env.monotonic() + _MARKER_WAIT_S
+            elif env.monotonic() >= until_s:
+                log.warning(
+                    LogEvent.MARKERS_NOT_PASSED,
+                    topics=", ".join(sorted(topics)),
+                    meaning="all results are committed, but the offsets of these topics precede "
+                    "transaction markers or aborted records. If retention deletes those, the next "
+                    "run takes them for lost records and exits with code 4",
+                    action="run the application again within the topics' retention",
+                )
+                return
             await self._wait_for_progress({"transaction markers": 1})
             await self._count_unread_records(self._offsets)
+
+    def _find_topics_with_trailing_markers(self) -> set[str]:
+        return {
+            partition.topic
+            for partition, at in self._offsets.items()
+            if at < (end := self._ends.skip_offsets_without_records(partition, at))
+            and partition.topic not in self.context.topology.repartition_topics
+            and self.context.upgrade.can_process(partition, end - 1)
+        }
 
     async def _fetch_end_offsets(
         self, topics: Collection[str] | None = None

@@ -31,6 +31,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PartitionReleaseState,
     parse_marker,
 )
+from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
@@ -434,15 +435,9 @@ def _choose_start_offset(
     is_internal = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
     is_emptied = request.tables is TableResetMode.EMPTIED
     is_kept = request.start_at is ResetStartPosition.KEPT and topic not in state.of_followers
+    sort = None if is_emptied else _find_sort_state(partition, state)
     if partition in request.offsets:
-        start = request.offsets[partition]
-        marker = _parse_marker_or_none(state.committed[partition].metadata)
-        if marker and marker.sort and not is_emptied and start not in (known, bounds.high):
-            raise ConfigError(
-                f"{topic}[{partition.number}] is processed in time order, so moving its offset "
-                "would skip some records and repeat others. Nothing was changed. To skip a record, "
-                "use the agent's on_error. See 'onceflow docs record-order'."
-            )
+        start = _convert_to_position(partition, request.offsets[partition], sort, bounds)
     elif topic in request.at_end or (is_internal and is_emptied and not is_kept):
         start = bounds.high
     elif is_internal and not is_emptied:
@@ -459,7 +454,8 @@ def _choose_start_offset(
         # A materialized table is rebuilt from the whole topic, and so are its joins.
         start = bounds.low
     elif request.start_at is ResetStartPosition.KEPT:
-        start = known
+        # A sorted partition may have lost unprocessed records before its committed position.
+        start = sort.fetch_offset if sort and sort.fetch_offset < bounds.low else known
     elif request.start_at is ResetStartPosition.EARLIEST:
         start = bounds.low
     else:
@@ -467,6 +463,40 @@ def _choose_start_offset(
         # Records that came since the bounds were read may be the first ones at that time.
         start = bounds.high if at_time is None else min(at_time, bounds.high)
     return start
+
+
+def _convert_to_position(
+    partition: Partition, offset: int, sort: SortState | None, bounds: OffsetBounds
+) -> int:
+    """Return what to commit for ``--offset``, which differs only in a sorted partition."""
+    if sort is None or offset in (sort.position, bounds.high):
+        return offset
+    if sort.fetch_offset <= offset == bounds.low:
+        return sort.skip_to(offset).position
+    raise ConfigError(
+        f"{partition.topic}[{partition.number}] is processed in time order, so moving its offset "
+        "would skip some records and repeat others. Nothing was changed. To skip a record, "
+        "use the agent's on_error. See 'onceflow docs record-order'."
+    )
+
+
+def _find_last_commit(
+    partition: Partition, state: StoppedAppState
+) -> tuple[int | None, CommitMarker | None]:
+    """Return a partition's committed offset and marker, or those of its offset backup."""
+    committed, backup = state.committed[partition], state.kept.get(partition)
+    last = committed if committed.offset is not None or backup is None else backup
+    return last.offset, _parse_marker_or_none(last.metadata)
+
+
+def _find_sort_state(partition: Partition, state: StoppedAppState) -> SortState | None:
+    """Return the sort state of the last commit, unless its offset or its topic was replaced."""
+    offset, marker = _find_last_commit(partition, state)
+    if offset is None or marker is None or marker.sort is None or partition in state.made_again:
+        return None
+    # An interrupted reset has moved the state past deleted records, but not yet the offset.
+    is_current = offset <= marker.sort.position <= max(offset, state.bounds[partition].low)
+    return marker.sort if is_current else None
 
 
 def _check_start_offsets(
@@ -532,16 +562,17 @@ def _get_preserved_metadata(
 
     - The commit marker of the partition's last offset. The marker holds the watermark, which
       keeps closed windows closed. Its attempt count and its fields about two-phase sinks are
-      cleared.
+      cleared, and its sort state forgets deleted records.
     - The names of the materialized tables that have received all of the partition's records
       so far, and so need no backfill. The names come from the offset backup.
     """
-    committed, backup = state.committed[partition], state.kept.get(partition)
-    last = committed if committed.offset is not None or backup is None else backup
+    backup, sort = state.kept.get(partition), _find_sort_state(partition, state)
+    if sort is not None:
+        sort = sort.skip_to(state.bounds[partition].low)
     # Keep the marker: without its watermark, closed windows would reopen. A table-table join also
     # needs its last owner, to detect that the application has run without the join.
-    marker = _parse_marker_or_none(last.metadata)
-    text = "" if marker is None else release_marker(marker).encode()
+    _, marker = _find_last_commit(partition, state)
+    text = "" if marker is None else replace(release_marker(marker), sort=sort).encode()
     return PreservedOffsetMetadata(text, None if backup is None else backup.tables)
 
 
