@@ -20,8 +20,11 @@ SETTINGS = {
 
 
 def unpack(version, directory):
-    """Unpack the files that a version stored; its broker's files go into ``kafka``."""
-    archives.unpack(ARCHIVES / f"{COMMITS[version]}.tar.xz", directory)
+    """Unpack the files that a version stored; its broker's files go into ``kafka``.
+
+    The archive of a release candidate is named after its version.
+    """
+    archives.unpack(ARCHIVES / f"{COMMITS.get(version, version)}.tar.xz", directory)
 
 
 def archived_kafka(directory):
