@@ -74,7 +74,7 @@ class ResetCliOptions:
             "--at-end",
             metavar="TOPIC",
             help="Start at the end of this topic. Specify every topic that the application both "
-            "writes and reads, because its records will be written again. The topics of group_by() "
+            "writes and reads, if the reset rewinds its writer's input. The topics of group_by() "
             "and joins are detected automatically. Repeatable.",
         ),
     ] = None
@@ -224,12 +224,13 @@ def _iter_kept_table_warnings(plan: ResetPlan, *, is_dry_run: bool) -> Iterator[
         yield (
             f"A worker was killed, and its last offsets in {', '.join(plan.uncertain)} are gone. "
             "Up to the last minute of input before the kill may be applied to the kept tables "
-            "twice, even with --to kept. A reset without --keep-tables recomputes the tables."
+            "twice, even with --to kept, and once more for each topic between agents. A reset "
+            "without --keep-tables recomputes the tables from the input that Kafka still has."
         )
     if plan.skipped:
         yield (
-            f"--at-end skips unprocessed offsets of {', '.join(plan.skipped)}. The kept tables "
-            "will lack their records, unless they are sent again."
+            f"The reset skips offsets of {', '.join(plan.skipped)} that are not known to be "
+            "processed. The kept tables may lack their records, unless they are sent again."
         )
 
 

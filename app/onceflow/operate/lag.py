@@ -170,7 +170,8 @@ def build_lag_report(
 _ERROR_BY_STATE = {
     CommittedOffsetState.OUT_OF_LOG: (
         "The committed offset of {} is not in the log: records were deleted before they were "
-        "processed, or the topic was recreated. Workers will not resume from this offset. Find "
+        "processed, or the topic was recreated. Workers will not resume from this offset, but one "
+        "that still runs may have fetched the records, so let it finish them. Find "
         "the cause. To continue with the present tables, run 'onceflow reset MODULE:APP "
         "--keep-tables --to kept --execute', with --offset TOPIC:PARTITION=OFFSET for each of "
         "these partitions. Without them, it shows the valid offsets. See "
@@ -366,12 +367,15 @@ def compute_partition_lag(
     the committed offset, and the copy in the offset backup may be out of date.
     """
     marker, is_ours = try_parse_commit_marker(committed.metadata)
+    sort = marker.sort if marker else None
     if committed.offset is None:
         state = CommittedOffsetState.NOT_STARTED
     elif not is_ours:
         state = CommittedOffsetState.NOT_OURS
     elif not is_known:
         state = CommittedOffsetState.UNKNOWN
+    elif sort and sort.position == committed.offset and 0 <= sort.fetch_offset < ends.log_start:
+        state = CommittedOffsetState.OUT_OF_LOG
     elif ends.log_start <= committed.offset <= ends.high_watermark:
         state = CommittedOffsetState.COMMITTED
     else:

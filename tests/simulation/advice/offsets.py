@@ -49,7 +49,7 @@ def expired_offsets_from_scratch(shop):
 def expired_offsets_with_kept_tables(shop):
     error, unsaved = _lose_offsets_after_a_kill(shop)
     shop.follow(error, "--keep-tables")
-    assert "takes effect twice" in error
+    assert "last minute of input before the kill" in error
     for each in unsaved:
         shop.expected[each.key.decode()] += int(each.value)
     shop.work()
@@ -163,7 +163,9 @@ def _skip_deleted_sorted_records(shop, deleted):
     last = shop.kafka.records("deposits")[deleted - 1]
     shop.kafka.delete_records(Partition("deposits", last.partition), last.offset + 1)
     shop.deploy(declare)
+    assert "is not in the log" in shop.run("lag MODULE:APP", code=4)
     error = shop.fail_to_start()
+    assert f"Offsets 0 to {last.offset} of deposits" in error, error
     options = shop.follow(error, "reset", code=2).partition("add: ")[2]
     shop.before(execute, "_iter_final_records", interrupt)
     shop.follow(error, "reset", options, code=3)
@@ -177,6 +179,19 @@ def _skip_deleted_sorted_records(shop, deleted):
 
 
 @follows("is no longer in its log")
+def input_that_is_deleted_under_a_running_worker_is_skipped(shop):
+    shop.start()
+    shop.expect_exact()
+    shop.kafka.network.stalled_partitions.update(PAYMENTS)
+    _delete_unread_input(shop)
+    shop.kafka.network.stalled_partitions.clear()
+    shop.pay()
+    error = shop.read_exit()
+    shop.follow(error, "reset", shop.follow(error, "reset", code=2).partition("add: ")[2])
+    shop.work()
+
+
+@follows()
 def sorted_records_before_the_committed_position_are_deleted(shop):
     _skip_deleted_sorted_records(shop, 1)
 

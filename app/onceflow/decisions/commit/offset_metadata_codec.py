@@ -454,9 +454,10 @@ def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str 
         f"Kafka has deleted the committed offsets of {names}, as it does some days after the last "
         "worker stops (offsets.retention.minutes). That worker was killed while processing "
         "records, so the offset backup is not exact. No records were processed, because records "
-        "would be lost or duplicated. Start from scratch with empty tables: 'onceflow reset "
-        "MODULE:APP --execute'. Or keep the tables and resume at the last offsets in the backup, "
-        "in which case up to the last minute of input before the kill takes effect twice: "
+        "would be lost or duplicated. If the topics still have all input, start from scratch with "
+        "empty tables: 'onceflow reset MODULE:APP --execute'. "
+        "Or keep the tables and resume at the last offsets in the backup, "
+        "in which case up to the last minute of input before the kill takes effect again: "
         "'onceflow reset MODULE:APP --keep-tables --to kept --execute'. See "
         "'onceflow docs troubleshooting'."
     )

@@ -371,7 +371,9 @@ def _choose_start_position(
         return PartitionStartPosition(begin, is_new=True, is_first=True)
     if partition.topic in options.skipped:
         offset = max(offset, bounds.log_start_offset)
-    _check_offset_in_log(partition, offset, bounds)
+    elif (sort := committed.sort_state) and BACKLOG_OFFSET_MAX < sort.fetch_offset < offset:
+        _check_offset_in_log(partition, Offset(sort.fetch_offset), bounds, is_sorted=True)
+    _check_offset_in_log(partition, offset, bounds, is_sorted=committed.sort_state is not None)
     watermark, owner = (None, None) if marker is None else (marker.clock, marker.incarnation)
     # At the end of the log there is no record that a lost owner could have begun.
     is_at_end = offset == bounds.log_end_offset
@@ -383,16 +385,20 @@ def _choose_start_position(
     return PartitionStartPosition(offset, attempts, watermark, marker is None, owner)
 
 
-def _check_offset_in_log(partition: Partition, offset: Offset, bounds: LogBounds) -> None:
+def _check_offset_in_log(
+    partition: Partition, offset: Offset, bounds: LogBounds, *, is_sorted: bool
+) -> None:
     """Fail the takeover if the committed offset is outside the partition's log."""
     if bounds.log_start_offset <= offset <= bounds.log_end_offset or offset <= BACKLOG_OFFSET_MAX:
         return
     where = f"{partition.topic}[{partition.number}]"
     if offset < bounds.log_start_offset:
+        caveat = "The topic is sorted, so some of them may have been processed. " * is_sorted
         raise _TakeoverError(
-            f"offsets {offset} to {bounds.log_start_offset - 1} of {where} were deleted before "
+            f"Offsets {offset} to {bounds.log_start_offset - 1} of {where} were deleted before "
             "they were processed (by retention or manually). Their records are lost, unless they "
-            "held only transaction markers and aborted records. To accept the loss, stop all "
+            f"held only transaction markers and aborted records. {caveat}"
+            "To accept the loss, stop all "
             "workers and run 'onceflow reset MODULE:APP --keep-tables --to kept --execute', which "
             "lists the --offset options to add. See 'onceflow docs troubleshooting'.",
             exit_code=4,

@@ -305,7 +305,7 @@ class PartitionTakeoverDriver:
                     f"'onceflow reset MODULE:APP --offset {name}={start.offset} --execute'. To "
                     "resume where the application stopped, run 'onceflow reset MODULE:APP --to "
                     "kept --keep-tables --execute'. If its last worker was killed, up to the last "
-                    "minute of input before the kill then takes effect twice."
+                    "minute of input before the kill then takes effect more than once."
                 )
         return None
 

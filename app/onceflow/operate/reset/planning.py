@@ -272,7 +272,7 @@ class ResetPlan:
         guard: The guard prefix of the command that executes this plan.
         applied_twice: The topics whose offsets move back although the tables are kept.
         uncertain: The topics for which kept tables may include more than the offset backup shows.
-        skipped: The topics in which ``--at-end`` passes offsets that kept tables do not include.
+        skipped: The topics whose offsets move forward although the tables are kept.
     """
 
     app_id: str
@@ -353,9 +353,7 @@ def plan_reset(
         guard=guard,
         applied_twice=sorted({p.topic for p, to in resumed.items() if to < known.get(p, to)}),
         uncertain=sorted({p.topic for p, to in resumed.items() if _may_be_processed(p, to, state)}),
-        skipped=sorted(
-            request.at_end & {p.topic for p, to in resumed.items() if to > known.get(p, to)}
-        ),
+        skipped=sorted({p.topic for p, to in resumed.items() if to > known.get(p, to)}),
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],

@@ -232,9 +232,10 @@ def find_kept_table_warnings(request, **facts):
     return [*_iter_kept_table_warnings(plan_reset("shop", request, state), is_dry_run=True)]
 
 
-def test_a_reset_warns_if_kept_tables_miss_the_records_before_the_end():
-    [warning] = find_kept_table_warnings({"at_end": frozenset({"orders"})})
-    assert "--at-end skips unprocessed offsets of orders" in warning
+@pytest.mark.parametrize("start", [{"at_end": frozenset({"orders"})}, {"offsets": {MORE: 7}}])
+def test_a_reset_warns_if_kept_tables_miss_the_records_before_the_end(start):
+    [warning] = find_kept_table_warnings(start, kept=kept(MORE, 3))
+    assert "skips offsets of orders" in warning
 
 
 @pytest.mark.parametrize(
