@@ -35,7 +35,9 @@ class AwaitInspector:
             if frame.f_code.co_name == "sleep":
                 caller = frames[max(0, index - 1)]
                 return self._first_sleeps.setdefault((caller, caller.f_lasti), frame) is not frame
-        awaited = [getattr(task, "_fut_waiter", None), *_iter_wrapped_futures(frames[-1])]
+        # Since Python 3.14, the frame of asyncio.wait() also refers to the task that waits.
+        wrapped = [each for each in _iter_wrapped_futures(frames[-1]) if each is not task]
+        awaited = [getattr(task, "_fut_waiter", None), *wrapped]
         with suppress(RecursionError):  # Tasks can await each other.
             return all(map(self._is_completed_by_others, awaited))
         return False

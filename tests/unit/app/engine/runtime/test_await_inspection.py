@@ -38,6 +38,7 @@ WRAPPERS = {
     "timeout": lambda begin: asyncio.wait_for(begin(), 3600),
     "gather": lambda begin: directly(lambda: asyncio.gather(begin(), asyncio.Future())),
     "task": lambda begin: directly(lambda: asyncio.ensure_future(begin())),
+    "wait": lambda begin: asyncio.wait([asyncio.ensure_future(begin())]),
     "group": in_task_group,
 }
 
