@@ -161,7 +161,8 @@ def batch_of_many_files_outlasts_timeout(simulation: Simulation) -> None:
     simulation.wait_until(lambda: lake.uploads > 60, 15)
     lake.is_available = False
     simulation.sleep(2)
-    lake.is_available = True
+    # Batches grow only while a file takes under half the timeout, including 0.2 s of latency.
+    lake.is_available, lake.row_s = True, 0.2
     loader.expect_all_rows(20)
     loader.process(40)
     loader.expect_all_rows(15)
