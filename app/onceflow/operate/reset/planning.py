@@ -453,7 +453,7 @@ def _choose_start_offset(
         start = bounds.low
     elif request.start_at is ResetStartPosition.KEPT:
         # A sorted partition may have lost unprocessed records before its committed position.
-        start = sort.fetch_offset if sort and sort.fetch_offset < bounds.low else known
+        start = sort.fetch_offset if sort and 0 <= sort.fetch_offset < bounds.low else known
     elif request.start_at is ResetStartPosition.EARLIEST:
         start = bounds.low
     else:
@@ -469,7 +469,7 @@ def _convert_to_position(
     """Return what to commit for ``--offset``, which differs only in a sorted partition."""
     if sort is None or offset in (sort.position, bounds.high):
         return offset
-    if sort.fetch_offset <= offset == bounds.low:
+    if 0 <= sort.fetch_offset <= offset == bounds.low:
         return sort.skip_to(offset).position
     raise ConfigError(
         f"{partition.topic}[{partition.number}] is processed in time order, so moving its offset "
@@ -565,7 +565,7 @@ def _get_preserved_metadata(
       so far, and so need no backfill. The names come from the offset backup.
     """
     backup, sort = state.kept.get(partition), _find_sort_state(partition, state)
-    if sort is not None:
+    if sort and sort.fetch_offset >= 0:  # Negative offsets are in the backlog of a rescale.
         sort = sort.skip_to(state.bounds[partition].low)
     # Keep the marker: without its watermark, closed windows would reopen. A table-table join also
     # needs its last owner, to detect that the application has run without the join.

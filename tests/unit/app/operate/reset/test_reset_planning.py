@@ -12,11 +12,12 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     OffsetBackupRecord,
     PartitionReleaseState,
+    parse_marker,
 )
-from onceflow.decisions.order.sort_state import SortState
+from onceflow.decisions.order.sort_state import DoneRange, SortState
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import ConfigError, DataAtRisk
-from onceflow.ids import CommitEpoch, Incarnation, Partition
+from onceflow.ids import BACKLOG_OFFSET_MAX, CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import GroupMember
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.reset.execute import remove_stores
@@ -245,3 +246,14 @@ def test_a_reset_warns_if_kept_tables_may_be_ahead_of_the_offset_backup(offset, 
     backup = OffsetBackupRecord("id", offset, marker(PartitionReleaseState.HELD), is_last)
     warnings = find_kept_table_warnings({}, kept={MORE: backup})
     assert ["its last offsets in orders are gone" in each for each in warnings] == [True] * count
+
+
+def test_a_reset_keeps_the_sort_state_in_the_backlog_of_a_rescale():
+    start = BACKLOG_OFFSET_MAX - 10
+    sort = SortState(start + 2, start, (DoneRange(start + 5, (b"key", start + 5)),))
+    metadata = replace(parse_marker(marker(PartitionReleaseState.HELD)), sort=sort).encode()
+    state = standing(kept={MORE: OffsetBackupRecord("id", sort.position, metadata, is_last=True)})
+    request = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
+    plan = plan_reset("shop", request, state)
+    assert [each.after for each in plan.moves if each.partition == MORE] == [sort.position]
+    assert parse_marker(plan.stays[MORE].marker).sort == sort
