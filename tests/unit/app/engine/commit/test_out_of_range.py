@@ -34,4 +34,5 @@ async def test_an_out_of_range_offset_is_accepted_only_if_another_worker_made_pr
             if is_taken_over:  # The marker then names a worker other than this one.
                 patch.setattr(runtime.context, "incarnation", "zombie")
             await runtime.membership._handle_offset_out_of_range(error)
-    assert failed == ([error] if is_fatal else [])
+    found = [(type(each), each.partition, each.offset) for each in failed]
+    assert found == ([(OffsetOutOfRange, error.partition, error.offset)] if is_fatal else [])
