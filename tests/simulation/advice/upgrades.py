@@ -15,6 +15,7 @@ from simulation.advice.shop import CARDS, CONFIG, balances, fail, follows, topic
 from simulation.advice.topics import expect_rows, with_outbox
 
 CUTOVER = "upgrade cutover MODULE:APP --execute --wait 30"
+ROLLBACK = "upgrade rollback MODULE:APP --execute --wait 30"
 FINISH = "upgrade finish MODULE:APP --execute"
 FAILING = partial(balances, accepts=fail, on_error="dead_letter", retries=0)
 
@@ -114,6 +115,25 @@ def lost_correction_is_accepted(shop):
     _, change = _lose_a_correction(shop)
     shop.run(f"{CUTOVER} --accept")
     shop.expected["card0"] -= change
+    shop.expect_exact()
+
+
+@follows("--accept alone is not enough")
+def rollback_after_input_was_deleted(shop):
+    old = _start_both(shop, after="shop")
+    shop.run(CUTOVER)
+    known = shop.expected.copy()
+    shop.pay()
+    for partition, end in shop.find_ends().items():
+        shop.kafka.delete_records(partition, end)
+    shop.sleep(5)
+    error = shop.run(ROLLBACK, 4)
+    shop.stop(old)
+    options = shop.follow(error, "reset", code=2, on=old).partition("add: ")[2]
+    shop.follow(error, "reset", options, on=old)
+    shop.start(old)
+    shop.run(f"{ROLLBACK} --accept")
+    shop.expected = known
     shop.expect_exact()
 
 

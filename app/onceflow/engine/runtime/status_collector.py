@@ -386,7 +386,7 @@ class StatusCollector(EpochListener):
             role = self._runtime.context.upgrade.role
             why = (
                 f"blue/green upgrade with {role.other}: this version is {_ROLES[role.stage]} "
-                f"(role '{role.stage}')"
+                f"(role '{role.stage}'); see 'onceflow upgrade status'"
             )
         return (PartitionState.RUNNING, why) if why else _PARTITION_STATES[of_task]
 

@@ -485,7 +485,9 @@ class RebuiltTableChecker:
             report.blockers.append(
                 f"{self._standby.name} cannot bring table {table.name} up to date: {unreadable}. "
                 "To run this code, deploy it as a new version that carries the table over with "
-                "upgrade_from=."
+                "upgrade_from=. To do without those records, --accept alone is not enough: stop "
+                f"the workers of {self._standby.name}, run 'onceflow reset MODULE:APP "
+                "--keep-tables --to kept --execute' with their code, and start them again."
             )
         if not table.plan.source and table.missing:
             report.warnings.append(
