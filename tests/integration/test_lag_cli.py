@@ -8,6 +8,7 @@ import importlib
 import json
 import sys
 import time
+from contextlib import suppress
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -16,6 +17,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from onceflow.cli import main
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.ids import CommitEpoch, Incarnation, Partition
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
 from onceflow.kafka.configuration import ClientConfig
 
@@ -59,6 +61,10 @@ class Shop:
         consumer = Consumer({"bootstrap.servers": self.bootstrap, "group.id": self.app_id})
         consumer.commit(offsets=self.offsets(*offsets, metadata=metadata), asynchronous=False)
         consumer.close()
+
+    def delete_before(self, offset):
+        for each in self.admin.delete_records([TopicPartition(self.orders, 0, offset)]).values():
+            each.result()
 
 
 @pytest.fixture
@@ -144,9 +150,7 @@ def test_an_owner_is_named_while_it_is_in_the_group(shop, capsys):
 def test_records_deleted_before_being_read_exit_with_data_at_risk(shop, capsys):
     shop.produce(0, b"a", b"b", b"c")
     shop.commit(1, 0)
-    gone = shop.admin.delete_records([TopicPartition(shop.orders, 0, 2)])
-    for each in gone.values():
-        each.result()
+    shop.delete_before(2)
     code, document, said = lag(capsys, "harness.driver.shop_app:app")
     assert (code, document["partitions"][0]["state"]) == (4, "out_of_log")
     assert "onceflow reset" in said
@@ -155,6 +159,36 @@ def test_records_deleted_before_being_read_exit_with_data_at_risk(shop, capsys):
     code, document, said = lag(capsys, "harness.driver.shop_app:app")
     assert (code, document["partitions"][0]["state"], document["lag"]) == (4, "not_ours", 1)
     assert "another program" in said
+
+
+@pytest.mark.parametrize(
+    ("offset", "metadata", "is_valid"),
+    [(1, HELD, False), (2, HELD, True), (3, "", True), (4, HELD, False), (2, "foreign", False)],
+)
+def test_the_preflight_check_warns_of_an_invalid_offset(shop, capsys, offset, metadata, is_valid):
+    shop.produce(0, b"a", b"b", b"c")
+    shop.commit(offset, metadata=metadata)
+    shop.delete_before(2)
+    with suppress(SystemExit):
+        main(["check", "harness.driver.shop_app:app", "--no-probe", "-o", "json"])
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    found = [(e["level"], e["message"].split()[-1]) for e in findings if e["check"] == "offsets"]
+    assert found == ([] if is_valid else [("warning", f"{shop.orders}[0]")])
+
+
+def test_a_trim_during_the_command_is_not_a_loss(shop, capsys, monkeypatch):
+    shop.produce(0, b"a", b"b", b"c")
+    shop.commit(1, 0)
+    fetch = KafkaAdmin.fetch_start_offsets
+
+    def trim_and_fetch(admin, partitions):
+        shop.commit(2, 0)
+        shop.delete_before(2)
+        return fetch(admin, partitions)
+
+    monkeypatch.setattr(KafkaAdmin, "fetch_start_offsets", trim_and_fetch)
+    code, document, _ = lag(capsys, "harness.driver.shop_app:app")
+    assert (code, document["lag"]) == (0, 1)
 
 
 def test_records_consumed_and_deleted_meanwhile_have_no_pending_timestamp(shop):

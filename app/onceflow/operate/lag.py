@@ -170,11 +170,12 @@ def build_lag_report(
 _ERROR_BY_STATE = {
     CommittedOffsetState.OUT_OF_LOG: (
         "The committed offset of {} is not in the log: records were deleted before they were "
-        "processed, or the topic was recreated. Workers will not resume from this offset, but one "
-        "that still runs may have fetched the records, so let it finish them. Find "
+        "processed, or the topic was recreated. Nothing is lost if only transaction markers and "
+        "aborted records were deleted. Workers will not resume from this offset, but one that "
+        "still runs may have read past it, so let it commit the partition's next record. Find "
         "the cause. To continue with the present tables, run 'onceflow reset MODULE:APP "
         "--keep-tables --to kept --execute', with --offset TOPIC:PARTITION=OFFSET for each of "
-        "these partitions. Without them, it shows the valid offsets. See "
+        "these partitions. Without --offset, it shows the valid offsets. See "
         "'onceflow docs troubleshooting'."
     ),
     CommittedOffsetState.NOT_OURS: (
@@ -254,10 +255,16 @@ async def read_lag(target: CommandTarget, group: str | None, timeout_s: float) -
             deleted = {p: OffsetAndMetadata(at.offset, at.metadata) for p, at in backed_up.items()}
             committed = {**committed, **deleted}
         wanted = input_partitions | {p for p, at in committed.items() if at.offset is not None}
-        stable, described, start, high = await asyncio.gather(
+        start = await admin.fetch_start_offsets(wanted)
+        # Workers trim repartition topics after a commit, which may have happened in the meantime.
+        if trimmed := [p for p in wanted if start[p] > 0]:
+            newer = await offsets.fetch_committed(
+                app, trimmed, OffsetReadConsistency.LATEST, timeout_s
+            )
+            committed = {**committed, **{p: at for p, at in newer.items() if at.offset is not None}}
+        stable, described, high = await asyncio.gather(
             admin.last_stable_offsets(wanted),
             describe_group(admin, app),
-            admin.fetch_start_offsets(wanted),
             admin.fetch_end_offsets(wanted),
         )
         has_backlog = any((at.offset or 0) < 0 for at in committed.values())
@@ -366,20 +373,8 @@ def compute_partition_lag(
     ``is_known`` says whether ``committed`` can be trusted. It is False if Kafka has deleted
     the committed offset, and the copy in the offset backup may be out of date.
     """
-    marker, is_ours = try_parse_commit_marker(committed.metadata)
-    sort = marker.sort if marker else None
-    if committed.offset is None:
-        state = CommittedOffsetState.NOT_STARTED
-    elif not is_ours:
-        state = CommittedOffsetState.NOT_OURS
-    elif not is_known:
-        state = CommittedOffsetState.UNKNOWN
-    elif sort and sort.position == committed.offset and 0 <= sort.fetch_offset < ends.log_start:
-        state = CommittedOffsetState.OUT_OF_LOG
-    elif ends.log_start <= committed.offset <= ends.high_watermark:
-        state = CommittedOffsetState.COMMITTED
-    else:
-        state = CommittedOffsetState.OUT_OF_LOG
+    marker, _ = try_parse_commit_marker(committed.metadata)
+    state = classify_offset(committed, ends.log_start, ends.high_watermark, is_known=is_known)
     behind = max(0, ends.last_stable - max(position, ends.log_start))
     has_timestamp = next_ms is not None and next_ms != UNKNOWN_TIMESTAMP
     return PartitionLag(
@@ -393,6 +388,25 @@ def compute_partition_lag(
         owner=owner,
         last_commit=None if marker is None else _describe_last_commit(marker),
     )
+
+
+def classify_offset(
+    committed: OffsetAndMetadata, log_start: int, high_watermark: int, *, is_known: bool = True
+) -> CommittedOffsetState:
+    """Return the state of a committed offset. For ``is_known``, see `compute_partition_lag`."""
+    marker, is_ours = try_parse_commit_marker(committed.metadata)
+    sort = marker.sort if marker else None
+    if committed.offset is None:
+        return CommittedOffsetState.NOT_STARTED
+    if not is_ours:
+        return CommittedOffsetState.NOT_OURS
+    if not is_known:
+        return CommittedOffsetState.UNKNOWN
+    if sort and sort.position == committed.offset and 0 <= sort.fetch_offset < log_start:
+        return CommittedOffsetState.OUT_OF_LOG
+    if log_start <= committed.offset <= high_watermark:
+        return CommittedOffsetState.COMMITTED
+    return CommittedOffsetState.OUT_OF_LOG
 
 
 def _describe_last_commit(marker: CommitMarker) -> LastCommitInfo:

@@ -53,6 +53,7 @@ from onceflow.operate.check.broker_features import (
     check_history_retention,
     check_optional_broker_features,
 )
+from onceflow.operate.check.committed_offsets import check_committed_offsets
 from onceflow.operate.check.compatibility import check_compatibility
 from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
@@ -422,6 +423,7 @@ class _PreflightCheckRunner:
             frozenset(runtime.topic_registry.time_extractors),
         )
         self.findings += rules.check_app_kafka_resources(facts)
+        self.findings += await check_committed_offsets(self.target.config, topology, self.timeout_s)
         if self.target.settings.standby_replicas:
             self.findings.append(check_standby_replicas(self.target.settings, facts))
         if topology.tables or topology.joins:
