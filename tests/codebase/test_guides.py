@@ -152,7 +152,7 @@ def test_make_takes_the_python_that_it_is_given_also_beside_uv(tmp_path):
         (tmp_path / program).write_text('#!/bin/sh\necho "$0 $*" >>called\n')
         (tmp_path / program).chmod(0o755)
     path = f"{tmp_path}{os.pathsep}{os.environ['PATH']}"
-    environment = {**os.environ, "PATH": path, "PYTHON": ""}
+    environment = {**os.environ, "PATH": path, "PYTHON": "", "MAKEFLAGS": ""}
     makefile = ["make", "-f", ROOT / "Makefile", ".venv/bin/python"]
     for given in ([], ["PYTHON=given"]):
         subprocess.run([*makefile, *given], check=True, cwd=tmp_path, env=environment)
