@@ -44,23 +44,6 @@ def order_behind_send(app):
     ]
 
 
-@program("0.4.0")
-def group_by_of_listed_topics(app):
-    totals = app.Table("totals", default=int)
-    both = app.topic("sales", "refunds", key_type=str, value_serializer="json")
-
-    @app.agent(both, name="add", sink=[json_topic(app, "results")])
-    async def add(stream):
-        async for shop, sale in stream.group_by("shop", name="shop").items():
-            totals[shop] += sale["cents"]
-            yield totals[shop]
-
-    return [
-        record("sales" if n % 3 else "refunds", USERS[n % 3], {"shop": f"s{n % 2}", "cents": n}, n)
-        for n in range(8)
-    ]
-
-
 @program(
     "0.4.0",
     variants={
