@@ -458,7 +458,7 @@ class Settings(BaseModel):
     """
 
     compatibility: Literal[
-        "auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0"
+        "auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
     ] = "auto"
     """The onceflow release whose behaviour the application keeps where releases differ, for
     example in whether validators run when a table entry is read. "auto" keeps the behaviour that

@@ -11,6 +11,7 @@ import pytest
 
 from codebase.sources import ROOT, expect_none
 from corpus.catalogue import RELEASES
+from harness.releases.checkouts import PATHS
 from harness.releases.versions import CHANGELOG, COMMITS, RELEASE_ROW
 from onceflow.decisions.compatibility import CURRENT_RELEASE
 from onceflow.settings import Settings
@@ -36,6 +37,15 @@ def test_the_compatibility_setting_knows_each_release_and_this_version():
     assert PROJECT["version"] == CURRENT_RELEASE
     values = get_args(Settings.model_fields["compatibility"].annotation)
     assert set(values) == {"auto", *COMMITS, CURRENT_RELEASE}
+
+
+def test_the_first_change_after_a_release_opens_the_next_version():
+    if not (ROOT / ".git").exists():
+        pytest.skip("not a git checkout, so the released code is unknown")
+    *_, (release, commit) = COMMITS.items()
+    command = ["git", "diff", "--name-only", commit, "--", *PATHS]
+    changed = subprocess.check_output(command, cwd=ROOT, encoding="utf-8").split()
+    assert (PROJECT["version"] != release) == bool(changed), changed
 
 
 def test_the_corpus_runs_every_release():

@@ -120,7 +120,7 @@ def shop(tmp_path, kafka, unique):
 
 @pytest.mark.parametrize(
     "releases",
-    [["0.1.3"], ["0.2.0"], ["0.3.0"], ["0.4.0"], ["0.1.3", "0.2.0"], ["0.1.3", "0.2.0", "0.1.3"]],
+    [["0.1.3"], ["0.2.0"], ["0.3.0"], ["0.5.0"], ["0.1.3", "0.2.0"], ["0.1.3", "0.2.0", "0.1.3"]],
     ids=",".join,
 )
 def test_results_stay_those_of_the_last_release_through_upgrade_and_rollback(shop, releases):
@@ -143,7 +143,7 @@ def test_an_application_that_began_on_this_version_can_go_back_to_the_last_relea
         assert shop.check(release) == [CURRENT_RELEASE]
 
 
-@pytest.mark.parametrize("release", ["0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize("release", [*COMMITS][1:])
 def test_a_stateless_application_is_recognized(shop, release):
     shop.environ["HAS_STATE"] = ""
     shop.run_worker(release)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-CURRENT_RELEASE: Final = "0.5.0"
+CURRENT_RELEASE: Final = "0.6.0"
 """The release whose behaviour a new application gets."""
 
 ADOPTION_ADVICE: Final = (

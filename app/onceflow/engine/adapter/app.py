@@ -260,7 +260,7 @@ class App(faust.App):
         schema_subjects: Literal["topic", "record", "topic-record"] = "topic",
         schema_registration: Literal["refuse", "allow"] = "refuse",
         compatibility: Literal[
-            "auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0"
+            "auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
         ] = "auto",
         typed_keys: Literal["auto", "plain", "quoted"] = "auto",
         topic_ids: Literal["required", "optional"] = "required",
