@@ -505,7 +505,7 @@ class Settings(BaseModel):
 
     strict: bool = False
     """Whether diagnostics are errors instead of warnings. A worker then exits with code 2 before it
-    commits the affected transaction."""
+    commits the affected transaction. Advice remains a warning."""
 
     ignore_diagnostics: tuple[str, ...] = ()
     """The diagnostics to silence, each as "name", or as "name:subject" for one table, topic or

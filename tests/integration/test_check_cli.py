@@ -54,6 +54,33 @@ def check(capsys, *arguments):
     return left.value.code, document, findings
 
 
+def test_advice_is_a_warning_for_a_strict_application(kafka, unique, capsys, monkeypatch, tmp_path):
+    module = ModuleType("advised")
+    broker = f"onceflow://{kafka.bootstrap}"
+    app = App(
+        unique("advised"),
+        broker=broker,
+        strict=True,
+        web_enabled=False,
+        datadir=tmp_path,
+        topic_partitions=1,
+    )
+    counts = app.Table("counts", default=int).tumbling(60, grace=1)
+    admin, orders = AdminClient({"bootstrap.servers": kafka.bootstrap}), unique("orders")
+    admin.create_topics([NewTopic(orders, 1)])[orders].result()
+
+    @app.agent(app.topic(orders, key_type=str), name="count", concurrency=2, in_order="key")
+    async def count(stream):
+        async for key, order in stream.items():
+            counts[key] += len(order)
+
+    module.app = app
+    monkeypatch.setitem(sys.modules, "advised", module)
+    code, document, findings = check(capsys, "advised:app")
+    [advice] = findings["diagnostics", "warning"]
+    assert (code, advice["subject"]) == (0, "concurrency_ignored:count"), document
+
+
 def test_the_test_transaction_leaves_nothing_behind(kafka, shop, capsys, tmp_path):
     code, document, findings = check(capsys, "harness.driver.shop_app:app", "--sinks")
     assert (code, document["app"]) == (0, shop)

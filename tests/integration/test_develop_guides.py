@@ -176,7 +176,7 @@ async def test_early_results_precede_the_final_one_and_none_follows_it(tmp_path,
             {"from": NOON + 3600, "orders": 1, "final": False},
         ]
         assert len(driver.outputs("orders-late")) == 1
-        assert driver.diagnostics == []
+        assert driver.diagnostics == driver.advice == []
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])
@@ -194,7 +194,7 @@ async def test_a_straggler_corrects_its_window_until_that_closes(tmp_path, is_ba
         await driver.finish()
         assert get_counts_of_noon() == [(1, False), (2, False), (3, False), (3, True)]
         assert len(driver.outputs("orders-late")) == 1
-        assert driver.diagnostics == []
+        assert driver.diagnostics == driver.advice == []
 
 
 async def test_all_listed_topics_feed_one_table(tmp_path, monkeypatch):

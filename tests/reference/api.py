@@ -201,11 +201,12 @@ PAGES = (
         (
             Class(
                 "testing:TopologyDriver",
-                "feed feed_many settle advance finish until outputs arrived table diagnostics",
+                "feed feed_many settle advance finish until outputs arrived table "
+                "diagnostics advice",
             ),
             Class("testing:Record"),
             Class("testing:WorkerFailed"),
-            Class("testing:Diagnostic", "selector is_error_if_strict", is_imported=False),
+            Class("testing:Diagnostic", "selector is_advice is_error_if_strict", is_imported=False),
             Class(":simulate"),
             returned("operate.simulation.report:SimulationReport", "assert_no_findings"),
             returned("operate.simulation.report:Finding"),

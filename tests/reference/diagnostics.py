@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from onceflow.observe.diagnostics import DIAGNOSTICS, NEVER_ERRORS
+from onceflow.observe.diagnostics import ADVICE, DIAGNOSTICS, NEVER_ERRORS
 from onceflow.observe.log_events import LogEvent
 from reference.log_events import described
 from reference.markdown import page, paragraphs, sections
@@ -19,16 +19,26 @@ INTRODUCTION = """
 
 This page lists the mistakes that onceflow detects in an application. Their names are stable.
 [Diagnostics and strict mode](../diagnostics.md) explains where they appear, and how to silence one.
+
+These diagnostics are [advice](../diagnostics.md#advice), which fails no test and stops no worker:
+
+{advice}
 """
 
 
+def _describe_effect(name: LogEvent) -> str:
+    if name in ADVICE:
+        return " It is [advice](../diagnostics.md#advice)."
+    return " It remains a warning in strict mode." if name in NEVER_ERRORS else ""
+
+
 def pages() -> dict[str, str]:
-    parts, events = [INTRODUCTION], described()
+    advice = "\n".join(f"- [`{name}`](#{name})" for name in DIAGNOSTICS if name in ADVICE)
+    parts, events = [INTRODUCTION.format(advice=advice)], described()
     for title, names in sections(DIAGNOSTICS, FIRSTS).items():
         parts.append(f"## {title}")
         for name in names:
             _, meaning, action = events[name]
-            note = " It remains a warning in strict mode." if name in NEVER_ERRORS else ""
             fix = paragraphs(f"Fix: {action}").replace("Fix:", "**Fix:**", 1)
-            parts += [f"### `{name}`", paragraphs(meaning + note), fix]
+            parts += [f"### `{name}`", paragraphs(meaning + _describe_effect(name)), fix]
     return {"reference/diagnostics.md": page(*parts)}

@@ -139,6 +139,34 @@ renamed = partial(finish_and_change, name="reply")
 discarded = partial(removed, discards=True)
 
 
+def hand_over_a_changed_value(desk):
+    """A rebalance interrupts records between the change of a value and its assignment."""
+
+    def make_app():
+        app = onceflow.App("desk", topic_partitions=4, strict=True, web_enabled=False)
+        history = app.Table("history", default=list)
+        tickets = app.topic("tickets", key_type=str, value_type=int)
+
+        @app.agent(tickets, name="answer", concurrency=32, in_order="key", call_timeout_s=99)
+        async def answer(stream):
+            async for key, number in stream.items():
+                numbers = history[key]
+                numbers.append(number)
+                await asyncio.sleep(60)
+                history.update({key: numbers})
+                await app.send("out", key=key, value=f"{number}/{len(numbers)}".encode())
+
+        return app
+
+    desk.make_app = make_app
+    desk.start()
+    for key in range(3 * KEYS):  # Enough for the first worker to keep some, and to commit again.
+        desk.kafka.append("tickets", b"k%d" % key, b"1")
+    desk.start()
+    desk.simulation.sleep(100)
+    return desk.describe()
+
+
 def play(name: str) -> str:
     """Run the scenario with this name, and return its result and any problems."""
     with temporary_run_directory() as directory:

@@ -17,3 +17,8 @@ EXPECTED = {
 
 def test_a_change_waits_for_earlier_workers_and_for_pending_records():
     assert dict(run_in_subprocesses("simulation.key_order_changes:play", EXPECTED)) == EXPECTED
+
+
+def test_an_interrupted_record_causes_no_diagnostic():
+    expected = {"hand_over_a_changed_value": "1/1, exits []"}
+    assert dict(run_in_subprocesses("simulation.key_order_changes:play", expected)) == expected

@@ -373,3 +373,16 @@ def test_try_prints_diagnostics():
         [*command, "--key", "customer"], capture_output=True, text=True, check=True
     )
     assert f"billing.py:{FIRST_LINE}: table_key_split:sums" in done.stderr
+
+
+def test_advice_is_printed_but_fails_neither_try_nor_simulate(monkeypatch):
+    monkeypatch.setenv("ONCEFLOW_STRICT", "1")
+    write_windowed_program("sums[customer] += 1", ", concurrency=2, in_order='key'")
+    command = [Path(sys.executable).with_name("onceflow"), "try", "billing:app", "orders.jsonl"]
+    done = subprocess.run(
+        [*command, "--key", "customer"], capture_output=True, text=True, check=True
+    )
+    assert "warning: concurrency_ignored:billing.bill" in done.stderr
+    report = onceflow.simulate("billing:app", {"orders": ORDERS}, key="customer", seeds=1)
+    assert report.findings == []
+    assert any("concurrency_ignored" in each for each in report.notes)

@@ -2,7 +2,8 @@
 
 To add a diagnostic, define its `LogEvent` in the last section of that class, and call
 `DiagnosticReporter.report` where the mistake shows. The log, the metric, the status page, the
-tools and the reference page follow from that.
+tools and the reference page follow from that. A new diagnostic is *advice*, which fails no test and
+stops no worker, unless `WRONG_RESULTS` declares that it has observed a wrong result.
 
 Reporting never raises, because the application could catch the exception, or the error policy could
 blame a record for it. In strict mode, the engine calls `DiagnosticReporter.raise_if_strict` at
@@ -31,17 +32,52 @@ log = EventLogger(__name__)
 
 DIAGNOSTICS: Final = tuple(dropwhile(lambda each: each is not LogEvent.AGENT_REPLACED, LogEvent))
 
-NEVER_ERRORS: Final = frozenset(
+WRONG_RESULTS: Final = frozenset(
+    {LogEvent.LATE_RECORDS_DROPPED, LogEvent.FIELD_DROPPED, LogEvent.RECORDS_LEFT_BEHIND}
+)
+"""The diagnostics that are reported only after a record or a stored field has been left out."""
+
+RELEASED_SUSPICIONS: Final = frozenset(
     {
-        LogEvent.LATE_RECORDS_DROPPED,
-        LogEvent.FIELD_REMOVED,
+        LogEvent.AGENT_REPLACED,
+        LogEvent.CALLBACK_NEVER_CALLED,
+        LogEvent.WEB_SERVER_EXPOSED,
+        LogEvent.EDGE_OBSERVED_LATE,
+        LogEvent.SUBSCRIBED_LATE,
+        LogEvent.REPARTITION_TOPIC_SHARED,
+        LogEvent.VALUE_NOT_ASSIGNED,
+        LogEvent.ENTRY_USED_AS_VALUE,
+        LogEvent.OVERLAPPING_WINDOWS_ASSIGNED,
+        LogEvent.CLOSED_WINDOW_READ,
+        LogEvent.WINDOW_WRITTEN_FOR_BATCH,
+        LogEvent.LOOKUP_WITHOUT_WAIT,
+        LogEvent.TABLE_KEY_SPLIT,
+        LogEvent.TABLE_KEY_ELSEWHERE,
+        LogEvent.TABLE_ROWS_ELSEWHERE,
+        LogEvent.RECORD_KEY_ELSEWHERE,
+        LogEvent.GLOBAL_TABLE_CONFLICT,
+        LogEvent.KEY_FORMAT_MISMATCH,
+        LogEvent.STATE_ABANDONED,
+        LogEvent.STATE_REINTERPRETED,
         LogEvent.GRACE_SHORTENED,
-        LogEvent.ORDER_NOT_GUARANTEED,
-        LogEvent.CONCURRENCY_IGNORED,
-        LogEvent.KEY_ORDER_IGNORED,
-        LogEvent.CALLS_CONFLICT,
+        LogEvent.FIELD_RENAMED,
+        LogEvent.FIELD_REMOVED,
+        LogEvent.TABLE_KEYS_CHANGED,
     }
 )
+"""The other diagnostics of release 0.3.0, on which tests and strict workers rely.
+
+A correct program can cause them, so neither this set nor their conditions may grow. Report a
+further situation under a new name.
+"""
+
+ADVICE: Final = frozenset(DIAGNOSTICS) - WRONG_RESULTS - RELEASED_SUSPICIONS
+
+NEVER_ERRORS: Final = ADVICE | {
+    LogEvent.LATE_RECORDS_DROPPED,
+    LogEvent.FIELD_REMOVED,
+    LogEvent.GRACE_SHORTENED,
+}
 """The diagnostics that remain warnings in strict mode, as a correct program can cause them."""
 
 _SUBJECT_KEYS: Final = ("table", "topic", "agent")
@@ -71,6 +107,11 @@ class Diagnostic:
         return f"{self.name}:{self.subject}" if self.subject else self.name
 
     @property
+    def is_advice(self) -> bool:
+        """Whether the diagnostic is advice, which fails no test and stops no worker."""
+        return self.name in ADVICE
+
+    @property
     def is_error_if_strict(self) -> bool:
         """Whether the diagnostic stops a worker in strict mode."""
         return self.name not in NEVER_ERRORS
@@ -84,15 +125,16 @@ class DiagnosticReporter:
     """Collects the diagnostics of one application in this process.
 
     Attributes:
-        found: One diagnostic per name and subject. Any thread may read it.
+        found: One diagnostic per name and subject, including advice. Any thread may read it.
         is_sampling: Whether checks that cost time per record look only at some records.
-        failed_records: How many records have failed. Code that fails may not finish its work.
+        unfinished_records: Grows when a record fails or is interrupted, so that its code may not
+            have finished its work.
     """
 
     def __init__(self, get_settings: Callable[[], Settings], metrics: WorkerMetrics) -> None:
         self.found: tuple[Diagnostic, ...] = ()
         self.is_sampling = True
-        self.failed_records = 0
+        self.unfinished_records = 0
         self._get_settings = get_settings
         self._metrics = metrics
         self._reported: set[tuple[LogEvent, str]] = set()

@@ -610,8 +610,13 @@ class TopologyDriver:
 
     @property
     def diagnostics(self) -> list[Diagnostic]:
-        """The probable mistakes that the app has shown up to the last commit."""
-        return [*self._runtime.context.diagnostics.found]
+        """The probable mistakes that the app has shown up to the last commit, without `advice`."""
+        return [each for each in self._runtime.context.diagnostics.found if not each.is_advice]
+
+    @property
+    def advice(self) -> list[Diagnostic]:
+        """The warnings about code that may well be right. Any release can add to this list."""
+        return [each for each in self._runtime.context.diagnostics.found if each.is_advice]
 
     def outputs(self, topic: str | Topic) -> list[Record]:
         """Return the committed records of a topic, ordered by partition and offset.

@@ -282,6 +282,7 @@ class KeyOrderRunner:
             has_finished, event.live = not event.live, False
             if not has_finished:
                 instance.task.cancel()
+                self._context.diagnostics.unfinished_records += 1
         took_s = env.monotonic() - begun_s
         self._context.metrics.update(metric_definitions.CALL_DURATION, took_s, self.name)
         return 0 if has_finished or error is None else self._on_failure(record, event, error, kind)

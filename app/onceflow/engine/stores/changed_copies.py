@@ -35,7 +35,7 @@ class _Copy(NamedTuple):
     value: object
     snapshot: object
     line: SourceLine | None
-    failed_records: int
+    unfinished_records: int
 
 
 def _is_detached(reference: Callable[[], Any]) -> bool:
@@ -81,7 +81,9 @@ class ChangedCopyWatcher:
             self._reads_to_skip = SAMPLING_INTERVAL - 1
         if reference not in self.watched:
             self.check(keep=_is_in_progress)
-        copy = _Copy(value, _try_snapshot(value), find_calling_line(), diagnostics.failed_records)
+        copy = _Copy(
+            value, _try_snapshot(value), find_calling_line(), diagnostics.unfinished_records
+        )
         self.watched.setdefault(reference, {}).setdefault(_to_hashable(key), []).append(copy)
 
     def on_write(self, key: object, value: object = None) -> None:
@@ -102,9 +104,9 @@ class ChangedCopyWatcher:
                     self._report_changed(copies)
 
     def _report_changed(self, copies: list[_Copy]) -> None:
-        for value, snapshot, line, failed_records in copies:
+        for value, snapshot, line, unfinished_records in copies:
             if (
-                failed_records == self._diagnostics.failed_records
+                unfinished_records == self._diagnostics.unfinished_records
                 and snapshot is not None
                 and _try_snapshot(value) != snapshot
                 and not (line and _is_assigned_later(line))

@@ -152,7 +152,8 @@ class InMemoryAppRun:
 
     @property
     def diagnostics(self) -> list[Diagnostic]:
-        return self._driver.diagnostics
+        """All diagnostics, with the advice last."""
+        return [*self._driver.diagnostics, *self._driver.advice]
 
     def take_new_results(self) -> Iterator[DecodedOutputRecord | DecodedDeadLetter]:
         """Yield the records that were sent or dead-lettered since the last call, in order."""

@@ -31,7 +31,7 @@ async def play(app, directory, times_s, *, is_backlog=True):
                 await driver.settle()
         await driver.finish()
         late = {int(each.value) for each in driver.outputs("late")}
-        return late, [each.message for each in driver.diagnostics]
+        return late, [each.message for each in driver.diagnostics + driver.advice]
 
 
 def create_reports(kind, agents, callback=None, **options):

@@ -91,7 +91,7 @@ async def results(driver):
 async def test_time_order_is_restored_along_the_whole_way(tmp_path, program):
     async with TopologyDriver(create(program), tmp_path) as driver:
         await feed(driver, "a", *range(8))
-        assert (await results(driver), [*driver.diagnostics]) == ([*range(8)], [])
+        assert (await results(driver), driver.diagnostics + driver.advice) == ([*range(8)], [])
         assert not any(each.headers for each in driver.outputs("mid"))
 
 
@@ -184,5 +184,5 @@ async def test_the_tools_and_a_strict_worker_warn_of_the_same_gaps(tmp_path, pro
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, "a", 0, key="k")
         await driver.settle()
-        found = [(each.name, each.fix) for each in driver.diagnostics]
+        found = [(each.name, each.fix) for each in driver.diagnostics + driver.advice]
     assert found == [("order_not_guaranteed", each.action) for each in gaps]

@@ -118,6 +118,7 @@ async def test_a_mistake_is_reported_once_with_its_line(tmp_path, name, program)
     async with TopologyDriver(create(tmp_path, *program), tmp_path) as driver:
         await feed(driver)
         found, *others = driver.diagnostics
+    assert found not in driver.advice
     assert {each.name for each in others} <= {"table_rows_elsewhere"} - {name}
     line = (tmp_path / "shop.py").read_text().partition("#!")[0].count("\n") + 1
     assert (found.name, found.subject, found.code) == (name, "t", f"{tmp_path}/shop.py:{line}")
@@ -208,6 +209,31 @@ async def test_a_diagnostic_is_silenced_by_name_or_for_one_table(tmp_path, ignor
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver)
         assert len(driver.diagnostics) == count
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "auto"])
+@pytest.mark.parametrize("ignored", [[], ["order_not_guaranteed"]])
+async def test_advice_fails_no_test_and_stops_no_strict_worker(tmp_path, caplog, release, ignored):
+    loop = "_, x in stream.group_by(lambda _: 'all', name='all').items()"
+    settings = {"strict": True, "compatibility": release, "ignore_diagnostics": ignored}
+    app = create(tmp_path, COUNTS, "t['all'] += x", loop, **settings)
+    table = app.tables["t"]
+
+    @app.agent(app.topic("refunds", key_type=str, value_type=int))
+    async def refund(stream):
+        async for key, cents in stream.items():
+            table[key] -= cents
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("refunds", 1, key="all")
+        await feed(driver)
+        assert (driver.table("t"), driver.diagnostics) == ({"all": 30}, [])
+        advice = [(each.name, each.is_advice) for each in driver.advice]
+        assert advice == ([] if ignored else [("order_not_guaranteed", True)])
+        page = render_status_page(get_context(app).status_board.build_document())
+        metrics = get_context(app).metrics.render_prometheus().decode()
+    for text in (caplog.text, page, metrics):
+        assert ("order_not_guaranteed" in text) == (not ignored)
 
 
 async def test_a_misspelt_name_is_rejected(tmp_path):
