@@ -165,7 +165,8 @@ class Dataflow:
             self._possible_processors[access, target].add(processor)
             self._possible_targets[processor, access].add(target)
 
-    def _get_possible_processors(self, access: Access, target: str) -> set[str]:
+    def get_possible_processors(self, access: Access, target: str) -> set[str]:
+        """Return `get_processors`, and those that have a possible edge."""
         return self._possible_processors[access, target] | self._processors[access, target]
 
     def exclude_feedback(self, edges: Iterable[Edge]) -> Iterator[Edge]:
@@ -198,7 +199,7 @@ class Dataflow:
             return {*fed_by}
         seen.add(table)
         found: set[str] = set()
-        for processor in self._get_possible_processors(Access.USES, table):
+        for processor in self.get_possible_processors(Access.USES, table):
             if not processor.startswith(CALLBACK):
                 found |= self._targets[processor, Access.READS]
             elif (other := processor.removeprefix(CALLBACK)) not in seen:
@@ -219,7 +220,7 @@ class Dataflow:
     @cached_property
     def history_readers(self) -> Mapping[str, HistoryReaders]:
         """Maps each versioned table to its possible readers, also through chains of callbacks."""
-        users = {CALLBACK + e: self._get_possible_processors(Access.USES, e) for e in self._tables}
+        users = {CALLBACK + e: self.get_possible_processors(Access.USES, e) for e in self._tables}
         found: dict[str, HistoryReaders] = {}
         for name in [name for name, table in self._tables.items() if table.has_history]:
             readers = find_transitive_closure(users[CALLBACK + name], users)
@@ -234,7 +235,7 @@ class Dataflow:
         """Maps each intermediate topic to its source topics, each with its longest delay."""
         found = defaultdict[str, dict[str, int]](dict)
         for topic in sorted(self._topics - self.origins.keys()):
-            for processor in self._get_possible_processors(Access.SENDS, topic):
+            for processor in self.get_possible_processors(Access.SENDS, topic):
                 table = self._tables.get(processor.removeprefix(CALLBACK), _PLAIN)
                 for source in self.get_inputs(processor):
                     found[topic][source] = max(table.delay_ms, found[topic].get(source, 0))

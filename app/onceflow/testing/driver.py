@@ -398,7 +398,10 @@ class TopologyDriver:
                     await self._wait_for_processing()
                     if self._waits_only_for_sinks():
                         continue  # A commit would forget how long the paused inputs were idle.
+                    possible = self._runtime.graph.flow.possible
                     await self._commit_current_epoch()
+                    if self._runtime.graph.flow.possible < possible:
+                        await self._commit_current_epoch()  # Watermarks now wait for fewer topics.
                     if self._is_all_input_committed():
                         await self._propagate_watermarks()
         except TimeoutError as error:

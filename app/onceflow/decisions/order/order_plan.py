@@ -285,21 +285,39 @@ class OrderPlan:
         graph = WaitGraph(sorts, self.peers, self.waits, asked)
         senders = {e: sources for e, sources in self._senders.items() if self.may_await_senders(e)}
         for table, followed in self.global_tables.items():
-            users = map(self._get_topics, self.flow.get_processors(Access.USES, table))
-            readers = set[str]().union(*users).difference(followed)
-            if not readers:  # Any agent may turn out to read the table, except for its suppliers.
+            if not (readers := self._find_global_readers(table)):
                 graph.add_sources(followed, senders)
-                readers = {each.topic for name in self.agents for each in self._get_inputs(name)}
-                readers -= graph.find_awaited(followed)
+                readers = self._find_possible_readers(table) - graph.find_awaited(followed)
             graph.add_loads(readers, followed)
         tables = self._followed_topics & self.merged_topics
         graph.add_sources(tables.union(*self.waits.values(), *graph.loads.values()), senders)
         graph.add_sources(self._requested_merges, senders)
         return graph
 
+    def _find_global_readers(self, table: str) -> set[str]:
+        users = map(self._get_topics, self.flow.get_processors(Access.USES, table))
+        return set[str]().union(*users).difference(self.global_tables[table])
+
+    def _find_possible_readers(self, table: str) -> set[str]:
+        """Return the topics whose processors can get hold of a table, without naming it."""
+        users = self.flow.get_possible_processors(Access.USES, table)
+        if not all(map(self._get_topics, users)):  # Any agent may fill an in-memory channel.
+            users = {AGENT + name for name in self.agents}
+        return set[str]().union(*map(self._get_topics, users))
+
     def _find_global_topics(self, readers: Collection[str]) -> set[str]:
-        """Return the topics of their global tables, whose order decides each key's last value."""
-        return set[str]().union(*[self.graph.loads.get(each, ()) for each in readers])
+        """Return the topics of their global tables, whose order decides each key's last value.
+
+        A table without a known reader counts for all but its suppliers, because it would be too
+        late to sort its topic when a reader turns up.
+        """
+        unread = [
+            followed
+            for table, followed in self.global_tables.items()
+            if not self._find_global_readers(table)
+            if not self.graph.find_awaited(followed).issuperset(readers)
+        ]
+        return set[str]().union(*unread, *[self.graph.loads.get(each, ()) for each in readers])
 
     @cached_property
     def sorted_topics(self) -> frozenset[str]:

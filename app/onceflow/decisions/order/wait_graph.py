@@ -85,9 +85,12 @@ class WaitGraph:
         return topic in self.sources and topic not in self._unawaited
 
     def list_new_waits(self, before: WaitGraph) -> list[str]:
-        """Return the topics that wait for more sources or global tables than they did."""
-        graphs = (self.sources, before.sources), (self.loads, before.loads)
-        return sorted(e for now, old in graphs for e in now if now[e] - old.get(e, set()))
+        """Return the topics that wait for more sources than they did."""
+        return sorted(e for e, now in self.sources.items() if now - before.sources.get(e, set()))
+
+    def has_new_loads(self, before: WaitGraph) -> bool:
+        """Return whether a topic waits for a global table that it did not wait for."""
+        return any(now - before.loads.get(topic, set()) for topic, now in self.loads.items())
 
     def build_upstream(self, topics: Collection[str], counts: Mapping[str, int]) -> Upstream:
         """Return the graph that ends with ``topics``, without those that nobody reads."""

@@ -31,12 +31,15 @@ class InitialLoad:
         source_ends: The first end offsets of the sources, by their ids in sort keys. In a sorted
             topic, they tell the load from the changes that were made while it ran.
         is_undecided: Whether the whole topic was empty. The stream's first record then decides.
+        first_ms: The time of an undecided partition's first record. The table applies that record
+            as soon as it is its turn, so the head of the partition may already be a later one.
     """
 
     end: int = 0
     since_s: float = 0
     source_ends: Mapping[int, int] = field(default_factory=dict[int, int])
     is_undecided: bool = False
+    first_ms: int | None = None
 
     def extends_to(self, offset: int) -> bool:
         """Return whether the load may have records at ``offset`` or later."""

@@ -50,6 +50,7 @@ from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
+    from onceflow.decisions.order.order_plan import OrderPlan
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
@@ -61,8 +62,8 @@ if TYPE_CHECKING:
 
 
 _REPEATED: Final = (
-    "A table or topic was used in a new way, which affects event time. The transaction is repeated "
-    "once. No action is needed."
+    "A table or topic was used in a new way, which affects the order of records. The transaction "
+    "is repeated once. No action is needed."
 )
 
 
@@ -118,10 +119,15 @@ class EdgeGuard:
         (channel.output_topics if access is Access.SENDS else channel.used_tables).add(target)
         if access is Access.WRITES:
             channel.written_tables.add(target)
-        self._repeat_epoch_if_affected(before)
+        self._repeat_epoch_if_affected(order)
         if self.graph.order.merges != order.merges:
             self._warn_if_merged_late(record, processor, target)
-        for topic in self.graph.order.graph.list_new_waits(order.graph):
+        self._warn_of_new_waits(order, processor, target)
+        if self.graph.order.graph.has_new_loads(order.graph):
+            self._abort(_REPEATED)  # The record must not act on a table that is still loading.
+
+    def _warn_of_new_waits(self, before: OrderPlan, processor: str, target: str) -> None:
+        for topic in self.graph.order.graph.list_new_waits(before.graph):
             self.context.diagnostics.report(
                 LogEvent.ORDER_NOT_GUARANTEED,
                 topic=topic,
@@ -146,14 +152,15 @@ class EdgeGuard:
                     "a uses= with that table before you reprocess the input",
                 )
 
-    def _repeat_epoch_if_affected(self, before: Dataflow) -> None:
-        after = self.graph.flow
+    def _repeat_epoch_if_affected(self, order: OrderPlan) -> None:
+        before, after = order.flow, self.graph.flow
         if after is before:
             return
         self.punctuator.on_graph_changed()
         is_affected = not after.has_same_callback_order(before) or (
             self._merges is not None and self._merges != self.graph.order.merges
         )
+        is_affected |= self.graph.order.graph.has_new_loads(order.graph)
         # Nobody reads a new send before the commit, but another worker may have committed one.
         is_affected |= after.sources != before.sources and not self._has_all_partitions
         if self._watermarks.closing is not None and after.links != before.links:
@@ -165,7 +172,9 @@ class EdgeGuard:
     def on_epoch_opened(self) -> None:
         """Apply the edges that this and other workers have observed since the last epoch."""
         self.context.tables_with_late_records.clear()
-        before, self._merges = self.graph.flow, None
+        if self._watermarks.closing is None:
+            self.graph.narrow_possible_edges()
+        before, self._merges = self.graph.order, None
         self.observer.load()
         self._repeat_epoch_if_affected(before)
         self._merges = self.graph.order.merges
@@ -180,8 +189,8 @@ class EdgeGuard:
                 )
         for link in filter(self._is_indirect, self._unexpected):
             self._store_topic_horizons(link._replace(table=""))
-        if previous not in (None, flow) and (new := flow.links - previous.links):
-            self._recompute_watermarks(sorted(new))
+        if previous not in (None, flow) and (changed := flow.links ^ previous.links):
+            self._recompute_watermarks(sorted(changed))
 
     def _recompute_watermarks(self, links: list[WatermarkLink]) -> None:
         """Derive the watermarks of some tables from their inputs again, as a restart does."""
@@ -280,10 +289,10 @@ class EdgeGuard:
             return
         if self.offset_backup.is_enabled and not self._has_all_partitions and self._needs_edges():
             await self._read_manifest()
-        before = self.graph.flow
+        before = self.graph.order
         self.observer.load()
         self._repeat_epoch_if_affected(before)
-        is_outdated = self.graph.flow.sources != before.sources
+        is_outdated = self.graph.flow.sources != before.flow.sources
         has_new_links = self._applied is not None and self.graph.flow.links != self._applied.links
         if is_outdated or self.gate.rejected or (has_new_links and self._has_old_records()):
             self._abort(_REPEATED)

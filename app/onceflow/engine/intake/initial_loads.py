@@ -103,11 +103,12 @@ class InitialLoads:
         load = at.progress.load
         if not load.is_undecided:
             return load.end != OPEN
-        head_ms, end = table.find_head_ms(arrived_s), self._find_end(table.partition, arrived_s)
-        if head_ms == UNKNOWN_HEAD_MS or end is None:
+        first_ms = table.find_head_ms(arrived_s) if load.first_ms is None else load.first_ms
+        end = self._find_end(table.partition, arrived_s)
+        if first_ms == UNKNOWN_HEAD_MS or end is None:
             return False
         load.is_undecided = False
-        if at.unfinished.committed_ms is None and head_ms > record_ms:
+        if at.unfinished.committed_ms is None and first_ms > record_ms:
             load.end = end
             batches = [e for cursor in table.cursors for e in cursor.list_unfinished_batches()]
             for each in (*batches, *at.queue):

@@ -180,7 +180,9 @@ class MergedInputs:
         The search for a poison pill commits up to a suspect at once. During such a search, records
         therefore wait for their turn in the queue.
         """
-        run, merged = at.queue[0].run, self.find_input(at.partition)
+        run, merged, load = at.queue[0].run, self.find_input(at.partition), at.progress.load
+        if load.is_undecided and load.first_ms is None:
+            load.first_ms = self._get_times(run)[0]
         if merged is None or run.topic in self._intake.gate.awaited_topics:
             return len(run)
         if run.topic not in self._graph.followed_topics and not all(

@@ -20,6 +20,7 @@ from onceflow.monkey_patching import FunctionPatcher
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The module prefixes that identify service tasks of Faust, mode and onceflow itself."""
@@ -53,7 +54,8 @@ class BackgroundTaskController:
             in effect.
     """
 
-    def __init__(self, context: WorkerContext) -> None:
+    def __init__(self, context: WorkerContext, graph: DataflowGraph) -> None:
+        self._graph = graph
         self.skipped: list[str] = []
         self._app = context.app
         self._upgrade = context.upgrade
@@ -94,7 +96,8 @@ class BackgroundTaskController:
         @wraps(task)
         async def run() -> Any:
             _until_active.set(partial(self._wait_for_role, lambda: self._is_active))
-            return await task()
+            with self._graph.track_task(run):
+                return await task()
 
         return run
 

@@ -177,7 +177,7 @@ class EngineRuntime(EngineComponents):
             get_epochs=self.get_epochs,
         )
         self.call_guard = ExternalCallGuard(self.context, self.gate.loop)
-        self.background = BackgroundTaskController(self.context)
+        self.background = BackgroundTaskController(self.context, self.graph)
         self.lifespan = LifespanRunner(self.context)
         self.lookup_client = LookupClient(
             self.gate.loop, partial(look_up_key, self.queries.execute)

@@ -7,7 +7,8 @@ ones that occur at run time, and shares them with the other workers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from faust.types import AppT
@@ -43,6 +44,7 @@ from onceflow.engine.topology.agent_inspection import (
 from onceflow.engine.topology.code_hints import find_names
 from onceflow.engine.topology.expected_edges import ExpectedEdges
 from onceflow.engine.topology.order_planning import OrderPlanner
+from onceflow.engine.topology.start_up import StartUp
 from onceflow.engine.topology.table_declaration import AggregateDeclaration, TableDeclaration
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
@@ -111,6 +113,7 @@ class DataflowGraph:
         self._derived: set[Edge] = set()
         self._expected: ExpectedEdges | None = None
         self._flow: Dataflow | None = None
+        self._start_up = StartUp(context.app)
         self._kept: object = None
         self._names: dict[str, frozenset[str]] = {}
 
@@ -291,8 +294,26 @@ class DataflowGraph:
     def expected(self) -> ExpectedEdges:
         """The edges that are known without processing a record."""
         if self._expected is None:
-            self._expected = ExpectedEdges(self._context.app, self._state.list_state_sources())
+            sources = self._state.list_state_sources()
+            self._expected = ExpectedEdges(self._context.app, sources, self._start_up)
         return self._expected
+
+    @contextmanager
+    def track_task(self, task: object) -> Generator[None]:
+        """Enclose the run of an ``@app.task``, which may set up what the agents use."""
+        self._begin_start_up()
+        yield
+        self._start_up.returned_tasks.append(task)
+
+    def _begin_start_up(self) -> ExpectedEdges:
+        expected = self.expected  # Its search notes the initial values of variables.
+        self._start_up.has_begun = True
+        return expected
+
+    def narrow_possible_edges(self) -> None:
+        """End the waits that the start-up code has shown to be needless. Call between epochs."""
+        if self._begin_start_up().narrow_possible_edges():
+            self._flow = None
 
     def _invalidate(self) -> None:
         self._expected = self._flow = None
@@ -333,12 +354,17 @@ class DataflowGraph:
         return found | dict.fromkeys(self._derived, EdgeOrigin.STRUCTURAL)
 
     def describe_possible_edges(self) -> list[str]:
-        """Return a note for each edge that watermarks wait for, although it may not exist."""
-        return [
-            f"{describe_processor(processor)} may use {target}, so watermarks wait for its input; "
-            "uses= declares what it does use"
-            for processor, _, target in sorted(self.flow.possible - {*self.map_edges_to_origins()})
-        ]
+        """Return a note for each edge that causes a wait, although it may not exist."""
+        loaded, notes = self.order.global_tables, list[str]()
+        for processor, _, target in sorted(self.flow.possible - {*self.map_edges_to_origins()}):
+            wait = (
+                "it may wait for its load" if target in loaded else "watermarks wait for its input"
+            )
+            notes.append(
+                f"{describe_processor(processor)} may use {target}, so {wait}; uses= declares "
+                "what it does use"
+            )
+        return notes
 
     def find_unexpected_edges(self) -> set[Edge]:
         """Return the edges that were unknown until a record used them, and are not declared."""

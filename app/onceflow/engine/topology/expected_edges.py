@@ -23,6 +23,7 @@ from onceflow.engine.topology.agent_inspection import (
 )
 from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.engine.topology.possible_uses import find_possible_uses
+from onceflow.engine.topology.start_up import StartUp
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 
@@ -47,17 +48,23 @@ def is_onceflow_function(function: Any) -> bool:
     return function is None or str(module).startswith("onceflow.engine.")
 
 
+def _is_followed_global_table(source: Any) -> bool:
+    return bool(getattr(source, "is_global", False) and source.materialized_topics)
+
+
 class ExpectedEdges:
     """The edges that an application's declarations and code announce.
 
     Attributes:
         origins: Maps each edge to its origin.
-        possible: The further edges that code without ``uses=`` may have. Only watermarks use them.
+        possible: The further edges that code without ``uses=`` may have. Only watermarks and the
+            initial loads of global tables use them.
         declarations: Maps each of the user's processors to the names in its ``uses=``, or to None.
         late_topics: The topics for late records. The engine sends there, not the processors.
     """
 
-    def __init__(self, app: Any, sources: Sequence[Any]) -> None:
+    def __init__(self, app: Any, sources: Sequence[Any], start_up: StartUp) -> None:
+        self._app, self._start_up = app, start_up
         self.origins: dict[Edge, EdgeOrigin] = {}
         self.declarations: dict[str, tuple[str, ...] | None] = {}
         self.late_topics = {each.late for each in sources}
@@ -71,13 +78,26 @@ class ExpectedEdges:
                 self._add(CALLBACK + name, [source.rows], EdgeOrigin.STRUCTURAL)
                 self._add_user_code(CALLBACK + name, source.uses, [callback])
                 self.origins.pop(Edge(CALLBACK + name, Access.USES, name), None)
-        is_needed = any(each.follows_clock for each in sources) and env.limit("hints", 1)
-        self.possible = {*self._iter_possible_edges(app)} if is_needed else set[Edge]()
+        self.possible = {*self._iter_possible_edges()} if env.limit("hints", 1) else set[Edge]()
 
-    def _iter_possible_edges(self, app: Any) -> Iterator[Edge]:
-        read = {each.target for each in self.origins if each.access is Access.READS}
-        timed = {n for n, e in self._sources.items() if e.follows_clock and e.fed_by is None}
-        found = find_possible_uses(app, self._code, self._sources.values(), read)
+    def narrow_possible_edges(self) -> bool:
+        """Drop the edges that the start-up has ruled out since. Return whether there were any."""
+        count = len(self.possible)
+        if count and self._start_up.has_advanced():
+            self.possible &= {*self._iter_possible_edges()}
+        return len(self.possible) < count
+
+    def _iter_possible_edges(self) -> Iterator[Edge]:
+        sources = self._sources.values()
+        has_event_time = any(each.follows_clock for each in sources)
+        uses = [e for e in self.origins if e.access is Access.USES]
+        named = {e.target for e in uses if e.processor in self.declarations}
+        tables = {e.name for e in sources if e.follows_clock and e.fed_by is None}
+        tables |= {e.name for e in sources if _is_followed_global_table(e)} - named
+        if not (has_event_time or tables):
+            return
+        read = {e.target for e in self.origins if e.access is Access.READS and has_event_time}
+        found = find_possible_uses(self._app, self._start_up, self._code, sources, read)
         for processor, (objects, topics) in found.items():
             if self.declarations[processor] is not None:
                 continue
@@ -85,7 +105,7 @@ class ExpectedEdges:
             edges.update(Edge(processor, Access.SENDS, each) for each in topics)
             for edge in edges - self.origins.keys():
                 if edge.access is Access.USES:
-                    if edge.target in timed and processor != CALLBACK + edge.target:
+                    if edge.target in tables and processor != CALLBACK + edge.target:
                         yield edge
                 elif edge.target in read and edge._replace(access=Access.READS) not in self.origins:
                     yield edge

@@ -9,6 +9,8 @@ client. But code can only use a table that it can get hold of, which leaves thre
    then use everything that this code reaches.
 3. Nothing is known, because no known code assigns a missing attribute of the app, or because the
    search is too large. The processor may then use every table.
+
+The last two cases usually end while the application starts. `start_up` says when to search again.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ import asyncio
 import dis
 import gc
 import weakref
-from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import cached_property, lru_cache
@@ -31,15 +33,10 @@ from typing import Any, Final, NamedTuple
 from faust.types import AgentT, AppT, ChannelT
 from faust.types.tables import WindowWrapperT
 from mode import ServiceT
-from mode.services import ServiceTask
-from mode.signals import BaseSignal
 
-from onceflow.engine.topology.agent_inspection import (
-    get_static_attributes,
-    is_known_library_module,
-    scan_bytecode,
-)
-from onceflow.engine.topology.code_hints import CONTAINERS, FRAMEWORKS, ITEMS_MAX, CodeSearch
+from onceflow.engine.topology.agent_inspection import is_known_library_module, scan_bytecode
+from onceflow.engine.topology.code_hints import CONTAINERS, ITEMS_MAX, CodeSearch
+from onceflow.engine.topology.start_up import StartUp, Variable
 
 _HELD_OBJECTS_MAX: Final = 20_000
 """The number of objects that are searched within one object of a library, nearest first."""
@@ -57,6 +54,12 @@ _PROCESS_WIDE: Final = (
 """The objects that lead to the whole process, but through which no record is handled."""
 
 _REFLECTION: Final = frozenset({"attrgetter", "methodcaller", "vars", "__dict__", "getmembers"})
+_SPAWNING: Final = frozenset({
+    "create_task", "ensure_future", "add_future", "call_soon", "call_later", "call_at",
+    "run_in_executor", "submit", "Thread", "Timer", "add_done_callback", "add_runtime_dependency",
+})  # fmt: skip
+"""The calls with which code lets other code run after its own return."""
+
 _DATA: Final = frozenset({dict, list, tuple, set, str, bytes, int, float, bool, type(None)})
 _LOADS: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _MISSING: Final = object()
@@ -70,50 +73,84 @@ class PossibleUses(NamedTuple):
 
 
 def find_possible_uses(
-    app: Any, code: Mapping[str, Sequence[Any]], tables: Collection[Any], topics: Collection[str]
+    app: Any,
+    start_up: StartUp,
+    code: Mapping[str, Sequence[Any]],
+    tables: Collection[Any],
+    topics: Collection[str],
 ) -> dict[str, PossibleUses]:
-    """Return what each processor may use. ``code`` has its functions and its input's classes."""
+    """Return what each processor may use. ``code`` has its functions and its input's classes.
+
+    The result may shrink once ``start_up`` has advanced.
+    """
     processors = {name: _WideSearch(app, roots, tables) for name, roots in code.items()}
-    tasks = [_WideSearch(app, [each], tables) for each in _iter_lifecycle_code(app)]
-    starters = [each for each in tasks if not _is_periodic(each.roots[0])]
-    everything = [*processors.values(), *tasks]
-    assigned = set[str]().union(*(each.assigned for each in everything))
+    suppliers = _Suppliers(app, start_up, processors.values(), tables)
     found: dict[str, PossibleUses] = {}
     for name, own in processors.items():
         search, joined = own, [own]
-        while suppliers := [
-            each
-            for each in everything
-            if each not in joined
-            if each.assigned & (search.unset - search.assigned)
-            or (each in starters and each.may_set_up(search))
-        ]:
-            joined += suppliers
+        while added := [each for each in suppliers.find(search) if each not in joined]:
+            joined += added
             search = _WideSearch(app, [root for each in joined for root in each.roots], tables)
-        is_unknown = own.missing - assigned or not search.is_complete
+        is_unknown = suppliers.find_unexplained_attributes(own) or not search.is_complete
         found[name] = PossibleUses(
             [*search.found, *(tables if is_unknown else ())],
             {*filter(search.may_send_by_name, topics)},
         )
+    start_up.watch(suppliers.awaited)
     return found
 
 
-def _iter_lifecycle_code(app: Any) -> Iterator[Any]:
-    """Yield the tasks, signal handlers and start hooks of an application and of its services."""
-    attributes = {**vars(app)}
-    yield from attributes["_app_tasks"]
-    for name, each in attributes.items():
-        if issubclass(type(each), BaseSignal) and hasattr(AppT, name):
-            yield from each.iter_receivers(app)
-    for service in (app, *attributes["_extra_services"]):
-        is_class = issubclass(type(service), type)
-        hooks = {"on_first_start", "on_start", "on_started", *["__init__"] * is_class}
-        for name, member in get_static_attributes(service).items():
-            module = str(member.__module__) if type(member) is FunctionType else ""
-            if type(member) is ServiceTask:
-                yield MethodType(member.fun, service)
-            elif name in hooks and callable(member) and not module.startswith(FRAMEWORKS):
-                yield MethodType(member, service)
+class _Suppliers:
+    """The code that may still hand something to a processor.
+
+    Attributes:
+        awaited: The variables whose next value may rule a supplier out.
+    """
+
+    def __init__(
+        self, app: Any, start_up: StartUp, processors: Iterable[_WideSearch], tables: Iterable[Any]
+    ) -> None:
+        self.awaited: set[Variable] = set()
+        self._start_up = start_up
+        self._running, self._starters = [*processors], list[_WideSearch]()
+        self._assigned = set[str]().union(*(each.assigned for each in self._running))
+        for function, has_returned in start_up.iter_code():
+            search = _WideSearch(app, [function], tables, follows_stores=False)
+            self._assigned |= search.assigned
+            if not has_returned or search.names & _SPAWNING:
+                self._running.append(search)
+                self._starters += [] if _is_periodic(function) else [search]
+        stores = set[_Store]().union(*(each.stores for each in self._starters))
+        self._reassigned = {n for n, count in Counter(e.name for e in stores).items() if count > 1}
+
+    def _track(self, search: _WideSearch, name: str) -> list[Variable]:
+        owners = search.owners[name]
+        found = [self._start_up.track(each, name, is_in_scope=kind) for each, kind in owners]
+        self.awaited.update(found)
+        return found
+
+    def _is_final(self, search: _WideSearch, name: str) -> bool:
+        """Return whether the only assignment to a variable in the start-up code has run."""
+        found = self._track(search, name)
+        return bool(found) and name not in self._reassigned and all(e.has_been_set() for e in found)
+
+    def find(self, search: _WideSearch) -> list[_WideSearch]:
+        """Return the code that may yet set, replace or extend something that ``search`` reads."""
+        unset = (search.unset - search.assigned) & self._assigned
+        replaced = search.variables & set[str]().union(*(e.assigned for e in self._starters))
+        replaced = {name for name in replaced if not self._is_final(search, name)}
+        for name in unset:
+            self._track(search, name)
+        return [
+            each
+            for each in self._running
+            if each.assigned & unset
+            or (each in self._starters and (each.assigned & replaced or each.may_extend(search)))
+        ]
+
+    def find_unexplained_attributes(self, search: _WideSearch) -> list[Variable]:
+        """Return the missing attributes of the app that no known code assigns."""
+        return [e for name in search.missing - self._assigned for e in self._track(search, name)]
 
 
 def _is_periodic(task: Any) -> bool:
@@ -125,28 +162,42 @@ def _is_periodic(task: Any) -> bool:
     return False
 
 
+class _Store(NamedTuple):
+    """An instruction that assigns something other than None to a variable."""
+
+    name: str
+    code: CodeType
+    offset: int
+
+
 class _Effects(NamedTuple):
     """What `scan_bytecode` does not say about a code object.
 
     Fields:
         assigned: The attributes and the variables of other scopes that it assigns.
+        stores: The instructions that do so.
+        only_stored: The attribute and global names that it assigns, but never reads.
         topic_prefixes: The literal start of each topic name that it sends to.
         app_paths: The attributes that follow ``.app``, whichever object has that attribute.
     """
 
     assigned: set[str]
+    stores: set[_Store]
+    only_stored: set[str]
     topic_prefixes: set[str]
     app_paths: list[list[str]]
 
 
 @lru_cache(maxsize=ITEMS_MAX)
 def _scan_effects(code: CodeType) -> _Effects:
-    found = _Effects(set(), set(), [])
+    found = _Effects(set(), set(), set(), set(), [])
     steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
-    for before, each, after in zip(steps, steps[1:], steps[2:], strict=False):
+    for index, (before, each, after) in enumerate(zip(steps, steps[1:], steps[2:], strict=False)):
         is_nonlocal = each.opname == "STORE_DEREF" and each.argval in code.co_freevars
         if is_nonlocal or each.opname in ("STORE_ATTR", "STORE_GLOBAL"):
             found.assigned.add(each.argval)
+            if not _assigns_none(steps, index + 1):
+                found.stores.add(_Store(each.argval, code, each.offset))
         elif each.opname in _LOADS and (
             f"{before.argrepr}.{each.argval}".lower().endswith(
                 ("app.send", "app.topic", "event.send", ".forward", ".echo")
@@ -155,9 +206,21 @@ def _scan_effects(code: CodeType) -> _Effects:
             found.topic_prefixes.add(str(after.argval) if after.opname == "LOAD_CONST" else "")
         if before.argval == "app" and each.opname in _LOADS:
             found.app_paths.append([e.argval for e in (each, after) if e.opname in _LOADS])
+    read = {str(each.argval) for each in steps if not each.opname.startswith("STORE_")}
+    found.only_stored.update(found.assigned - read)
     if "setattr" in code.co_names:
         found.assigned.update(each for each in code.co_consts if type(each) is str)
     return found
+
+
+def _assigns_none(steps: Sequence[dis.Instruction], store: int) -> bool:
+    """Return whether the instruction at the index ``store`` assigns the constant None."""
+    index = store - 1
+    if steps[store].opname == "STORE_ATTR":  # The object is loaded after the value.
+        while steps[index].opname == "LOAD_ATTR":
+            index -= 1
+        index -= 1
+    return (steps[index].opname, steps[index].argval) == ("LOAD_CONST", None)
 
 
 def _can_join(name: str, parts: Collection[str], count: int = _NAME_PARTS_MAX) -> bool:
@@ -174,12 +237,21 @@ class _WideSearch(CodeSearch):
         unset: The variables that do not exist yet, or are None although their attributes are used.
         missing: The attributes of the app that do not exist yet. Any code may assign them, whereas
             other missing names usually belong to a feature that is switched off.
+        owners: Maps variables to their objects, each with whether it is a function's scope.
         assigned: The attributes and the variables of other scopes that the code assigns.
+        stores: The instructions that do so.
         registries: The ids of the reached objects to which other code could add a handler.
     """
 
-    def __init__(self, app: Any, roots: Sequence[Any], tables: Iterable[Any]) -> None:
+    def __init__(
+        self, app: Any, roots: Sequence[Any], tables: Iterable[Any], *, follows_stores: bool = True
+    ) -> None:
+        """Without ``follows_stores``, assigning to an attribute does not lead to its value."""
         super().__init__(roots[0], tables)
+        self._follows_stores = follows_stores
+        self._function: FunctionType | None = None
+        self.owners = defaultdict[str, list[tuple[Any, bool]]](list)
+        self.stores: set[_Store] = set()
         self.missing, self.unset, self.assigned = set[str](), set[str](), set[str]()
         self.variables: set[str] = set()
         self.registries: set[int] = set()
@@ -198,12 +270,12 @@ class _WideSearch(CodeSearch):
             self._add_names(self._strings)
         self.found += self.run()
 
-    def may_set_up(self, other: _WideSearch) -> bool:
-        """Return whether this code may replace or extend something that ``other`` reads."""
+    def may_extend(self, other: _WideSearch) -> bool:
+        """Return whether this code may add a handler to something that ``other`` reads."""
         shared = self.registries & other.registries
         if not self._has_handler:  # It only shares something like a client or a logger.
             shared &= self._seen.keys()
-        return bool(shared or self.assigned & other.variables)
+        return bool(shared)
 
     @cached_property
     def _has_handler(self) -> bool:
@@ -220,15 +292,19 @@ class _WideSearch(CodeSearch):
             self._waiting.append(self._bind(wrapped, receiver))
             self._enter_library(function.__closure__)
         else:
+            self._function = function
             super()._visit_function(function, receiver)
 
     def _visit_code(
         self, code: CodeType, scope: Mapping[str, Any], bound: Mapping[str, Any]
     ) -> None:
-        super()._visit_code(code, scope, bound)
         effects = _scan_effects(code)
+        unread = () if self._follows_stores else effects.only_stored - self.names
+        super()._visit_code(code, scope, bound)
+        self.names.difference_update(unread)
         if code.co_name != "__init__" or "app" in code.co_names:  # Otherwise the object is new.
             self.assigned |= effects.assigned
+            self.stores |= effects.stores
         self._topic_prefixes |= effects.topic_prefixes
         self._codes.add(code)
         self._cells.update(code.co_cellvars)
@@ -237,12 +313,14 @@ class _WideSearch(CodeSearch):
             self._waiting.append(self._app)
         for name, *rest in effects.app_paths:  # It may be a record's field, so nothing is missing.
             self._note_read(name, getattr_static(self._app, name, None), is_used=bool(rest))
+            self.owners[name].append((self._app, False))
             if name == "conf":  # Programs add their own attributes to Faust's settings.
                 self.variables.update(rest)
                 self._waiting += map(vars(self._app.conf).get, rest)
         for name, *path in summary.loads:
             if scope and name not in self._cells:
                 self._note_read(name, scope.get(name, _MISSING), is_used=bool(path))
+                self.owners[name].append((self._function, True))
 
     def _note_read(self, name: str, value: Any, *, is_used: bool) -> None:
         self.variables.add(name)
@@ -259,6 +337,7 @@ class _WideSearch(CodeSearch):
             if self._has_variables(value):
                 attribute = getattr_static(value, name, _MISSING)
                 self._note_read(name, attribute, is_used=count < len(path))
+                self.owners[name].append((value, False))
                 if attribute is _MISSING and value is self._app:
                     self.missing.add(name)
             elif found is None and cls is dict:

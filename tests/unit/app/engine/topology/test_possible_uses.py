@@ -1,5 +1,6 @@
 """Watermarks wait for code that gives no hint, unless it cannot get hold of the table."""
 
+import asyncio
 import sys
 import sysconfig
 from types import ModuleType
@@ -136,6 +137,13 @@ def installed_bus(monkeypatch):
     monkeypatch.setitem(sys.modules, module.__name__, module)
 
 
+async def wait_for_start_up(app):
+    """Wait until Faust has started the tasks and services. None of them awaits anything slow."""
+    while app._extra_service_instances is None:  # noqa: ASYNC110 - Faust has no event for it
+        await asyncio.sleep(0)
+    await asyncio.sleep(0)
+
+
 def declare(set_up, statement, uses=None, **settings):
     scope = {"__name__": "shop", "settings": settings, "uses": uses}
     exec(PROGRAM.format(set_up, statement), scope)
@@ -187,3 +195,80 @@ async def test_a_window_gets_the_first_record_of_a_rare_branch(tmp_path, way, co
         await driver.feed("returns", -30, key="north", timestamp=start_s + 5)
         await driver.finish()
         assert [int(each.value) for each in driver.outputs("totals")] == [70, 100]
+
+
+MAILER = """
+class Mailer:
+    def __init__(self):
+        self.sent = []
+    def send(self, event):
+        self.sent.append(event.key)
+    def book(self, event):
+        pass
+class Clients:
+    it = None
+"""
+REPORTS, FOREVER = "; app.reports = Ledger(minute)", "; await asyncio.Event().wait()"
+SEND, SEND_IN_APP = "it.send(event)", "app.it.send(event)"
+CLIENTS = {
+    "task": (TASK + "app.it = Mailer()" + REPORTS, SEND_IN_APP),
+    "task-that-uses-it": (TASK + "app.it = Mailer(); print(app.it.sent)" + REPORTS, SEND_IN_APP),
+    "task-that-goes-on": (TASK + "app.it = Mailer()" + REPORTS + FOREVER, SEND_IN_APP),
+    "task-that-cleans-up": (
+        TASK + "app.it = Mailer()" + REPORTS + FOREVER + "; app.it = None",
+        SEND_IN_APP,
+    ),
+    "task-that-replaces": ("app.it = 1" + TASK + "app.it = Mailer()" + REPORTS, SEND_IN_APP),
+    "task-that-skips-it": (TASK + "\n if uses: app.it = 1\n print(minute)", "uses and app.it.a()"),
+    "library": (TASK + "app.it = http.client.HTTPConnection('a')" + REPORTS, "app.it.close()"),
+    "global": ("it = None" + TASK + "global it; it = Mailer()" + REPORTS + FOREVER, SEND),
+    "class": (TASK + "Clients.it = Mailer()" + REPORTS + FOREVER, "Clients.it.send(event)"),
+    "object": ("a = Clients()" + TASK + "a.it = Mailer()" + REPORTS + FOREVER, "a.it.send(event)"),
+    "dict": ("it = {}" + TASK + "it.update(a=Mailer(), b=ledger)", "it['a'].send(event)"),
+    "service": (SERVICE + "app.it = Mailer(); print(app.it.sent)" + REPORTS, SEND_IN_APP),
+    "lazy": ("", "app.it = getattr(app, 'it', None) or Mailer(); app.it.send(event)"),
+    "lifespan": (
+        "async def f(app): app.it = Mailer()" + REPORTS + "; yield\n"
+        "app.onceflow_lifespan = __import__('contextlib').asynccontextmanager(f)",
+        SEND_IN_APP,
+    ),
+    "host": ("app.host = lambda: setattr(app, 'it', Mailer())", SEND_IN_APP),
+}
+LATER = "async def later(): await asyncio.Event().wait(); global it; it = ledger\nit = Mailer()"
+LEDGERS = {
+    **{way: RELATED[way] for way in RELATED if "task" in way or way.endswith(("service", "later"))},
+    "host": ("app.host = lambda: setattr(app, 'it', ledger)", BOOK_IN_APP),
+    "not-yet": (TASK + "pass" + FOREVER + "; app.it = ledger", BOOK_IN_APP),
+    "placeholder": (TASK + "app.it = Mailer()" + FOREVER + "; app.it = ledger", BOOK_IN_APP),
+    "half-built": (
+        TASK + "app.it = Ledger(None)" + FOREVER + "; app.it.table = minute",
+        BOOK_IN_APP,
+    ),
+    "still-empty": (
+        TASK + "app.it = []" + FOREVER + "; app.it.append(ledger)",
+        "[each.book(event) for each in app.it]",
+    ),
+    "background": (LATER + TASK + "app.add_future(later())", BOOK),
+}
+
+
+async def count_windows_while_returns_are_behind(tmp_path, set_up, statement):
+    app, start_s = declare(MAILER + set_up, statement), 1_700_000_040
+    async with TopologyDriver(app, tmp_path) as driver:
+        await wait_for_start_up(app)
+        getattr(app, "host", list)()
+        await driver.feed("returns", 0, key="north", timestamp=start_s)
+        for second in (15, 75, 135):
+            await driver.feed("sales", 100, key="north", timestamp=start_s + second)
+        await driver.settle()
+        return len(driver.outputs("totals"))
+
+
+@pytest.mark.parametrize("way", CLIENTS)
+async def test_a_wait_ends_when_the_start_up_has_provided_a_mere_client(tmp_path, way):
+    assert await count_windows_while_returns_are_behind(tmp_path, *CLIENTS[way]) == 2
+
+
+@pytest.mark.parametrize("way", LEDGERS)
+async def test_a_wait_stays_if_the_start_up_has_provided_the_table_or_still_may(tmp_path, way):
+    assert await count_windows_while_returns_are_behind(tmp_path, *LEDGERS[way]) == 0
