@@ -700,6 +700,11 @@ class Settings(BaseModel):
         return self.upgrade_from or self.after or ""
 
     @property
+    def old_names(self) -> dict[str, str]:
+        """Maps the names in ``renamed`` to those that they have in the old version."""
+        return dict([each.split("=") for each in (self.renamed or "").split(",") if each])
+
+    @property
     def keep_past_ms(self) -> int:
         """The retention of the state history, or 0 if it is off."""
         return read_span_ms(self.keep_past) or 0

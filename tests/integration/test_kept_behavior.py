@@ -170,3 +170,48 @@ def test_the_stored_release_survives_commands_and_a_worker_of_another_release(sh
     options = "--record-key", "accounts=same", "--producers-stopped", "--execute"
     shop.command("rescale", f"{shop.environ['NAME']}-in=2", *options)
     assert shop.check()[0] == "0.1.3"
+
+
+KEYED_SOURCE = """
+import asyncio, os
+import onceflow
+
+name = os.environ["NAME"]
+app = onceflow.App(name, broker=os.environ["BROKER"], topic_partitions=1, web_enabled=False)
+source = app.topic(name + "-in", key_type=str)
+
+def declare(agent):
+    counts, results = app.Table(agent, default=int), app.topic(f"{name.upper()}-{agent}")
+
+    @app.agent(source, name=agent, concurrency=20, in_order="key")
+    async def count(stream):
+        async for event in stream.events():
+            number = counts[event.key] + 1
+            await asyncio.sleep(0.01)
+            counts[event.key] = number
+            await results.send(key=event.key, value=[number, event.message.topic])
+
+for agent in os.environ["AGENTS"].split():
+    declare(agent)
+"""
+
+
+def test_only_an_added_agent_gets_key_order_through_upgrade_and_rollback(shop, tmp_path):
+    (tmp_path / "shop.py").write_text(KEYED_SOURCE)
+    source = f"{shop.environ['NAME']}-in"
+
+    def run(release, agents):
+        """Return whether the agents have read their input directly, and the last one's counts."""
+        shop.environ["AGENTS"] = agents
+        shop._topics.send(source, [(b"ann", b"1", 0, None)] * 49)
+        shop.run_worker(release)
+        results = [[json.loads(e[1]) for e in shop.results(f"-{a}")[-50:]] for a in agents.split()]
+        first = results[-1][0][0]
+        is_right = [count for count, _ in results[-1]] == [*range(first, first + 50)]
+        return [each[-1][1] == source for each in results], is_right
+
+    assert run("0.3.0", "old")[0] == [True]
+    assert run("0.5.0", "old kept")[0] == [True, True]
+    assert run(None, "old kept new") == ([True, True, False], True)
+    assert run("0.5.0", "old kept new")[0] == [True, True, True]
+    assert run(None, "old kept new") == ([True, True, False], True)

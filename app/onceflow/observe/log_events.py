@@ -948,7 +948,7 @@ class LogEvent(StrEnum):
     Action: Move that feature to another agent, or remove ``concurrency=``."""
 
     KEY_ORDER_IGNORED = "key_order_ignored"
-    """warning: An agent with ``in_order="key"`` keeps no order, because the application has the
+    """warning: An agent with ``in_order="key"`` keeps no order, because it may have run with the
     behaviour of 0.3.0 or earlier, where that argument needs ``ahead=``.
 
     Action: For key order, set ``compatibility="0.4.0"``. Otherwise remove ``in_order=``."""

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.engine.adapter.transport import Transport
+from onceflow.engine.metadata.agent_behaviors import EarlierDeployment
 from onceflow.engine.runtime.key_order_rollout import needs_history_for_key_order, settle_key_order
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import ConfigError, OnceflowError
@@ -55,6 +56,11 @@ def prepare_runtime(app: Any) -> EngineRuntime:
     runtime = _discover_agents(app)
     runtime.state_registry.declare_hidden_state()
     return runtime
+
+
+def expect_restore(app: Any, saved: EarlierDeployment) -> None:
+    """Let a savepoint decide which agents have pending topics. Call it before the declarations."""
+    _discover_agents(app).compatibility.savepoint = saved
 
 
 def _discover_agents(app: Any) -> EngineRuntime:

@@ -29,8 +29,11 @@ from msgspec import Struct, field
 from onceflow.decisions.dataflow import Edge, EdgeOrigin
 from onceflow.ids import Offset
 
-MANIFEST_FORMAT: Final = 3
-"""The current format version of `Manifest`. Version 2 added edges and the release, and 3 fields."""
+MANIFEST_FORMAT: Final = 4
+"""The current format version of `Manifest`. Version 2 added edges and the release, and 3 fields.
+
+Since version 4, each agent that keeps a behaviour has a record that says so; see `agent_behaviors`.
+"""
 
 
 class TtlDefinition(Struct, frozen=True):

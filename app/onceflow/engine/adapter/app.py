@@ -398,7 +398,8 @@ class App(faust.App):
                 returns a list, or a NumPy or Arrow array, with one result per value.
             in_order: With `"key"`, calls of `ahead` for the same record key run one after another.
                 Without `ahead`, the agent itself processes up to `concurrency` keys at a time, and
-                each key's records in order. That needs the `compatibility` of 0.4.0 or later.
+                each key's records in order. An agent that already ran on 0.3.0 or earlier needs
+                the `compatibility` of 0.4.0 or later for that.
             rate_limit: The greatest number of calls per second, including retries, that each worker
                 starts for this agent. It needs `ahead` or `in_order="key"`.
             call_timeout_s: The timeout in seconds of one call of `ahead`, or else of one record

@@ -26,7 +26,6 @@ from typing import Any, Final, NamedTuple, cast
 from faust.agents.models import ReqRepRequest
 from faust.exceptions import Skip
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.error_policy import UNLIMITED_RETRIES
 from onceflow.engine.adapter.repartition import (
     build_key_function,
@@ -348,13 +347,15 @@ class _DeduplicationSteps:
         """Return whether a record is a tombstone that passes unless ``key=`` gives it an id."""
         if not _is_tombstone(event):
             return False
-        kept = get_compatibility(self.table.app).kept
-        if self.agent is None or KeptBehavior.TOMBSTONES_DEDUPLICATED not in kept:
+        if self.agent is None:
+            return True
+        runtime = get_runtime(self.table.app)
+        if not runtime.compatibility.are_tombstones_deduplicated(runtime.app.agents[self.agent]):
             return True
         if self.get_id is None and event.batch.run.keys[event.index] is not None:
             return False
         # A missing id was a failure. Only a program that skips failures can have intended that.
-        options = get_runtime(self.table.app).failures.policy.options[self.agent]
+        options = runtime.failures.policy.options[self.agent]
         return options.action is not OnRetriesExhausted.SKIP or (
             options.retries_max == UNLIMITED_RETRIES
         )

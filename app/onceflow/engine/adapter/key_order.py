@@ -28,7 +28,6 @@ from onceflow.engine.adapter.detached_actor import DetachedActor
 from onceflow.engine.adapter.repartition import forward_unchanged, readdress_key_header
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
-    PENDING_AGENT_SUFFIX,
     PENDING_SUFFIX,
     REPARTITION_CONFIG,
     clear_declared_partition_counts,
@@ -36,6 +35,7 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.intake.call_pacing import CallPacer
+from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.pending.key_order_runner import KeyOrderRunner
 from onceflow.engine.pending.pending_record import KeyOrderedAgent, compute_mark
 from onceflow.engine.runtime.runtime import get_runtime
@@ -43,7 +43,6 @@ from onceflow.engine.stores.detached_partition import is_plain_table
 from onceflow.engine.tables.table import Table
 from onceflow.engine.topology.agent_inspection import (
     find_agent_connections,
-    get_topic_names,
     unwrap_table,
 )
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
@@ -185,15 +184,16 @@ class KeyOrderMixin(faust.Agent):
 
     async def settle_key_order_by_history(self: Any) -> None:
         """Ask Kafka whether the agent runs in key order. Its declaration has to follow."""
-        resolver, inputs = get_runtime(self.app).compatibility, get_topic_names(self.channel)
-        is_ignored = await resolver.is_key_order_ignored(inputs, _name_pending_topic(self))
+        resolver = get_runtime(self.app).compatibility
+        is_ignored = await resolver.is_key_order_ignored(self, _name_pending_topic(self))
         self._settle_key_order(is_ignored=is_ignored)
 
     def _settle_key_order(self: Any, *, is_ignored: bool) -> None:
-        self._is_key_order_settled = True
+        self._is_key_order_settled, runtime = True, get_runtime(self.app)
+        runtime.compatibility.agent_choices[KeptBehavior.KEY_ORDER_IGNORED, self.name] = is_ignored
         if is_ignored:
             self.in_order = None
-            get_runtime(self.app).context.declaration_checks.append(partial(_report_ignored, self))
+            runtime.context.declaration_checks.append(partial(_report_ignored, self))
 
     def _declare_key_order(self: Any) -> None:
         if self.may_ignore_key_order:
@@ -271,8 +271,8 @@ def _report_ignored(agent: Any) -> None:
     get_runtime(agent.app).context.diagnostics.report(
         LogEvent.KEY_ORDER_IGNORED,
         agent=agent.name,
-        meaning="the records of one key run concurrently and in any order, because the application "
-        'keeps the behaviour of an earlier release, where in_order="key" needs ahead=',
+        meaning="the records of one key run concurrently and in any order, because the agent may "
+        'have run with the behaviour of an earlier release, where in_order="key" needs ahead=',
         action=f"for key order, {ADOPTION_ADVICE}; otherwise remove in_order=",
     )
 

@@ -9,15 +9,16 @@ that is available:
 4. Its committed offsets, which show only whether it has run at all.
 
 Every process reads the first three before it encodes anything. A worker then confirms the result
-before it joins the consumer group, and never changes it afterwards.
+before it joins the consumer group, and never changes it afterwards. Some behaviours are decided for
+each agent; see `agent_behaviors`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.compatibility import (
     CURRENT_RELEASE,
@@ -29,6 +30,12 @@ from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.shared_lookups import SharedLookups
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.agent_behaviors import (
+    DeclaredAgent,
+    EarlierDeployment,
+    build_choice_records,
+    is_kept_by_agent,
+)
 from onceflow.engine.metadata.compatibility_records import (
     ReleaseHistory,
     ReleaseSource,
@@ -51,6 +58,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.metadata.records import MetadataRecord
     from onceflow.engine.metadata.store import MetadataRecords
 
 log = EventLogger(__name__)
@@ -82,6 +90,8 @@ class CompatibilityResolver:
         last_worker: The worker that most recently took over partitions, if any.
         loaded_metadata: The records in which `load` has looked for the history.
         inherited_metadata: The records of the application that a new one replaces or copies.
+        savepoint: The deployment that a command is about to restore, if any.
+        agent_choices: Whether a behaviour is kept by an agent, for those that it can affect.
     """
 
     def __init__(
@@ -105,6 +115,8 @@ class CompatibilityResolver:
         self.last_worker: WorkerRelease | None = None
         self.loaded_metadata = NO_METADATA
         self.inherited_metadata = NO_METADATA
+        self.savepoint: EarlierDeployment | None = None
+        self.agent_choices: dict[tuple[KeptBehavior, str], bool] = {}
         self._adopt(_NEW)
 
     @property
@@ -203,20 +215,6 @@ class CompatibilityResolver:
             self._adopt(history or (_NO_BACKUP if own is None else _NEW))
             self._is_loaded = True
 
-    async def is_key_order_ignored(self, inputs: Collection[str], pending_topic: str) -> bool:
-        """Return whether the history gives an agent `KEY_ORDER_IGNORED`, and adopt nothing."""
-        app_id = str(self._context.app.conf.id)
-        own = find_release_history(await self._read_metadata(app_id) or NO_METADATA)
-        history = own or await self._read_inherited_history(app_id)
-        if history and not history.source.is_assumption:
-            return KeptBehavior.KEY_ORDER_IGNORED in list_behaviors(history.release)
-        # An assumption must neither add a pending topic to a running application, nor abandon it.
-        has_run, has_topic = own is not None, False
-        with suppress(ConfigError):  # ACLs that hide the topic prove that it is not used.
-            has_run = has_run or await self._has_run(inputs, ())
-            has_topic = bool(await self._clients.admin.describe_topics([pending_topic]))
-        return has_run and not has_topic
-
     async def _read_inherited_history(self, app_id: str) -> ReleaseHistory | None:
         predecessor = self._context.settings.predecessor
         other = predecessor or get_original_app_id(app_id)
@@ -270,6 +268,71 @@ class CompatibilityResolver:
         found = await self._clients.admin.describe_topics(topics)
         return [Partition(name, n) for name, at in found.items() for n in range(at.partition_count)]
 
+    def build_records(self) -> list[MetadataRecord]:
+        """Return the records that store the behaviour. The release, which implies them, is last."""
+        kept = self._context.compatibility.kept
+        choices = {key: each for key, each in self.agent_choices.items() if key[0] in kept}
+        own = build_compatibility_records(self.release, self.source, self.key_format)
+        return [*build_choice_records(choices), *own]
+
+    # -- single agents --
+
+    async def is_key_order_ignored(self, agent: Any, pending_topic: str) -> bool:
+        """Return whether the history gives an agent `KEY_ORDER_IGNORED`, and adopt nothing."""
+        app_id, behavior = str(self._context.app.conf.id), KeptBehavior.KEY_ORDER_IGNORED
+        own = await self._read_metadata(app_id) or NO_METADATA
+        if find_release_history(own) is None:
+            await self._read_inherited_history(app_id)
+        deployments, declared = self._list_deployments(own, behavior), self._describe_agent(agent)
+        history = find_release_history(deployments[0].metadata) if deployments else None
+        is_kept = is_kept_by_agent(behavior, declared, deployments)
+        has_run, has_topic = history is not None, False
+        # An assumption must neither add a pending topic to a running application, nor abandon it.
+        with suppress(ConfigError):  # ACLs that hide the topic prove that it is not used.
+            if self._context.settings.compatibility != "auto":
+                has_run = True
+                has_topic = history is None and await self._has_run([pending_topic], ())
+            elif history and not history.source.is_assumption:
+                return is_kept and behavior in list_behaviors(history.release)
+            else:
+                has_run = has_run or await self._has_run(declared.inputs, ())
+                has_topic = bool(await self._clients.admin.describe_topics([pending_topic]))
+        return is_kept and has_run and not has_topic
+
+    def are_tombstones_deduplicated(self, agent: Any) -> bool:
+        """Return whether an agent keeps `TOMBSTONES_DEDUPLICATED`, after `load`."""
+        behavior = KeptBehavior.TOMBSTONES_DEDUPLICATED
+        if behavior not in self._context.compatibility.kept:
+            return False
+        if (key := (behavior, agent.name)) not in self.agent_choices:
+            deployments = self._list_deployments(self.loaded_metadata, behavior)
+            is_kept = is_kept_by_agent(behavior, self._describe_agent(agent), deployments)
+            self.agent_choices[key] = is_kept
+        return self.agent_choices[key]
+
+    def get_choices_for_restore(self) -> dict[tuple[KeptBehavior, str], bool]:
+        """Return the ``agent_choices`` that matter under the release of the ``savepoint``."""
+        saved, choices = self.savepoint, self.agent_choices.items()
+        return {key: each for key, each in choices if saved and saved.has_behavior(key[0])}
+
+    def _describe_agent(self, agent: Any) -> DeclaredAgent:
+        app = self._context.app
+        inputs = getattr(agent.channel, "topics", ())
+        return DeclaredAgent(str(app.conf.id), agent.name, inputs, app.agents.keys())
+
+    def _list_deployments(
+        self, own: MetadataRecords, behavior: KeptBehavior
+    ) -> list[EarlierDeployment]:
+        """Return the deployments in which agents may have run. The first one has the release."""
+        app_id, settings = str(self._context.app.conf.id), self._context.settings
+        latest = EarlierDeployment(app_id, own, {})
+        if find_release_history(own) is None:
+            other = settings.predecessor or get_original_app_id(app_id) or app_id
+            latest = EarlierDeployment(other, self.inherited_metadata, settings.old_names)
+        if self.savepoint is not None:
+            return [self.savepoint, latest] if latest.has_behavior(behavior) else [self.savepoint]
+        return [latest] if find_release_history(latest.metadata) else []
+
     # -- workers --
 
     async def confirm(self, inputs: Collection[str], changelogs: Collection[str]) -> None:
@@ -288,6 +351,9 @@ class CompatibilityResolver:
         else:
             self._adopt(_NO_BACKUP if self._history is _NEW else self._history)
         self._is_confirmed = True
+        for agent in cast("Iterable[Any]", self._context.app.agents.values()):
+            if agent.deduplication is not None:
+                self.are_tombstones_deduplicated(agent)  # The first claim must store the choice.
         self.compare_with_stored(self._metadata_at_start)
         kept = sorted(map(str, self._context.compatibility.kept))
         if self.source.is_assumption:
@@ -309,10 +375,10 @@ class CompatibilityResolver:
         """Prepare the records for the worker's next claim, and warn about workers that differ."""
         if not (self._is_confirmed and self._backup.is_enabled):
             return
-        own = build_compatibility_records(self.release, self.source, self.key_format)
+        own = self.build_records()
         # What another worker has stored since this one started is the more recent choice.
         now, before = (
-            dict(each.select(kinds.KEY_FORMAT, kinds.RELEASE))
+            dict(each.select(kinds.AGENT_BEHAVIOR, kinds.KEY_FORMAT, kinds.RELEASE))
             for each in (metadata, self._metadata_at_start)
         )
         self._backup.store.set_claim_records(

@@ -25,6 +25,7 @@ from onceflow.decisions.commit.copartition import (
     infer_topic_partitions,
 )
 from onceflow.engine.clients.size_limit_inheritance import SizeLimitInheritance
+from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
 from onceflow.kafka.blocking_admin_requests import is_topic_auto_created
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimits
@@ -53,9 +54,6 @@ It is set explicitly, because the broker's defaults may delete records that are 
 """
 
 _ANY_MS = str(2**63 - 1)
-PENDING_AGENT_SUFFIX = "-pending"
-"""Ends the name of the agent that fills the pending topic of an agent with ``in_order="key"``."""
-
 PENDING_SUFFIX = f"{PENDING_AGENT_SUFFIX}-repartition"
 
 REPARTITION_CONFIG = {

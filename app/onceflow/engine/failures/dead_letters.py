@@ -27,10 +27,10 @@ import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import STOP_ADVICE
-from onceflow.engine.clients.topic_creation import PENDING_AGENT_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
+from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.errors import SerializationError

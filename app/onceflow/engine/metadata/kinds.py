@@ -121,6 +121,12 @@ RELEASE = Kind(
 )
 """The release under whose behaviour the state was built. A new version adopts it at its start."""
 
+AGENT_BEHAVIOR = Kind(
+    "agent keeps ", keys.NAME, values.json(bool),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED,
+)
+"""Whether an agent keeps a behaviour of that release; see `agent_behaviors`."""
+
 MANIFEST = Kind(
     "manifest ", keys.SINGLE, values.json(Manifest),
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,

@@ -1,7 +1,7 @@
 """Introduces key order to an application that has run without it.
 
-Releases up to 0.3.0 ignore ``in_order="key"`` without ``ahead=``. So the application's history
-decides whether such an agent has a pending topic, and must be read before that topic is declared.
+Releases up to 0.3.0 ignore ``in_order="key"`` without ``ahead=``. So the history of such an agent
+decides whether it has a pending topic, and must be read before that topic is declared.
 
 A worker stays out of its group while other members run without its pending topics. The group would
 assign an input topic and its pending topic independently, and `check_tasks_not_split` would stop
@@ -14,6 +14,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.compatibility import KeptBehavior, list_behaviors
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -32,9 +33,9 @@ _LOG_INTERVAL_S: Final = 60.0
 
 def needs_history_for_key_order(components: EngineComponents) -> bool:
     """Return whether `settle_key_order` has to precede the declaration of hidden state."""
-    return components.context.settings.compatibility == "auto" and any(
-        each.may_ignore_key_order for each in components.app.agents.values()
-    )
+    release = components.context.settings.compatibility
+    is_possible = release == "auto" or KeptBehavior.KEY_ORDER_IGNORED in list_behaviors(release)
+    return is_possible and any(e.may_ignore_key_order for e in components.app.agents.values())
 
 
 async def settle_key_order(components: EngineComponents) -> None:

@@ -22,7 +22,6 @@ from onceflow.engine.clients.topic_creation import (
     DEAD_LETTER_PLAN,
     OUTBOX_CONFIG,
     PAIRS_SUFFIX,
-    PENDING_AGENT_SUFFIX,
     REPARTITION_CONFIG,
     REPARTITION_SUFFIX,
     ROWS_SUFFIX,
@@ -31,6 +30,7 @@ from onceflow.engine.clients.topic_creation import (
     outbox_topic_name,
 )
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
+from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable

@@ -230,8 +230,7 @@ class UpgradeRoleWatcher:
             *app.agents,
             *[str(each.name) for each in self.state_registry.list_state_sources()],
         }
-        pairs = filter(None, (self.context.settings.renamed or "").split(","))
-        renamed = dict([each.split("=") for each in pairs])
+        renamed = self.context.settings.old_names
         if unknown := sorted(renamed.keys() - known):
             raise ConfigError(
                 f"{app.conf.id} has no table or agent called {', '.join(unknown)}, which --renamed "

@@ -30,6 +30,7 @@ from onceflow.engine.clients.rescale_state_storage import (
 )
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.agent_behaviors import build_choice_records
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
@@ -267,11 +268,12 @@ def _write_state(runtime: EngineRuntime, plan: RestorePlan, report: PrintLine) -
             writer.write(records)
         reset, starts = plan.reset, {p: at.offset for p, at in plan.inputs.items()}
         stays = {p: build_offset_metadata(plan, at) for p, at in plan.inputs.items()}
+        choices = build_choice_records(runtime.compatibility.get_choices_for_restore())
         writer.plan = plan.reset = replace(
             reset,
             moves=[e._replace(after=starts.get(e.partition, e.after)) for e in reset.moves],
             stays={**reset.stays, **stays},
-            notes=[*reset.notes, *iter_metadata_records(plan, load_ends)],
+            notes=[*reset.notes, *iter_metadata_records(plan, load_ends), *choices],
             rescale=None if rescale else reset.rescale,
         )
 

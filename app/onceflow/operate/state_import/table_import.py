@@ -16,7 +16,6 @@ from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.compatibility_records import (
-    build_compatibility_records,
     find_release_history,
 )
 from onceflow.engine.metadata.upgrade_records import find_role
@@ -290,7 +289,7 @@ class TableImport:
         """Record the behaviour that encoded the entries, which would otherwise pass for Faust's."""
         runtime, chosen = self._runtime, self._runtime.compatibility
         if runtime.offset_backup.is_enabled and find_release_history(state.metadata) is None:
-            records = build_compatibility_records(chosen.release, chosen.source, chosen.key_format)
+            records = chosen.build_records()
             name = transactional_id(self._app.conf.id, RESET_WRITER_NAME)
             with CliTransactionWriter(runtime.clients.config, name) as writer:
                 writer.take_over()

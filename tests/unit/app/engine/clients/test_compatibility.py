@@ -1,6 +1,8 @@
 """An application keeps the behaviour of the release that it last ran."""
 
 import re
+from collections import Counter
+from itertools import product
 from pathlib import Path
 from typing import get_args
 from uuid import UUID
@@ -10,6 +12,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.compatibility import CURRENT_RELEASE, DIFFERENCES, KeptBehavior
+from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.clients.offset_backup import WorkerEndpoint
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA
@@ -107,6 +110,44 @@ async def test_the_setting_is_stored_and_does_not_move_existing_keys(shop):
     expected = "0.3.0", {CONVERTED, QUOTED}
     assert await shop.run(compatibility="0.3.0") == await shop.run() == expected
     assert await shop.run(typed_keys="plain") == await shop.run() == ("0.3.0", {CONVERTED})
+
+
+async def test_only_an_agent_that_has_run_deduplicates_tombstones(shop):
+    manifest = kinds.MANIFEST.encode(None, Manifest(agents=("old",), format_version=1))
+    shop.store(V020, PLAIN_KEYS, PendingRecord(BACKUP, *manifest))
+
+    def declare(app, name):
+        @app.agent(app.topic(name), name=name)
+        async def book(stream):
+            async for _ in stream.deduplicate(within=60):
+                passed[name] += 1
+
+    for key in "ab":
+        app, passed = onceflow.App("shop", topic_partitions=1), Counter()
+        for name in ("old", "new"):
+            declare(app, name)
+        driver = TopologyDriver(app, shop._directories.mktemp("data"))
+        driver._log = shop.log
+        async with driver:
+            for name, value in product(("old", "new"), (1, None)):
+                await driver.feed(name, value, key=key, timestamp=1000.0)
+            await driver.settle()
+        assert passed == {"new": 2, "old": 1}
+
+
+async def test_a_prepared_backup_topic_does_not_deprive_a_first_start_of_key_order(shop, tmp_path):
+    shop.store()
+    app = onceflow.App("shop", topic_partitions=1)
+
+    @app.agent(app.topic("orders"), concurrency=2, in_order="key")
+    async def book(stream):
+        async for _ in stream:
+            pass
+
+    driver = TopologyDriver(app, tmp_path)
+    driver._log = shop.log
+    async with driver:
+        assert book.key_order is not None
 
 
 async def test_the_environment_selects_a_release_in_tests(shop, monkeypatch):

@@ -58,6 +58,7 @@ EXAMPLES = {
     "PAUSED_AGENT": ("a", "ann"),
     "KEY_FORMAT": (None, values.KeyFormatRecord(is_quoted=True, is_inherited=False)),
     "RELEASE": (None, values.StoredRelease("0.2.0", is_assumption=True)),
+    "AGENT_BEHAVIOR": ("key_order_ignored shop.book", True),
     "SCATTERED_TABLE": ("my table", True),
     "PARTITION_ACCESS": ((values.PartitionAccess("a", Access.USES, "t"), "agent:x"), True),
     "FIRST_OFFSET": (P, 7),
