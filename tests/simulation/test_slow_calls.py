@@ -39,10 +39,12 @@ def test_a_transient_error_is_waited_for_without_a_retry_storm(requests_of, scen
     assert sum(at_s < OUTAGE_S for at_s, _ in requests_of(scenario)) <= 40
 
 
-def test_retry_after_pauses_all_calls_and_the_rate_limit_spaces_them(requests_of):
-    first, *others = [b[0] - a[0] for a, b in pairwise(requests_of("retry after"))]
-    assert first >= RETRY_AFTER_S
-    assert others == pytest.approx([0.5] * (RECORDS - 1), abs=0.05)
+def test_retry_after_delays_only_its_record_and_the_rate_limit_spaces_calls(requests_of):
+    *others, (retried_s, retried) = requests_of("retry after")
+    assert retried == others[0][1]
+    assert retried_s >= RETRY_AFTER_S
+    gaps_s = [b[0] - a[0] for a, b in pairwise(others)]
+    assert gaps_s == pytest.approx([0.5] * (RECORDS - 1), abs=0.05)
 
 
 def test_retry_after_delays_the_retry_of_a_plain_agent(requests_of):

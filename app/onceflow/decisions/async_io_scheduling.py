@@ -19,9 +19,9 @@ nothing else to read.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from onceflow.ids import MIN_OFFSET, Partition
@@ -60,6 +60,7 @@ class _PartitionCallQueue:
         waiting_by_key: for each key, the offsets that wait for the key's current call.
         batch_limits: maps the offset of each record whose call failed to the maximum batch
             size for the retry.
+        retries: the offsets in ``ready`` that wait for a retry.
         running: the number of calls in flight.
         urgent_offset: the offset of the record that the agent is waiting for. This record's
             call may start even if the memory budget is used up.
@@ -73,6 +74,7 @@ class _PartitionCallQueue:
     waiting_by_key: dict[bytes, deque[int]] = field(default_factory=dict[bytes, deque[int]])
     holding: set[int] = field(default_factory=set[int])
     batch_limits: dict[int, int] = field(default_factory=dict[int, int])
+    retries: set[int] = field(default_factory=set[int])
     running: int = 0
     urgent_offset: int | None = None
 
@@ -140,29 +142,59 @@ class AsyncCallScheduler:
         """Return False if the worker drains, and the record is left to the next owner."""
         return self.last_offsets is None or offset <= self.last_offsets.get(partition, MIN_OFFSET)
 
-    def start_next_call(self) -> AsyncCallRecords | None:
+    def start_next_call(self, *, only_retries: bool = False) -> AsyncCallRecords | None:
         """Start the next call and return its records, or None if no call may start now."""
         running = self.running
         if running + self.reserved >= self._concurrency:
             return None
-        left_bytes = self._budget.free_bytes - running * self._average_bytes
         for partition in self._ready_partitions:
             calls = self._partitions[partition]
-            has_room = calls.size_bytes + calls.running * self._average_bytes < left_bytes
-            first = calls.ready[0]
-            if (has_room or first == calls.urgent_offset) and self.may_call(partition, first):
+            ready = sorted(calls.retries) if only_retries else calls.ready
+            if not (ready and self.may_call(partition, ready[0])):
+                continue
+            if (has_room := self._has_room(calls, running)) or ready[0] == calls.urgent_offset:
                 break
         else:
             return None
-        del self._ready_partitions[partition]
         offsets, limit = list[int](), self._batch_size if has_room else 1
-        while calls.ready and self.may_call(partition, calls.ready[0]):
-            limit = min(limit, calls.batch_limits.get(calls.ready[0], limit))
+        while ready and self.may_call(partition, ready[0]):
+            limit = min(limit, calls.batch_limits.get(ready[0], limit))
             if len(offsets) >= limit:
                 break
-            offsets.append(heappop(calls.ready))
+            offsets.append(heappop(ready))
+        return (
+            self.start_call(partition, offsets) if only_retries else self._start(partition, offsets)
+        )
+
+    def _has_room(self, calls: _PartitionCallQueue, running: int) -> bool:
+        left_bytes = self._budget.free_bytes - running * self._average_bytes
+        return calls.size_bytes + calls.running * self._average_bytes < left_bytes
+
+    def list_startable_partitions(self) -> list[Partition]:
+        """Return the partitions that have a record to call for, and memory for its result."""
+        running = self.running
+        return [e for e in self._ready_partitions if self._has_room(self._partitions[e], running)]
+
+    def iter_ready(self, partition: Partition, is_newest_first: bool) -> Iterator[int]:  # noqa: FBT001
+        """Yield the offsets whose calls may start, roughly in order."""
+        ready = self._partitions[partition].ready
+        offsets = reversed(ready) if is_newest_first else ready
+        return (each for each in offsets if self.may_call(partition, each))
+
+    def start_call(self, partition: Partition, offsets: list[int]) -> AsyncCallRecords:
+        """Start a call for these ready records, out of turn."""
+        ready = self._partitions[partition].ready
+        for offset in offsets:
+            ready.remove(offset)
+        heapify(ready)
+        return self._start(partition, offsets)
+
+    def _start(self, partition: Partition, offsets: list[int]) -> AsyncCallRecords:
+        calls = self._partitions[partition]
+        del self._ready_partitions[partition]
         if calls.ready:
             self._ready_partitions[partition] = None
+        calls.retries.difference_update(offsets)
         calls.running += 1
         return AsyncCallRecords(partition, offsets)
 
@@ -253,6 +285,11 @@ class AsyncCallScheduler:
         batch.
         """
         self._partitions[partition].batch_limits[offset] = together
+        self._partitions[partition].retries.add(offset)
+        self._mark_record_ready_for_call(partition, offset)
+
+    def put_back(self, partition: Partition, offset: int) -> None:
+        """Queue a record again as if no call had been made for it."""
         self._mark_record_ready_for_call(partition, offset)
 
     def count_deliverable(self, partition: Partition, offsets: Sequence[int]) -> int:

@@ -62,6 +62,7 @@ class KeptBehavior(StrEnum):
     GROWTH_ACCEPTED_BY_FILE = "growth_accepted_by_file"
     CALLS_NOT_DRAINED = "calls_not_drained"
     FIXED_THREAD_POOL = "fixed_thread_pool"
+    RETRY_AFTER_IGNORED = "retry_after_ignored"
     FIXED_STATE_MEMORY = "fixed_state_memory"
     FULL_FETCHES = "full_fetches"
     KEY_ORDER_IGNORED = "key_order_ignored"
@@ -196,6 +197,9 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.FIXED_THREAD_POOL: Difference(
         "0.1.0", "0.3.0", "the default thread pool does not grow with concurrent calls"
+    ),
+    KeptBehavior.RETRY_AFTER_IGNORED: Difference(
+        "0.1.0", "0.3.0", "only agents with transient= or rate_limit= wait for a Retry-After"
     ),
     KeptBehavior.FIXED_STATE_MEMORY: Difference(
         "0.1.0", "0.3.0", "state_memory_bytes does not follow the container's memory limit"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from heapq import heappop, heappush
@@ -16,6 +17,7 @@ class RecordStage(IntEnum):
 
     WAITING = auto()
     RUNNING = auto()
+    """It runs, or waits for a retry."""
     BUFFERED = auto()
     """Its effects wait for a transaction."""
     APPLIED = auto()
@@ -75,6 +77,12 @@ class KeyOrderQueue(Generic[T]):
                 return record
             heappop(self._ready)
         return None
+
+    def iter_ready(self, *, is_newest_first: bool) -> Iterator[int]:
+        """Yield the offsets of the records that may start, roughly in order."""
+        for offset in reversed(self._ready) if is_newest_first else self._ready:
+            if (record := self.records.get(offset)) is not None and _can_start(record):
+                yield offset
 
     def pop_before(self, offset: float) -> list[KeyedRecord[T]]:
         """Remove the records before ``offset``, whatever their stage, and free their keys."""

@@ -89,14 +89,16 @@ class PendingAsyncCall:
     Fields:
         tried: the number of times that the call has failed.
         is_called: whether the call is in flight.
-        successes_at_failure: how many calls of the agent had succeeded when this one last failed.
     """
 
     run: RecordRun
     index: int
     tried: int = 0
     is_called: bool = False
-    successes_at_failure: int | None = None
+
+    @property
+    def key(self) -> bytes | None:
+        return self.run.keys[self.index]
 
     @property
     def log_offset(self) -> int:

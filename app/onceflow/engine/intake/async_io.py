@@ -23,11 +23,11 @@ from contextlib import nullcontext
 from contextvars import Context as Variables
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.async_io_scheduling import (
-    AsyncCallScheduler,
-)
+from onceflow.decisions.async_io_scheduling import AsyncCallRecords, AsyncCallScheduler
+from onceflow.decisions.call_throttling import CallAttempt
 from onceflow.decisions.error_policy import ApplyFailureActionNow, FailureKind
 from onceflow.engine.execution.async_io_results import (
     AsyncCallResult,
@@ -53,8 +53,9 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
+from onceflow.engine.failures.failure_options import resolve_retry_after_s
 from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
-from onceflow.engine.intake.call_pacing import CallPacer
+from onceflow.engine.intake.call_pacing import CallPacer, TimedCallThrottle
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import MIN_OFFSET, AttemptId, Partition
@@ -166,16 +167,17 @@ class AgentAsyncCallRunner:
         self.looked_up_tables: dict[str, AbstractSet[str]] = {}
         self.agent_tables: set[str] = set()
         self._pacer = CallPacer(ahead.rate_limit)
+        self._throttle = TimedCallThrottle(ahead.at_once, self.start_ready_calls)
         self._running: dict[_Call, None] = {}
+        self._probe: _Call | None = None
+        self._is_retry_next = False
+        """Whether a retry is about to take the slot that its failed call has reserved."""
         self._next_in_line: _Call | None = None
         """The call that waits for the rate limit. There is only one, so that later lists fill."""
         self._suspended: dict[_Call, bool] = {}
         """The calls that outlive a revocation, and whether a new call lends each its slot."""
         self._kept: dict[Partition, dict[int, AsyncCallResult | _Call]] = {}
         """The results and calls from before a revocation, by the record's offset in Kafka."""
-        self._backoffs: dict[_Call, None] = {}
-        """The failed calls that keep their slots until their retries."""
-        self._successes = 0
         self._has_committed = False
         self._may_hold_keys = ahead.in_order is not None
         self._variables: Variables = copy_context()
@@ -213,16 +215,43 @@ class AgentAsyncCallRunner:
         return sum(each.event is not None for each in self._running) + len(self._suspended)
 
     def start_ready_calls(self) -> None:
-        scheduler, suspended = self.scheduler, self._suspended
-        scheduler.reserved = len(self._backoffs) + len(suspended) - sum(suspended.values())
-        while self._next_in_line not in self._running and (ready := scheduler.start_next_call()):
-            pending = self.get_partition_calls(ready.partition).pending
-            call = _Call(ready.partition, {offset: pending[offset] for offset in ready.offsets})
-            call.task = asyncio.create_task(self._run_call(call), context=self._variables.copy())
-            self._manager.track_task(call.task)
-            self._running[call] = None
-            if self.ahead.rate_limit:
-                self._next_in_line = call
+        scheduler, throttle, suspended = self.scheduler, self._throttle, self._suspended
+        unlent = len(suspended) - sum(suspended.values())
+        scheduler.reserved = throttle.reserved + unlent
+        is_retry_next, self._is_retry_next = self._is_retry_next, False
+        if is_retry_next and (ready := scheduler.start_next_call(only_retries=True)):
+            self._start_call(ready)
+        while self._next_in_line not in self._running:
+            if ready := scheduler.start_next_call(only_retries=throttle.is_paused):
+                self._start_call(ready)
+            elif ready := self._find_probe(unlent):
+                self._probe = self._start_call(ready)
+            else:
+                return
+
+    def _find_probe(self, suspended: int) -> AsyncCallRecords | None:
+        """Choose a record to call for in a slot that failed calls hold back."""
+        scheduler, throttle = self.scheduler, self._throttle
+        if not (throttle.reserved or throttle.is_paused) or self._probe in self._running:
+            return None
+        if scheduler.running + suspended >= self.ahead.at_once:
+            return None
+        found = throttle.find_probe(
+            scheduler.list_startable_partitions(),
+            scheduler.iter_ready,
+            lambda partition, offset: self.get_partition_calls(partition).pending[offset].key,
+        )
+        return found and scheduler.start_call(found[0], [found[1]])
+
+    def _start_call(self, ready: AsyncCallRecords) -> _Call:
+        pending = self.get_partition_calls(ready.partition).pending
+        call = _Call(ready.partition, {offset: pending[offset] for offset in ready.offsets})
+        call.task = asyncio.create_task(self._run_call(call), context=self._variables.copy())
+        self._manager.track_task(call.task)
+        self._running[call] = None
+        if self.ahead.rate_limit:
+            self._next_in_line = call
+        return call
 
     def _leave_line(self, call: _Call) -> None:
         if self._next_in_line is call:
@@ -265,6 +294,10 @@ class AgentAsyncCallRunner:
 
     async def _make_call(self, call: _Call) -> None:
         begun_s, timeout = env.monotonic(), asyncio.timeout(self.ahead.timeout_s)
+        keys = [each.key for each in call.records.values()]
+        attempt = self._throttle.begin_attempt(
+            call.partition, [*call.records], keys, is_probe=call is self._probe
+        )
         values: dict[int, Any] = {}
         error: BaseException | None = None
         try:
@@ -289,19 +322,20 @@ class AgentAsyncCallRunner:
         update(metric_definitions.CALL_DURATION, env.monotonic() - begun_s, self.name)
         if error is not None:
             update(metric_definitions.CALL_FAILURES, 1, self.name)
-            self._pacer.on_failure(error)
         if call in self._suspended:
             self._keep_results(call, values)
         elif error is None:
+            if values:  # Otherwise the function was not called.
+                self._throttle.on_success(attempt)
             self._on_call_succeeded(call, values)
         else:
             self._end_call(call)
-            self._on_call_failed(call, error, FailureKind.TOO_SLOW if timeout.expired() else None)
+            kind = FailureKind.TOO_SLOW if timeout.expired() else None
+            self._on_call_failed(call, attempt, error, kind)
 
     def _on_call_succeeded(self, call: _Call, values: dict[int, Any]) -> None:
         size_bytes = self._estimate_result_bytes(values)
         self._end_call(call, size_bytes)
-        self._successes += 1
         share_bytes = size_bytes // len(call.records)
         for offset, record in call.records.items():
             log_offset = record.log_offset if offset in values else None
@@ -409,66 +443,65 @@ class AgentAsyncCallRunner:
             for table, writers in self.looked_up_tables.items()
         )
 
-    def _on_call_failed(self, call: _Call, error: BaseException, kind: FailureKind | None) -> None:
+    def _on_call_failed(
+        self, call: _Call, attempt: CallAttempt, error: BaseException, kind: FailureKind | None
+    ) -> None:
         """Handle a failed call of the agent's async I/O (``ahead=``) function.
 
         If the call covered several records, it is unknown which record caused the failure. The
         records are then retried in batches of half the size. If the call covered one record,
         the agent's error policy decides what happens.
         """
-        partition, records = call.partition, call.records
-        failures, after_s = (
-            self._manager.failures,
-            self._manager.context.settings.retry_backoff_ms / 1000,
-        )
-        if failures.try_excuse_failed_call(error):
+        failures, state = self._manager.failures, self.get_partition_calls(call.partition)
+        after_s: float | None = self._manager.context.settings.retry_backoff_ms / 1000
+        asked_s = resolve_retry_after_s(failures.policy.get_options(self.name), error)
+        if attempt.is_probe or (asked_s and self._throttle.try_excuse_refusal(attempt)):
+            after_s = 0
+        elif failures.try_excuse_failed_call(error):
             after_s = max(after_s, REFUSED_BACKOFF_S)
-        elif len(records) == 1:
-            [(offset, record)] = records.items()
-            record.tried += 1
-            suspected = SuspectedFailureRecords(
-                self.name,
-                failures.gate.attempt_id,
-                FailureOffsetRange.from_offset(partition, offset),
-            )
-            verdict = failures.on_failure_before_writes(suspected, error, kind, record.tried)
-            if verdict is None or isinstance(verdict, ApplyFailureActionNow):
-                self._store_result(partition, offset, AsyncCallResult(None, 0))
-                return
-            if verdict.stop_message is not None:
-                state = self.get_partition_calls(partition)
-                del state.pending[offset]
-                if (
-                    state.stop is None or offset < state.stop[0]
-                ):  # the agent never gets past the first
-                    state.stop = offset, verdict.stop_message
-                self._stop_if_failed_record_is_next(partition, state.stop)
-                return
-            after_s = verdict.after_s
-        self._back_off(call, error, after_s)
-
-    def _back_off(self, call: _Call, error: BaseException, after_s: float) -> None:
-        """Schedule a retry. The call keeps its slot, or an outage would run through the backlog.
-
-        If a record fails again while other calls succeed, the service is up. Such records must not
-        occupy the slots, because they may be retried forever.
-        """
-        before = call.records[min(call.records)].successes_at_failure
-        is_transient = self._manager.failures.policy.get_options(self.name).is_transient
-        if before in {None, self._successes} or (is_transient and is_transient(error)):
-            self._backoffs[call] = None
+        elif len(call.records) == 1:
+            after_s = self._apply_error_policy(call, error, kind)
         for record in call.records.values():
-            record.is_called, record.successes_at_failure = False, self._successes
-        state = self.get_partition_calls(call.partition)
-        asyncio.get_running_loop().call_later(after_s, self._retry_call, call, state)
+            record.is_called = False
+        retry = None if after_s is None else partial(self._queue_again, call, attempt, state)
+        self._throttle.back_off(attempt, retry, after_s or 0, asked_s)
 
-    def _retry_call(self, call: _Call, state: PartitionAsyncCalls) -> None:
-        partition, records = call.partition, call.records
-        self._backoffs.pop(call, None)
-        for offset, record in records.items():
-            if state.pending.get(offset) is record:  # it may have been cancelled meanwhile
-                self.scheduler.schedule_retry(partition, offset, max(1, len(records) // 2))
-        self.start_ready_calls()
+    def _apply_error_policy(
+        self, call: _Call, error: BaseException, kind: FailureKind | None
+    ) -> float | None:
+        """Count the failure of a call's only record. Return its backoff, or None if it has none."""
+        partition, failures = call.partition, self._manager.failures
+        [(offset, record)] = call.records.items()
+        record.tried += 1
+        suspected = SuspectedFailureRecords(
+            self.name, failures.gate.attempt_id, FailureOffsetRange.from_offset(partition, offset)
+        )
+        verdict = failures.on_failure_before_writes(suspected, error, kind, record.tried)
+        if verdict is None or isinstance(verdict, ApplyFailureActionNow):
+            self._store_result(partition, offset, AsyncCallResult(None, 0))
+            return None
+        if verdict.stop_message is None:
+            return verdict.after_s
+        state = self.get_partition_calls(partition)
+        del state.pending[offset]
+        if state.stop is None or offset < state.stop[0]:  # the agent never gets past the first
+            state.stop = offset, verdict.stop_message
+        self._stop_if_failed_record_is_next(partition, state.stop)
+        return None
+
+    def _queue_again(self, call: _Call, attempt: CallAttempt, state: PartitionAsyncCalls) -> None:
+        for offset, record in call.records.items():
+            if state.pending.get(offset) is not record:
+                continue  # It was cancelled meanwhile.
+            if attempt.is_probe:
+                self.scheduler.put_back(call.partition, offset)
+            else:
+                self.scheduler.schedule_retry(call.partition, offset, len(call.records) // 2 or 1)
+        self._is_retry_next = not (
+            attempt.is_probe
+            or self.ahead.rate_limit  # Retries could use up the rate.
+            or self._throttle.is_isolated(call.partition, attempt.offsets[0])
+        )
 
     def _stop_if_failed_record_is_next(self, partition: Partition, stop: tuple[int, str]) -> None:
         """Stop the worker if all records before a failed record have been committed.
@@ -600,10 +633,10 @@ class AgentAsyncCallRunner:
 
     def _cancel_scheduled_calls(self, partitions: frozenset[Partition]) -> None:
         self.scheduler.cancel_queued_calls(partitions)
-        for calls in self._running, self._backoffs:
-            for call in [each for each in calls if each.partition in partitions]:
-                del calls[call]
-                call.task.cancel()
+        self._throttle.forget_partitions(partitions)
+        for call in [each for each in self._running if each.partition in partitions]:
+            del self._running[call]
+            call.task.cancel()
         self._suspended.update({c: False for c in self._suspended if c.partition in partitions})
         for partition in partitions & self._manager.inputs.keys():
             state = self.get_partition_calls(partition)

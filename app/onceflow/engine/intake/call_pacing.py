@@ -1,11 +1,12 @@
-"""Spaces an agent's calls according to its ``rate_limit=`` and a service's ``Retry-After``."""
+"""Spaces an agent's calls according to its ``rate_limit=``, and times their backoffs."""
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 
-from onceflow.engine.failures.service_errors import read_retry_after_s
+from onceflow.decisions.call_throttling import CallAttempt, CallThrottle
 from onceflow.errors import ConfigError
 
 _CATCH_UP_S = 0.01
@@ -22,21 +23,50 @@ class CallPacer:
 
     async def wait_for_turn(self) -> None:
         """Wait until a call may start. A cancelled wait uses up no turn."""
-        if self._next_s == -math.inf and not self._interval_s:
+        if not self._interval_s:
             return
         now = asyncio.get_running_loop().time
         async with self._queue:
-            due_s = now()
-            while due_s < self._next_s:  # A failure may postpone the turn during the sleep.
-                due_s = self._next_s
-                await asyncio.sleep(due_s - now())
+            if now() < self._next_s:
+                await asyncio.sleep(self._next_s - now())
             is_on_time = now() - self._next_s <= _CATCH_UP_S
             self._next_s = (self._next_s if is_on_time else now()) + self._interval_s
 
-    def on_failure(self, error: BaseException) -> None:
-        """Postpone all calls that have not started, if the error has a ``Retry-After``."""
-        if after_s := read_retry_after_s(error):
-            self._next_s = max(self._next_s, asyncio.get_running_loop().time() + after_s)
+
+class TimedCallThrottle(CallThrottle):
+    """A `CallThrottle` that ends its backoffs itself, and then calls ``start_calls``."""
+
+    def __init__(self, slots: int, start_calls: Callable[[], None]) -> None:
+        super().__init__(slots)
+        self._start_calls = start_calls
+
+    def back_off(
+        self,
+        attempt: CallAttempt,
+        retry: Callable[[], None] | None,
+        backoff_s: float,
+        retry_after_s: float,
+    ) -> None:
+        """Handle a failed call. ``retry`` queues its records again, unless they are given up."""
+        call_later, after_s = asyncio.get_running_loop().call_later, max(backoff_s, retry_after_s)
+        if attempt.is_probe:
+            call_later(self.on_probe_failure(attempt), self._end, attempt, None)
+            call_later(after_s, self._end, None, retry)
+            return
+        self.on_failure(attempt, has_retry_after=retry_after_s > 0)
+        if retry is None:
+            self.forget_records(attempt.partition, attempt.offsets)
+        if after_s or retry:
+            call_later(after_s, self._end, attempt, retry)
+        else:
+            self.end_backoff(attempt)
+
+    def _end(self, attempt: CallAttempt | None, retry: Callable[[], None] | None) -> None:
+        if attempt is not None:
+            self.end_backoff(attempt)
+        if retry is not None:
+            retry()
+        self._start_calls()
 
 
 def check_rate_limit(rate_limit: object, *, has_calls: bool) -> None:

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
+from onceflow.decisions.call_throttling import CallAttempt
 from onceflow.decisions.error_policy import AbortAndRetry, FailureKind
 from onceflow.decisions.key_order import RecordStage
 from onceflow.engine.execution.commit_event_queue import EpochEnded
@@ -23,6 +24,8 @@ from onceflow.engine.execution.detached_event import BufferedEffects, DetachedEv
 from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
 from onceflow.engine.execution.topic_subscription import explain_decode_error
+from onceflow.engine.failures.failure_options import resolve_retry_after_s
+from onceflow.engine.intake.call_pacing import CallPacer, TimedCallThrottle
 from onceflow.engine.pending.pending_record import (
     KeyOrderedAgent,
     PendingPartition,
@@ -38,7 +41,6 @@ from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
-    from onceflow.engine.intake.call_pacing import CallPacer
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.pending.effect_applier import EffectApplier
 
@@ -79,6 +81,13 @@ class KeyOrderRunner:
         self._decode, self._values_of = self.agent.channel.reading()
         self._partitions: dict[Partition, PendingPartition] = {}
         self._tasks: dict[PendingRecord, asyncio.Task[None]] = {}
+        self._throttle = TimedCallThrottle(self.concurrency, self._schedule_starts)
+        self._probe: PendingRecord | None = None
+        self._failed: set[PendingRecord] = set()
+        """The records that wait for a retry."""
+        self._due: dict[PendingRecord, None] = {}
+        """The failed records whose backoffs have ended, in that order."""
+        self._has_retried_last = False
         self._idle: list[AgentInstance] = []
         self._free_indexes = [*reversed(range(self.concurrency))]
         self._variables = copy_context()
@@ -164,17 +173,65 @@ class KeyOrderRunner:
         buffered = sum(each.work.at.agent is self.agent for each in self.applier.buffered)
         is_full = buffered >= max(self.concurrency, _BUFFERED_RECORDS_MAX)
         turns = [*filter(self._may_start, self._partitions.values())]
+        ready = self._iter_ready(turns, is_full=is_full)
+        if not is_full and len(self._tasks) + len(self._due) >= self.concurrency:
+            self._start_probe()  # Or the retries would take every slot.
+        while len(self._tasks) + self._throttle.reserved < self.concurrency:
+            if (record := self._choose_next(ready)) is None:
+                break
+            self._start(record)
+        if not is_full:
+            self._start_probe()
+
+    def _iter_ready(
+        self, turns: list[PendingPartition], *, is_full: bool
+    ) -> Iterator[PendingRecord]:
         for at in turns:
-            if len(self._tasks) >= self.concurrency:
-                return
             record = at.queue.find_ready()
             if record and record not in self._tasks and (not is_full or record.offset <= at.head):
-                at.queue.set_stage(record, RecordStage.RUNNING)
-                task = self._tasks[record] = asyncio.create_task(self._run(record))
-                task.add_done_callback(partial(self._free_slot, record))
-                self._calls.track_task(task)
                 self._partitions[at.partition] = self._partitions.pop(at.partition)
                 turns.append(at)
+                yield record
+
+    def _choose_next(self, ready: Iterator[PendingRecord]) -> PendingRecord | None:
+        """Prefer a retry, but leave every other start to the others if it fails on its own."""
+        throttle = self._throttle
+        due = (e for e in self._due if e not in self._tasks and self._may_start(e.work.at))
+        retry = next(due, None)
+        is_retry_next = retry is not None and not (
+            self._has_retried_last and throttle.is_isolated(retry.work.at.partition, retry.offset)
+        )
+        record = retry if is_retry_next or throttle.is_paused else next(ready, retry)
+        if record is not None:
+            self._has_retried_last = record is retry
+        return record
+
+    def _start_probe(self) -> None:
+        """Run a record in a slot that failed records hold back."""
+        throttle, partitions = self._throttle, self._partitions
+        if not (throttle.reserved or throttle.is_paused or self._has_suspect_due()):
+            return
+        if self._probe is not None or len(self._tasks) >= self.concurrency:
+            return
+        found = throttle.find_probe(
+            [at.partition for at in partitions.values() if self._may_start(at)],
+            lambda each, newest: partitions[each].queue.iter_ready(is_newest_first=newest),
+            lambda each, offset: partitions[each].queue.records[offset].key,
+        )
+        if found and (record := partitions[found[0]].queue.records[found[1]]) not in self._tasks:
+            self._probe = record
+            self._start(record)
+
+    def _has_suspect_due(self) -> bool:
+        return not all(self._throttle.is_isolated(e.work.at.partition, e.offset) for e in self._due)
+
+    def _start(self, record: PendingRecord) -> None:
+        self._failed.discard(record)
+        self._due.pop(record, None)
+        record.work.at.queue.set_stage(record, RecordStage.RUNNING)
+        task = self._tasks[record] = asyncio.create_task(self._run(record))
+        task.add_done_callback(partial(self._free_slot, record))
+        self._calls.track_task(task)
 
     def _may_start(self, at: PendingPartition) -> bool:
         return at.owned.is_set() and not (
@@ -188,15 +245,17 @@ class KeyOrderRunner:
 
     def _free_slot(self, record: PendingRecord, _: object) -> None:
         del self._tasks[record]
-        if record.stage is RecordStage.RUNNING:
+        if record is self._probe:
+            self._probe = None
+        if record.stage is RecordStage.RUNNING and record not in self._failed:
             self.applier.set_stage(record, RecordStage.WAITING)
         self._schedule_starts()
 
     # -- runs --
 
     async def _run(self, record: PendingRecord) -> None:
-        """Try a record once. It keeps its slot during a backoff, which limits the retries."""
-        work, backoff_s = record.work, 0.0
+        """Try a record once."""
+        work = record.work
         with self.applier.failures.stores.abandon_if_damaged():
             if not self._may_start(work.at):
                 return
@@ -210,11 +269,9 @@ class KeyOrderRunner:
                 async with self.applier.contention.take_turn(work, event.effects):
                     await self.pacer.wait_for_turn()
                     if self._may_start(work.at):
-                        backoff_s = await self._call(instance, record, event)
+                        await self._call(instance, record, event)
             finally:
                 self._return_instance(instance)
-        if backoff_s:
-            await asyncio.sleep(backoff_s)
 
     def _build_event(self, work: RecordWork) -> DetachedEvent | None:
         """Return None if the record has taken effect already, or the subscription will skip it."""
@@ -262,17 +319,22 @@ class KeyOrderRunner:
 
     async def _call(
         self, instance: AgentInstance, record: PendingRecord, event: DetachedEvent
-    ) -> float:
-        """Run the loop's body, and return the backoff that has to follow."""
+    ) -> None:
+        """Run the loop's body."""
         work, begun_s, kind = record.work, env.monotonic(), None
+        attempt = self._throttle.begin_attempt(
+            work.at.partition, [record.offset], [record.key], is_probe=record is self._probe
+        )
         try:
             self.decode_value(event)
         except Exception as undecodable:  # noqa: BLE001 - loop root: on_error decides
-            return self._on_failure(record, event, undecodable, FailureKind.REFUSED)
+            attempt.is_probe = False  # The service has not seen it.
+            self._on_failure(record, attempt, event, undecodable, FailureKind.REFUSED)
+            return
         work.at.running += 1
         try:
             async with asyncio.timeout(self.timeout_s):
-                on_finished = partial(self._on_finished, record, event)
+                on_finished = partial(self._on_finished, record, attempt, event)
                 error = await instance.process(event, work.at.owned, on_finished)
         except TimeoutError:
             kind = FailureKind.TOO_SLOW
@@ -285,7 +347,8 @@ class KeyOrderRunner:
                 self._context.diagnostics.unfinished_records += 1
         took_s = env.monotonic() - begun_s
         self._context.metrics.update(metric_definitions.CALL_DURATION, took_s, self.name)
-        return 0 if has_finished or error is None else self._on_failure(record, event, error, kind)
+        if not has_finished and error is not None:
+            self._on_failure(record, attempt, event, error, kind)
 
     def decode_value(self, event: RecordEvent) -> None:
         run, index = event.batch.run, event.index
@@ -298,9 +361,12 @@ class KeyOrderRunner:
                 raise
             raise explained from error
 
-    def _on_finished(self, record: PendingRecord, event: DetachedEvent) -> None:
+    def _on_finished(
+        self, record: PendingRecord, attempt: CallAttempt, event: DetachedEvent
+    ) -> None:
         event.live, failures = False, self.applier.failures
         if not (self.is_halted or event.effects.is_void or failures.stores.has_damaged_store):
+            self._throttle.on_success(attempt)
             if record.work.failures:
                 failures.policy.on_retry_succeeded(self.name)
             self.applier.add(record, event.effects)
@@ -308,15 +374,41 @@ class KeyOrderRunner:
     def _on_failure(
         self,
         record: PendingRecord,
+        attempt: CallAttempt,
         event: DetachedEvent,
         error: BaseException,
         kind: FailureKind | None,
-    ) -> float:
-        work, failures = record.work, self.applier.failures
+    ) -> None:
         if self.is_halted or event.effects.is_void or not event.is_owned():
-            return 0
+            return
         self._context.metrics.update(metric_definitions.CALL_FAILURES, 1, self.name)
-        self.pacer.on_failure(error)
+        asked_s = resolve_retry_after_s(self.applier.failures.policy.get_options(self.name), error)
+        is_excused = attempt.is_probe or (asked_s and self._throttle.try_excuse_refusal(attempt))
+        after_s = 0 if is_excused else self._apply_error_policy(record, event, error, kind)
+        retry = None
+        if after_s is not None:
+            self._failed.add(record)
+            retry = partial(self._queue_again, record, attempt)
+        self._throttle.back_off(attempt, retry, after_s or 0, asked_s)
+
+    def _queue_again(self, record: PendingRecord, attempt: CallAttempt) -> None:
+        if record not in self._failed:
+            return  # It was forgotten meanwhile.
+        if attempt.is_probe:
+            self._failed.remove(record)
+            record.work.at.queue.set_stage(record, RecordStage.WAITING)
+        else:
+            self._due[record] = None
+
+    def _apply_error_policy(
+        self,
+        record: PendingRecord,
+        event: DetachedEvent,
+        error: BaseException,
+        kind: FailureKind | None,
+    ) -> float | None:
+        """Count a failure. Return the record's backoff, or None if it gets no retry."""
+        work, failures = record.work, self.applier.failures
         if failures.try_excuse_failed_call(error):
             return REFUSED_BACKOFF_S
         work.failures += 1
@@ -331,7 +423,7 @@ class KeyOrderRunner:
             failures.policy.forget_exhausted_record(work.at.partition, Offset(record.offset))
             give_up = partial(self._give_up, work, verdict.action, error)
             self.applier.add(record, BufferedEffects(event.effects.reads, sends=[give_up]))
-        return 0
+        return None
 
     def _give_up(self, work: RecordWork, action: OnRetriesExhausted, error: BaseException) -> None:
         run, dead_letters = work.run, self.applier.failures.dead_letters
@@ -346,7 +438,7 @@ class KeyOrderRunner:
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._tasks)
+        return bool(self._tasks or self._failed)
 
     def on_commit(self, ended: EpochEnded) -> None:
         for at in self._select(each.partition for each in ended.inputs):
@@ -359,6 +451,9 @@ class KeyOrderRunner:
     def _forget(self, at: PendingPartition, end: float) -> None:
         for record in at.queue.pop_before(end):
             self.applier.buffered.pop(record, None)
+            self._failed.discard(record)
+            self._due.pop(record, None)
+            self._throttle.forget_records(at.partition, [record.offset])
             if record in self._tasks:
                 self._tasks[record].cancel()
 
