@@ -25,11 +25,17 @@ class BlockedSink(SimulatedOutboxSink):
             raise ParticipantUnavailable("the row is locked") from error
 
 
-def make_app_with_timers(shop, *, has_outbox=False):
+def make_app_with_timers(shop, *, has_outbox=False, has_function=False):
     app = onceflow.App("shop", topic_partitions=2, on_error="wait", **shop.settings)
     sink = BlockedSink(shop.database, "db") if has_outbox else shop.database.sink("two_phase")
     rows = app.Table("rows", default=list)
-    timers = app.Timers("timers", on_due=lambda key, _: rows.pop(key), clock="wall", sink=sink)
+
+    def push(row):
+        if row["id"] in shop.rejected:
+            raise ConnectionError("the dashboard is down")
+
+    sinks = [sink, push] if has_function else [sink]
+    timers = app.Timers("timers", on_due=lambda key, _: rows.pop(key), clock="wall", sink=sinks)
 
     @app.agent(app.topic("payments", key_type=str, value_serializer="json"))
     async def collect(stream):
@@ -90,15 +96,19 @@ def expect_rows_in_key_order(shop):
     assert by_key == [*map(sorted, by_key)], by_key
 
 
-def switch_with_waiting_rows(old, new, count, shop):
+def switch_with_waiting_rows(old, new, count, shop, **sinks):
     """One row is rejected, so its partition of the rows topic lags while the other one drains."""
-    workers = start(shop, make_app_with_timers, old, count)
+    workers = start(shop, partial(make_app_with_timers, **sinks), old, count)
     shop.rejected.add(0)
     pay(shop)
     pay(shop)
     restart_in_turn(shop, workers, new)
     shop.rejected.clear()
     expect_rows_in_key_order(shop)
+
+
+switch_with_failing_function = partial(switch_with_waiting_rows, has_outbox=True, has_function=True)
+"""Under the behaviour of 0.3.0, the releases 0.4.0 and 0.5.0 write such rows directly."""
 
 
 def switch_with_outbox_backlog(old, new, count, shop):
@@ -213,6 +223,8 @@ SCENARIOS = {
     "waiting_rows": partial(switch_with_waiting_rows, "0.3.0", "0.4.0", 1),
     "waiting_rows_of_another_worker": partial(switch_with_waiting_rows, "0.3.0", "0.4.0", 2),
     "rejected_row_in_a_rollback": partial(switch_with_waiting_rows, "0.4.0", "0.3.0", 2),
+    "function_to_direct_rows": partial(switch_with_failing_function, "0.3.0", "0.4.0", 2),
+    "function_to_queued_rows": partial(switch_with_failing_function, "0.4.0", "0.3.0", 2),
     "outbox_backlog": partial(switch_with_outbox_backlog, "0.3.0", "0.4.0", 1),
     "outbox_backlog_of_two_workers": partial(switch_with_outbox_backlog, "0.3.0", "0.4.0", 2),
     "outbox_backlog_in_a_rollback": partial(switch_with_outbox_backlog, "0.4.0", "0.3.0", 1),

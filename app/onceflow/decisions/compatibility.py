@@ -219,7 +219,8 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     KeptBehavior.CALLBACK_ROWS_QUEUED: Difference(
         "0.1.0",
         "0.3.0",
-        "the rows of a callback pass through a topic if nothing else can write to its sinks",
+        "the rows of a callback pass through a topic if nothing else writes to its sinks, and have "
+        "the current time",
     ),
     KeptBehavior.DELAY_PER_PARTITION: Difference(
         "0.1.0", "0.3.0", "the idle timeout of a partition depends only on its own records"

@@ -124,6 +124,13 @@ class HistoryReaders(NamedTuple):
     callbacks: frozenset[str]
 
 
+class Part(NamedTuple):
+    """The tables and topics of a connected part of an application."""
+
+    tables: frozenset[str]
+    topics: frozenset[str]
+
+
 class Dataflow:
     """An immutable graph of topics, processors and tables.
 
@@ -378,6 +385,32 @@ class Dataflow:
             for topic in self._targets[processor, Access.READS]
         )
         return frozenset(table for (table, _), count in readers.items() if count > 1)
+
+    def find_part(self, table: str, links: Iterable[tuple[str, str]]) -> Part:
+        """Return all that may share a topic or a table with ``table``, also indirectly.
+
+        ``links`` has further pairs of processors that belong together.
+        """
+        pairs = [*links]
+        for targets in (self._targets, self._possible_targets):
+            for (processor, access), names in targets.items():
+                prefix = CALLBACK if access is Access.USES else STREAM
+                pairs += [(processor, prefix + each) for each in names]
+        for name, facts in self._tables.items():
+            topics = facts.results.union(facts.pairs, facts.fed_by or ())
+            pairs += [(CALLBACK + name, STREAM + each) for each in topics]
+        pairs += [(STREAM + t, STREAM + e) for t, sources in self.origins.items() for e in sources]
+        neighbours = defaultdict[str, set[str]](set)
+        for first, second in pairs:
+            neighbours[first].add(second)
+            neighbours[second].add(first)
+        feeds = {CALLBACK + e: [STREAM + t for t in self.get_feeds(e)] for e in self._timed_tables}
+        feeds[CALLBACK + table] = [STREAM + each for each in self.get_feeds(table)]
+        found = find_transitive_closure({CALLBACK + table}, neighbours, feeds)
+        return Part(
+            frozenset(each for each in self._tables if CALLBACK + each in found),
+            frozenset(each.removeprefix(STREAM) for each in found if each.startswith(STREAM)),
+        )
 
     def has_same_callback_order(self, other: Dataflow) -> bool:
         """Return whether both graphs run a task's callbacks between the same records."""

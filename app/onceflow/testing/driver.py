@@ -581,7 +581,7 @@ class TopologyDriver:
 
     def _waits_only_for_sinks(self) -> bool:
         committed = self._runtime.inbox.machine.committed_offsets
-        return bool(self._runtime.epochs.paused.tasks) and not self._compute_lag(committed)
+        return bool(self._runtime.epochs.paused.callbacks) and not self._compute_lag(committed)
 
     def _is_all_input_committed(self) -> bool:
         runtime = self._runtime
@@ -595,7 +595,7 @@ class TopologyDriver:
             and (inbox.is_open or not self._get_owned_partitions())
             and not self._compute_lag(committed)
             and not sender.waiting
-            and not runtime.epochs.paused.tasks
+            and not runtime.epochs.paused.callbacks
             and not any(task.has_due_left for task in runtime.tasks.open.values())
             and not runtime.epochs.work.has_effects()
         )

@@ -34,6 +34,7 @@ from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, op
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
+from onceflow.engine.delivery.callback_queueing import identify_sinks
 from onceflow.engine.execution.agent_undo_wrapper import with_undo_log
 from onceflow.engine.execution.async_io_results import split_batch_result
 from onceflow.engine.execution.callback_requests import is_in_flight, prepare_request
@@ -357,8 +358,7 @@ class Agent(KeyOrderMixin):
     @property
     def sink_ids(self) -> set[object]:
         """Values that identify the agent's sinks, to find other agents with the same sinks."""
-        sinks = (*self.participants, *self.outbox_sinks, *self._sinks)
-        return {tuple(each.topics) if isinstance(each, Topic) else id(each) for each in sinks}
+        return identify_sinks([*self.participants, *self.outbox_sinks, *self._sinks])
 
     @property
     def has_function_sinks(self) -> bool:

@@ -412,7 +412,7 @@ class EpochDriver:
         """
         return (
             self.pacer.allows_early_commits
-            and not self.paused.tasks
+            and not self.paused.callbacks
             and not any(
                 each.in_progress or each.batch or each.batches for each in self.gate.cursors
             )

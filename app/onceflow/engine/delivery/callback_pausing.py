@@ -1,4 +1,4 @@
-"""Pauses the callbacks of a task while their rows cannot be written.
+"""Pauses callbacks while their rows cannot be written.
 
 That is the case while a sink is down or a rejected row awaits its retry, and while older rows wait
 in a rows topic. Releases up to 0.3.0 send all rows of callbacks through that topic, so a worker
@@ -7,24 +7,27 @@ topic is partitioned by the table's encoded key, which need not be the key of th
 If the rows have just started or stopped passing through that topic, the pause also lasts until the
 outboxes have delivered the older rows; see `callback_routes`.
 
-The inputs that could overtake the callbacks pause with them: those that update a table with a
-callback, and those whose agents write to the same sinks.
+The pause covers one *part* of the application in one task: all that is connected with the callback
+through topics, tables or sinks. Its callbacks pause, and so do the inputs that could overtake them:
+those that update a table with a callback, and those whose agents write to the same sinks.
 
-An application of those releases keeps using the topic for rows that nothing can overtake, so that
-its inputs need not pause for them.
+Rows that always pass through their topic pause nothing; see `callback_queueing`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.dataflow import AGENT
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
+from onceflow.engine.delivery.callback_queueing import find_queued_topics
 from onceflow.engine.delivery.callback_routes import OutboxBarrier
+from onceflow.engine.delivery.paused_partitions import Pause, TableCallbacks
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.engine.topology.agent_inspection import get_topic_names
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -47,7 +51,7 @@ _POLL_S: Final = 0.1
 
 @dataclass(eq=False)
 class CallbackPauser(EpochListener):
-    """Decides which tasks and input partitions pause for the rows of callbacks."""
+    """Decides which callbacks and input partitions pause for the rows of callbacks."""
 
     context: WorkerContext
     clients: KafkaClients
@@ -59,8 +63,8 @@ class CallbackPauser(EpochListener):
     outboxes: OutboxSinks
 
     def __post_init__(self) -> None:
-        self._awaited: dict[TaskId, dict[Partition, int]] = {}
-        """For each task that waits for rows topics, the offsets that have yet to be committed."""
+        self._awaited: dict[Partition, dict[Partition, int]] = {}
+        """The offsets whose commit a task waits for, by its partition of their rows topic."""
         self._barriers: dict[Partition, OutboxBarrier] = {}
         """What a task waits for after those offsets, by its partition of a rows topic."""
         self._markers = EndOffsetTracker(self.clients)
@@ -68,59 +72,56 @@ class CallbackPauser(EpochListener):
         self._owner_poller = OnDemandPoller(self.context, self.inbox, self._poll_owners, _POLL_S)
 
     @cached_property
-    def _topics_with_shared_sinks(self) -> set[str]:
-        """The inputs of the agents whose sinks may have another writer."""
-        agents: list[Any] = list(self.context.app.agents.values())
-        # Sinks with the same label may be different objects for one database table.
-        targets = [
-            each.sink_ids.union(
-                sink.label.rpartition(".")[2].lower()
-                for sink in (*each.participants, *each.outbox_sinks)
-            )
-            for each in agents
-        ]
-        return {
-            topic
-            for agent, own in zip(agents, targets, strict=True)
-            # Any code can write to the other kinds of sink: topics, agents and functions.
-            if agent.sink_ids.difference(map(id, (*agent.participants, *agent.outbox_sinks)))
-            or any(own & others for others in targets if others is not own)
-            for topic in get_topic_names(agent.channel)
-        }
+    def _queued_topics(self) -> frozenset[str]:
+        return find_queued_topics(self.context.app.agents.values(), self.state.list_tables())
+
+    @property
+    def is_route_kept(self) -> bool:
+        """Whether the application has the behaviour of the releases that queue all rows."""
+        return KeptBehavior.CALLBACK_ROWS_QUEUED in self.context.compatibility.kept
 
     def is_queue(self, rows_topic: str) -> bool:
         """Return whether all rows of a callback pass through its topic, and pause nothing."""
-        is_kept = KeptBehavior.CALLBACK_ROWS_QUEUED in self.context.compatibility.kept
-        return is_kept and rows_topic not in self._topics_with_shared_sinks
+        return self.is_route_kept and rows_topic in self._queued_topics
 
-    def _list_rows_topics(self) -> set[str]:
-        topics = [e.rows.get_topic_name() for e in self.state.list_tables() if e.rows is not None]
-        return {each for each in topics if not self.is_queue(each)}
+    def _map_rows_topics(self) -> dict[str, str]:
+        """Map each rows topic to the name of its table."""
+        tables = self.state.list_tables()
+        return {each.rows.get_topic_name(): each.name for each in tables if each.rows is not None}
 
-    def find_dependent_inputs(self, tasks: Iterable[TaskId]) -> frozenset[Partition]:
-        """Return the input partitions that pause with the callbacks of ``tasks``."""
-        rows_topics = self._list_rows_topics()
-        agents: list[Any] = list(self.context.app.agents.values())
-        writers = [({*get_topic_names(each.channel)}, each.sink_ids) for each in agents]
+    def _list_bypassed_topics(self) -> set[str]:
+        return {each for each in self._map_rows_topics() if not self.is_queue(each)}
+
+    def build_pause(self, task: TaskId, rows_topic: str) -> Pause:
+        """Return the callbacks and inputs of a task that pause for the rows of one table."""
+        agents: dict[str, Any] = dict(self.context.app.agents)
+        sink_ids = {AGENT + name: each.sink_ids for name, each in agents.items()}
+        first = {sink: name for name, own in sink_ids.items() for sink in own}
+        links = [(name, first[sink]) for name, own in sink_ids.items() for sink in own]
+        part = self.graph.flow.find_part(self._map_rows_topics()[rows_topic], links)
+        rows_topics = self._list_bypassed_topics() & part.topics
+        writers = [({*get_topic_names(e.channel)}, e.sink_ids) for e in agents.values()]
         sinks = {sink for read, own in writers if read & rows_topics for sink in own}
         topics = rows_topics.union(*(read for read, own in writers if own & sinks))
-        for table in self.state.list_tables():
+        tables = [each for each in self.state.list_tables() if each.name in part.tables]
+        for table in tables:
             if table.closes_windows():
                 topics |= self.graph.get_topics_that_update_table(table)
-        owned = [self.tasks.open[each].partitions for each in tasks if each in self.tasks.open]
-        return frozenset(each for inputs in owned for each in inputs if each.topic in topics)
+        inputs = self.tasks.open[task].partitions if task in self.tasks.open else ()
+        own = [each for each in tables if TaskId(each.partition_count, task.number) == task]
+        callbacks = [TableCallbacks(task.number, each.name) for each in own]
+        return frozenset([*callbacks, *(each for each in inputs if each.topic in topics)])
 
-    def pause_for(self, task: TaskId, for_s: float) -> None:
-        """Pause a task's callbacks for a backoff. The caller must abort the transaction."""
-        if task not in self.paused.tasks:
-            self.paused.tasks.add(task)
-            self.paused.pause_for(self.find_dependent_inputs([task]), for_s)
+    def pause_for(self, batch: CallbackRowBatch, for_s: float) -> None:
+        """Pause the callback of a row for a backoff. The caller must abort the transaction."""
+        if TableCallbacks(batch.number, batch.callback.table.name) not in self.paused.callbacks:
+            self.paused.pause_for(self.build_pause(batch.task, batch.partition.topic), for_s)
 
     async def take_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
-        """Pause the new tasks until their callbacks can overtake no older row."""
+        """Pause the callbacks of the new tasks until they can overtake no older row."""
         for each in starts:
             self._barriers.pop(each, None)
-        topics, barriers = self._list_rows_topics(), await self._create_barriers(starts)
+        topics, barriers = self._list_bypassed_topics(), await self._create_barriers(starts)
         context, awaited = self.context, dict[Partition, int]()
         read = {
             each: starts[each].offset
@@ -130,23 +131,24 @@ class CallbackPauser(EpochListener):
         if read and not context.upgrade_policy.is_shadow:
             awaited = await self._find_ends_of_rows(read)
         self._barriers |= barriers
+        for each in sorted(starts):
+            ends = {p: at for p, at in awaited.items() if p.topic == each.topic}
+            if ends or each in self._awaited or each in barriers:
+                self._awaited[each] = ends
         for task in self.tasks.open.values():
-            if not (new := {each.topic for each in task.partitions if each in starts}):
-                continue
-            ends = {p: at for p, at in self._awaited.get(task.id, {}).items() if p.topic not in new}
-            ends |= {p: at for p, at in awaited.items() if p.topic in new}
-            if ends or task.id in self._awaited or task.partitions & barriers.keys():
-                self._awaited[task.id] = ends
-                inputs = self.find_dependent_inputs([task.id]).intersection(starts)
-                self.paused.pin(task.id, frozenset(e for e in inputs if e.topic not in topics))
-                self._poller.request()
+            for cause in sorted(task.partitions & self._awaited.keys()):
+                pause = self.build_pause(task.id, cause.topic)
+                fetched = (p for p in task.partitions if p not in starts or p.topic in topics)
+                self.paused.pin(cause, pause.difference(fetched))
+        if self._awaited:
+            self._poller.request()
 
     async def _create_barriers(
         self, starts: Mapping[Partition, PartitionStartPosition]
     ) -> dict[Partition, OutboxBarrier]:
         """Return barriers for the partitions of rows topics whose rows change their route."""
         context, routes = self.context, self.outboxes.callback_routes
-        topics = {e.rows.get_topic_name() for e in self.state.list_tables() if e.rows is not None}
+        topics = {*self._map_rows_topics()}
         writers = {
             topic: found
             for topic in sorted(topics.intersection(each.topic for each in starts))
@@ -237,15 +239,14 @@ class CallbackPauser(EpochListener):
     def _resume_tasks(self, committed: Mapping[Partition, int]) -> None:
         if not self._awaited:
             return
-        owners = {each: task.id for task in self.tasks.open.values() for each in task.partitions}
-        self._barriers = {p: each for p, each in self._barriers.items() if p in owners}
-        blocked = {owners[each] for each in self._barriers}
-        for task, ends in [*self._awaited.items()]:
+        owned = {each for task in self.tasks.open.values() for each in task.partitions}
+        self._barriers = {p: each for p, each in self._barriers.items() if p in owned}
+        for cause, ends in [*self._awaited.items()]:
             left = {p: end for p, end in ends.items() if committed.get(p, MIN_OFFSET) < end}
-            self._awaited[task] = left
-            if not (left or task in blocked) or task not in self.tasks.open:
-                del self._awaited[task]
-                self.paused.unpin(task)
+            self._awaited[cause] = left
+            if not (left or cause in self._barriers) or cause not in owned:
+                del self._awaited[cause]
+                self.paused.unpin(cause)
 
     def on_commit(self, ended: EpochEnded) -> None:
         self._resume_tasks(ended.offsets)

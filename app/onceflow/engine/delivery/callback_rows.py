@@ -96,6 +96,7 @@ class RowsAgent(Protocol):
 
 class _RowFailure(NamedTuple):
     run: RecordRun
+    called_ms: Sequence[int]
     error: Exception
     tried: int
     is_exhausted: bool
@@ -144,6 +145,8 @@ class CallbackRowWriter(EpochListener):
         times_ms = callback.run.kafka_timestamps
         is_wall = callback.table.kind.time_source is ExpiryTimeSource.WALL
         call = partition, callback.run.keys[0], None if is_wall else times_ms[0]
+        if self._has_current_time(partition.topic):
+            times_ms = [int(env.time() * 1000)]
         until_s = begun_s + self.failures.context.settings.record_bound_s * _FUNCTION_SHARE
         for index, row in enumerate(rows):
             if agent.has_function_sinks and env.monotonic() > until_s:
@@ -175,6 +178,11 @@ class CallbackRowWriter(EpochListener):
             self.callbacks.is_epoch_full = True
         return ()
 
+    def _has_current_time(self, rows_topic: str) -> bool:
+        """Return whether a row gets the current time, as it would in the kept route."""
+        timestamps = self.failures.dead_letters.sender.timestamps
+        return self.pauser.is_route_kept and rows_topic not in timestamps.inheriting_topics
+
     async def _write_row(
         self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent
     ) -> None:
@@ -199,7 +207,7 @@ class CallbackRowWriter(EpochListener):
                 raise
             if isinstance(error, ParticipantUnavailable):
                 self.failures.report_outage(error)
-                self.pauser.pause_for(batch.task, REFUSED_BACKOFF_S)
+                self.pauser.pause_for(batch, REFUSED_BACKOFF_S)
             elif isinstance(error, RecordTooLarge) or not self.failures.is_caused_by_record(error):
                 raise
             elif self.count_failure(batch, error) and record.has_no_sends_or_writes:
@@ -218,7 +226,7 @@ class CallbackRowWriter(EpochListener):
         # A reprocessed record sets a wall-clock timer to another time, so the content counts too.
         if known and (
             known.is_varying
-            or known.run.event_times == run.event_times
+            or known.called_ms == batch.callback.run.event_times
             or known.run.values == run.values
         ):
             return known
@@ -240,7 +248,7 @@ class CallbackRowWriter(EpochListener):
             failures.policy.on_action_applied(failure)
         elif verdict.stop_message is None:
             after_s = verdict.after_s
-            self.pauser.pause_for(batch.task, after_s)
+            self.pauser.pause_for(batch, after_s)
         else:
             table = batch.callback.table
             failures.context.fail(
@@ -256,7 +264,13 @@ class CallbackRowWriter(EpochListener):
         forget_at_s = env.monotonic() + after_s + _FORGET_S
         is_varying = known.is_varying if known else batch.row_id in self._failed
         self._failed[batch.row_id] = _RowFailure(
-            batch.run, error, tried, is_exhausted, forget_at_s, is_varying
+            batch.run,
+            batch.callback.run.event_times,
+            error,
+            tried,
+            is_exhausted,
+            forget_at_s,
+            is_varying,
         )
         return is_exhausted
 

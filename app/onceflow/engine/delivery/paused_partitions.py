@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple, TypeAlias
 
 from onceflow.engine.execution.input_partition import InputPartitions
-from onceflow.ids import Offset, Partition, TaskId
+from onceflow.ids import Offset, Partition
 from onceflow.limits import PARTICIPANT_RETRY_S, PARTICIPANT_RETRY_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -14,17 +16,29 @@ from onceflow.observe.logs import EventLogger
 log = EventLogger(__name__)
 
 
-class SinkPausedPartitions:
-    """Tracks the input partitions that are paused because a sink cannot accept their rows.
+class TableCallbacks(NamedTuple):
+    """The window, timer or expiry callbacks of one partition of a table.
 
-    Without the pause, rows from these partitions would abort every transaction, and so stall
-    all other partitions too. Once all sinks respond again, a backoff delay starts. The paused
-    partitions resume after that delay.
+    The number comes first, so that this never equals a `Partition` of a topic with the same name.
+    """
+
+    number: int
+    table: str
+
+
+Pause: TypeAlias = frozenset[Partition | TableCallbacks]
+"""The input partitions and callbacks that pause for one cause."""
+
+
+class SinkPausedPartitions:
+    """Tracks the input partitions and callbacks that pause because their rows cannot be written.
+
+    Without the pause, their rows would abort every transaction, and so stall all other partitions
+    too. Each cause has a pause of its own, and whatever no pause includes any longer resumes.
 
     Fields:
-        is_due: whether the backoff delay has passed. If it has, the partitions resume as soon
-            as no abort is in progress.
-        tasks: the tasks whose callbacks are paused. They resume with the partitions.
+        is_due: whether a pause has ended. Call `release` as soon as no abort is in progress.
+        callbacks: the paused callbacks.
     """
 
     def __init__(self, inputs: InputPartitions, on_due: Callable[[], None]) -> None:
@@ -33,8 +47,11 @@ class SinkPausedPartitions:
         ``on_due`` is called whenever a pause has elapsed and the partitions may resume.
         """
         self.is_due = False
-        self.tasks: set[TaskId] = set()
-        self._pinned: dict[TaskId, frozenset[Partition]] = {}
+        self.callbacks: set[TableCallbacks] = set()
+        self._pinned: dict[Partition, Pause] = {}
+        self._timed: list[Pause] = []
+        self._awaiting_sinks: Pause = frozenset()
+        self._is_backoff_over = False
         self._inputs = inputs
         self._on_due = on_due
         self._wait_s = PARTICIPANT_RETRY_S
@@ -49,42 +66,38 @@ class SinkPausedPartitions:
         """
         return frozenset([each for each, at in self._inputs.items() if at.is_held_by_sink])
 
-    @property
-    def _unpinned(self) -> frozenset[Partition]:
-        return self.partitions.difference(*self._pinned.values())
+    def pin(self, cause: Partition, pause: Pause) -> None:
+        """Pause callbacks, and partitions that are not fetched yet, until `unpin`."""
+        self._pinned[cause] = pause.union(self._pinned.get(cause, ()))
+        self._mark_paused(pause)
 
-    def pin(self, task: TaskId, partitions: frozenset[Partition]) -> None:
-        """Pause a task's callbacks, and partitions that are not fetched yet, until `unpin`."""
-        self.tasks.add(task)
-        self._pinned[task] = partitions.union(self._pinned.get(task, ()))
-        self._mark_paused(partitions)
-
-    def unpin(self, task: TaskId) -> None:
-        """Resume a pinned task, immediately or at the end of a running backoff."""
-        del self._pinned[task]
-        if self._timer is None:
-            self._on_backoff_elapsed()
+    def unpin(self, cause: Partition) -> None:
+        self._pinned.pop(cause, None)
+        self._request_release()
 
     def include_idle_partitions(self) -> None:
         """Make the current abort also stop fetching the paused partitions that have no records."""
-        if self.tasks:
-            self._inputs.busy.update({self._inputs[each]: None for each in sorted(self._unpinned)})
+        if self.callbacks:
+            unpinned = sorted(self.partitions.difference(*self._pinned.values()))
+            self._inputs.busy.update({self._inputs[each]: None for each in unpinned})
 
-    def _mark_paused(self, partitions: frozenset[Partition]) -> None:
-        for each in partitions:
+    def _mark_paused(self, pause: Pause) -> None:
+        self.callbacks.update(each for each in pause if isinstance(each, TableCallbacks))
+        for each in sorted(each for each in pause if isinstance(each, Partition)):
             self._inputs[each].is_held_by_sink = True
 
-    def pause_until_available(self, partitions: frozenset[Partition]) -> None:
-        """Pause input partitions until the sinks respond again.
+    def pause_until_available(self, pause: Pause) -> None:
+        """Pause input partitions and callbacks until the sinks respond again.
 
         This method only marks the partitions. The pause takes effect at the next transaction
         abort, which discards their uncommitted records and leaves the partitions paused. So call
         this method only if the current transaction is about to be aborted.
         """
-        if not partitions:
+        if not pause:
             return
-        self._mark_paused(partitions)
-        self.is_due = False
+        self._mark_paused(pause)
+        self._awaiting_sinks |= pause
+        self._is_backoff_over = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -95,23 +108,20 @@ class SinkPausedPartitions:
             "other partitions continue",
         )
 
-    def pause_for(self, partitions: frozenset[Partition], for_s: float) -> None:
-        """Pause ``partitions`` for ``for_s`` seconds, because their records keep failing.
+    def pause_for(self, pause: Pause, for_s: float) -> None:
+        """Pause for ``for_s`` seconds, because records or rows keep failing.
 
         A failing record can abort the transaction, and the records of all other partitions in
         that transaction must then be reprocessed too. The pause lets the other partitions make
         progress.
-
-        If some partitions are already waiting for an unavailable sink, ``for_s`` is ignored,
-        and all paused partitions resume together.
         """
-        is_sink_down = bool(self._unpinned) and self._timer is None and not self.is_due
-        self._mark_paused(partitions)
-        if not is_sink_down:
-            self.is_due = False
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_later(for_s, self._on_backoff_elapsed)
+        self._mark_paused(pause)
+        self._timed.append(pause)
+        asyncio.get_running_loop().call_later(for_s, partial(self._end_timed_pause, pause))
+
+    def _end_timed_pause(self, pause: Pause) -> None:
+        self._timed.remove(pause)
+        self._request_release()
 
     def start_backoff(self) -> None:
         """Start the backoff timer that resumes the paused partitions.
@@ -123,8 +133,7 @@ class SinkPausedPartitions:
         The delay doubles each time the timer starts, up to `PARTICIPANT_RETRY_S_MAX`.
         `reset_backoff` resets the delay.
         """
-        is_paused = self._unpinned or self.tasks - self._pinned.keys()
-        if is_paused and self._timer is None and not self.is_due:
+        if self._awaiting_sinks and self._timer is None and not self._is_backoff_over:
             self._timer = asyncio.get_running_loop().call_later(
                 self._wait_s, self._on_backoff_elapsed
             )
@@ -138,18 +147,24 @@ class SinkPausedPartitions:
         self._wait_s = PARTICIPANT_RETRY_S
 
     def _on_backoff_elapsed(self) -> None:
-        self._timer = None
+        self._timer, self._is_backoff_over = None, True
+        self._request_release()
+
+    def _request_release(self) -> None:
         self.is_due = True
         self._on_due()
 
     def release(self, committed: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
-        """Resume all paused partitions, and return the offsets from which to fetch them again.
+        """Resume what no pause includes, and return the offsets from which to fetch again.
 
         ``committed`` holds the committed offsets of the partitions that this worker owns. A paused
         partition that the worker no longer owns is left out of the result.
         """
-        held, self.is_due = self._unpinned, False
-        self.tasks.intersection_update(self._pinned)
+        if self._is_backoff_over:
+            self._awaiting_sinks, self._is_backoff_over = frozenset(), False
+        remaining = self._awaiting_sinks.union(*self._timed, *self._pinned.values())
+        held, self.is_due = self.partitions - remaining, False
+        self.callbacks.intersection_update(remaining)
         for each in held:
             self._inputs[each].is_held_by_sink = False
         return {partition: at for partition, at in committed.items() if partition in held}

@@ -33,7 +33,7 @@ from onceflow.engine.execution.stream_reader import (
 )
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable, StaleAttempt
-from onceflow.ids import MIN_OFFSET, OnRetriesExhausted
+from onceflow.ids import MIN_OFFSET, OnRetriesExhausted, Partition
 from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.limits import FINISH_S_MAX
 from onceflow.sinks.outbox import OutboxSink
@@ -157,7 +157,8 @@ class RowDispatcher(EpochListener):
         if not isinstance(records.batch, CallbackRowBatch):
             return [records.culprits]
         origin: list[FailureOffsetRange] = []
-        for partition in sorted(self.pauser.find_dependent_inputs([records.batch.task])):
+        pause = self.pauser.build_pause(records.batch.task, records.batch.partition.topic)
+        for partition in sorted(each for each in pause if isinstance(each, Partition)):
             read = [
                 each.get_reached_offset(partition) for each in self._intake.get_cursors(partition)
             ]

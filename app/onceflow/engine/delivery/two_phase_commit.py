@@ -32,7 +32,7 @@ from collections import Counter
 from collections.abc import MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, starmap
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit import state_machine_effects as fx
@@ -48,6 +48,7 @@ from onceflow.errors import ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Partition
 from onceflow.limits import (
     AWAIT_BRANCHES_S_MAX,
+    PARTICIPANT_RETRY_S,
     PREPARE_S_MAX,
 )
 from onceflow.observe import metric_definitions
@@ -107,6 +108,8 @@ class TwoPhaseCommitter:
         self.in_doubt: dict[CommitEpoch, float] = {}
         self._rejection_counts: Counter[str] = Counter()
         """For each sink, how many input records it has rejected since it last accepted a row."""
+        self._is_sink_down = False
+        """Whether partitions have paused for a sink transaction that is still unfinished."""
 
     @property
     def rows(self) -> ev.SinkRowPresence:
@@ -371,29 +374,31 @@ class TwoPhaseCommitter:
         machine = self.inbox.machine
         if machine.commit_epoch != commit_epoch or machine.state is not state:
             return  # It was aborted for another reason; other records are read by now.
-        rows = self.participants.rows
+        rows, self._is_sink_down = self.participants.rows, True
         names = self.participants.handles
         batches = [each.batch for name in names for each in rows.get_rows(name)]
-        tasks = {each.task for each in batches if isinstance(each, CallbackRowBatch)}
+        callbacks = {
+            (e.task, e.partition.topic) for e in batches if isinstance(e, CallbackRowBatch)
+        }
         partitions = frozenset(e.partition for e in batches if not isinstance(e, CallbackRowBatch))
-        if tasks:
+        if callbacks:
             self.callback_rows.shrink_epochs()
-            self.paused.tasks.update(tasks)
-            partitions |= self.callback_rows.pauser.find_dependent_inputs(tasks)
-        self.paused.pause_until_available(partitions)
+        pauses = starmap(self.callback_rows.pauser.build_pause, callbacks)
+        self.paused.pause_until_available(partitions.union(*pauses))
 
     async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
         """Limit how long the current transaction waits for earlier sink transactions.
 
         The current transaction cannot be prepared until the earlier ones have been committed or
         rolled back. This method sleeps for `AWAIT_BRANCHES_S_MAX` seconds, and then posts
-        ``EarlierSinkTxnsTimedOut``.
+        ``EarlierSinkTxnsTimedOut``. Once a sink is known to be down, it hardly sleeps, or each
+        further partition with rows would hold up all others for that long.
 
         If an earlier transaction is still unfinished after the sleep, the method logs an error.
         It also pauses the input partitions that produced the waiting transaction's sink rows,
         unless that transaction has been aborted in the meantime.
         """
-        await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
+        await asyncio.sleep(PARTICIPANT_RETRY_S if self._is_sink_down else AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
             log.error(
                 LogEvent.BRANCH_IN_DOUBT,
@@ -487,6 +492,7 @@ class TwoPhaseCommitter:
     def _on_sink_transaction_ended(self, commit_epoch: CommitEpoch) -> None:
         del self.in_doubt[commit_epoch]
         if not self.in_doubt:
+            self._is_sink_down = False
             self.paused.start_backoff()
 
     def log_in_doubt_transactions(self) -> None:

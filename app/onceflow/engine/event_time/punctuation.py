@@ -16,7 +16,7 @@ table. Otherwise a window's result does not depend on when the window closes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -133,6 +133,16 @@ class _TaskCallbackSchedule:
     """The latest plausible event time."""
     overdue: tuple[int, int, bytes, int] | None = None
     """An overdue entry's due time, table index and store key, and the waiting record's time."""
+    all_tables: Sequence[_TableCallbackSchedule] = ()
+    """Includes the tables that `exclude_paused` has left out; empty until it is called."""
+
+    def exclude_paused(self, paused: Container[tuple[int, str]]) -> None:
+        """Restrict ``tables`` and ``readers`` to the callbacks that do not pause now."""
+        every = self.all_tables = self.all_tables or self.tables
+        running = [each for each in every if (self.task.id.number, each.table.name) not in paused]
+        if running != self.tables:
+            self.tables, self.overdue = running, None
+            self.readers = [*{id(e): e for table in running for e in table.readers}.values()]
 
     def find_overdue_entry(
         self, cursor: SubscriptionCursor, run: RecordRun, index: int, record_ms: int
@@ -313,8 +323,8 @@ class DueCallbackPunctuator:
         schedule = self._get_task_schedule(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
-        if schedule.task.id in self.skipped.paused_tasks:
-            return False
+        if self.skipped.paused or schedule.all_tables:
+            schedule.exclude_paused(self.skipped.paused)
         record_ms = run.event_times[index]
         if record_ms > schedule.limit_ms or (
             run.values[index] is None and run.event_times is not run.kafka_timestamps

@@ -505,7 +505,7 @@ class TaskWatermarks(EpochListener):
         self._fed_tables.clear()
         get_timeout, merges = cache(self._get_idle_timeout), self._graph.order.merges
         for task, tables in self._map_fed_tables(timed).items():
-            task.has_due_left, watermarks = False, task.watermarks
+            task.has_backlog, task.paused_due_topics, watermarks = False, None, task.watermarks
             if watermarks.inputs.keys() <= offsets.keys():
                 progress = {
                     p: self._compute_partition_progress(p, at, offsets[p], limit_ms, get_timeout)
@@ -790,7 +790,8 @@ class TaskWatermarks(EpochListener):
         self._held |= self._find_tasks_held_for_active_version()  # Callbacks may have set timers.
         return {
             partition: MarkerWatermark(
-                at.watermark_ms, has_due_left=task.has_due_left or task.id in self._held
+                at.watermark_ms,
+                has_due_left=task.has_due_left_behind([partition.topic]) or task.id in self._held,
             )
             for task in self.tasks.values()
             if task.pending is not None

@@ -36,13 +36,14 @@ def record_upstream_close_times(
             part = table.parts[task.id.number]
             if part.closed is None:
                 continue
+            feeds = watermarks.feeding_topics(table, task)
             limits_ms = [
                 watermarks.pending_watermark_ms(table, task.id.number),
                 # The final jump of a bounded run must not make more of the next run's records late.
-                task.read.table_watermark_ms(watermarks.feeding_topics(table, task)),
+                task.read.table_watermark_ms(feeds),
             ]
             # Readers of a topic follow the committed watermark, but wait for due callbacks.
-            is_held = task.has_due_left and table.closes_windows()
+            is_held = task.has_due_left_behind(feeds) and table.closes_windows()
             if is_held or table.name not in flow.awaited_tables:
                 limits_ms.append(_find_downstream_watermark_ms(flow, task, tables, table))
             at_ms, stored_ms = min_watermark(limits_ms), part.lateness_watermark_ms(None)

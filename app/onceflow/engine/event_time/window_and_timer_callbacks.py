@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from hashlib import sha256
 from types import coroutine
@@ -149,14 +150,14 @@ class FailedCallbackTracker(EpochListener):
             be slow and fail, which would abort the retry too.
         failed: the callbacks to skip.
         size_errors: the errors of the skipped callbacks whose window or timer is dead-lettered.
-        paused_tasks: the tasks whose callbacks wait, because their rows cannot be written.
+        paused: the partition numbers and table names whose callbacks wait for a sink.
         is_epoch_full: whether the transaction should commit before further callbacks run.
     """
 
     def __init__(self) -> None:
         self.has_new_failure = False
         self.ran_out_of_time = self.is_epoch_full = False
-        self.paused_tasks: set[TaskId] = set()
+        self.paused: AbstractSet[tuple[int, str]] = frozenset()
         self.failed: set[WindowOrTimerId] = set()
         self.size_errors: dict[WindowOrTimerId, RecordTooLarge] = {}
         self._skipped: set[WindowOrTimerId] = set()
@@ -172,7 +173,7 @@ class FailedCallbackTracker(EpochListener):
 
     def is_paused(self, table: StoredTable, part: TablePartition) -> bool:
         """Return whether a table partition's due entries must wait for a later transaction."""
-        return self.is_epoch_full or (table.partition_count, part.number) in self.paused_tasks
+        return self.is_epoch_full or (part.number, table.name) in self.paused
 
     def skip_if_failed_before(self, target: WindowOrTimerId) -> bool:
         """Return whether to skip a callback because it failed in an earlier attempt.

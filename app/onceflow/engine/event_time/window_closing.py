@@ -153,20 +153,35 @@ async def _close_due_entries_of_all_tasks(
     for task in _select_tasks_to_search(callbacks.state, watermarks):
         if callbacks.call_count > called_before and callbacks.is_out_of_time:
             # Searching this task would take longer than closing its windows.
-            task.has_due_left = True
+            task.has_backlog = True
             continue
-        due, called = (
-            _DueWindowAndTimerCloser(_collect_due_rows(watermarks, task)),
-            callbacks.call_count,
-        )
+        found, called = _collect_due_rows(watermarks, task), callbacks.call_count
+        if callbacks.skipped.paused:
+            found = _leave_paused_tables(found, callbacks, watermarks, task)
+        due = _DueWindowAndTimerCloser(found)
         if due.has_due_entries() and await _close_due_entries_of_task(
             due, callbacks, called_before
         ):
-            task.has_due_left = True
+            task.has_backlog = True
         if callbacks.call_count > called and task.id in watermarks.tasks:
             watermarks.tasks[task.id] = watermarks.tasks.pop(
                 task.id
             )  # comes last in the next epoch
+
+
+def _leave_paused_tables(
+    found: Sequence[DueEntryCollector],
+    callbacks: WindowAndTimerCallbackRunner,
+    watermarks: TaskWatermarks,
+    task: Task,
+) -> list[DueEntryCollector]:
+    """Record what is due in the tables whose callbacks pause, and return the other tables."""
+    paused = [e for e in found if (task.id.number, e.table.name) in callbacks.skipped.paused]
+    left = _DueWindowAndTimerCloser(paused)
+    if left.has_due_entries() and left.finish(callbacks):
+        feeds = (watermarks.feeding_topics(each.table, task) for each in paused)
+        task.paused_due_topics = frozenset[str]().union(*feeds)
+    return [each for each in found if each not in paused]
 
 
 def get_wall_clock_timers(context: WorkerContext, state: EventTimeStateView) -> list[StoredTable]:
@@ -295,7 +310,7 @@ class _DueWindowAndTimerCloser:
             each.table.kind.ttl_ms is not None for each in self._parts
         )
         while self._entries_left and (position := self.next_position) and position.rank == rank:
-            may_wait = skipped.is_epoch_full or skipped.paused_tasks  # This runs for every window.
+            may_wait = skipped.is_epoch_full or skipped.paused  # This runs for every window.
             if (may_wait and skipped.is_paused(rows.table, rows.part)) or (
                 callbacks.call_count > called_before and callbacks.is_out_of_time
             ):
@@ -407,7 +422,7 @@ async def _close_entries_at_end_of_input(
     )
     for task, each in due.items():
         if each.finish(callbacks, partial(watermarks.pending_watermark_ms, number=task.id.number)):
-            task.has_due_left = True
+            task.has_backlog = True
 
 
 async def _close_entries_in_time_order(

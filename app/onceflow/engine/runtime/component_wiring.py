@@ -607,7 +607,7 @@ class EngineComponents:
     def _create_callback_row_writer(self) -> CallbackRowWriter:
         callbacks = self.punctuator.skipped
         paused = SinkPausedPartitions(self.intake.inputs, self.inbox.awake.set)
-        callbacks.paused_tasks = paused.tasks
+        callbacks.paused = paused.callbacks
         pauser = self.sink_rows.pauser = CallbackPauser(
             self.context,
             self.clients,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -40,8 +40,10 @@ class Task:
         read: the watermarks that the task has reached by reading its input. In a commit,
             they normally equal ``pending``. At the end of a bounded run, ``pending`` is
             advanced further to close the remaining windows.
-        has_due_left: whether the last transaction left some due windows for the next
+        has_backlog: whether the last transaction left some due windows for the next
             transaction to close.
+        paused_due_topics: the inputs of the paused tables, if the last transaction left due windows
+            in them. None if it left none.
         has_marked_held: whether the last commit left due results to wait for the active version.
         has_marked_due: the value of ``has_due_left`` in the last committed offset metadata.
             Downstream tables wait as long as this flag is True. So the task must commit
@@ -66,9 +68,20 @@ class Task:
         default_factory=dict["frozenset[str]", "int"]
     )
     read: WatermarkState = field(default_factory=WatermarkState)
-    has_due_left: bool = False
+    has_backlog: bool = False
+    paused_due_topics: frozenset[str] | None = None
     has_marked_due: bool = False
     has_marked_held: bool = False
+
+    @property
+    def has_due_left(self) -> bool:
+        """Whether the last transaction left due windows in any table."""
+        return self.has_backlog or self.paused_due_topics is not None
+
+    def has_due_left_behind(self, topics: Iterable[str]) -> bool:
+        """Return whether the last transaction may have left due windows that ``topics`` feed."""
+        paused = self.paused_due_topics
+        return self.has_backlog or (paused is not None and not paused.isdisjoint(topics))
 
 
 OpenTasks: TypeAlias = dict[TaskId, Task]

@@ -454,7 +454,7 @@ class WindowedAggregate(LookupMixin):
                 raise refused from error
             self.windows_closed += emitted.closed
             if self.follows_clock and part.expiry.backlog:
-                clocks.tasks[TaskId(self.partition_count, number)].has_due_left = True
+                clocks.tasks[TaskId(self.partition_count, number)].has_backlog = True
             self._sealed[number] = emitted.rows
             if emitted.closed and watermark_ms is not None:
                 part.grace.record_closed(watermark_ms)

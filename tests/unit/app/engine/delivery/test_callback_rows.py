@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
+from functools import partial
 
 import pytest
 
@@ -102,6 +104,110 @@ async def test_a_send_of_an_existing_application_overtakes_no_row(tmp_path):
 
     records = await run(app, tmp_path, topic="out")
     assert [json.loads(each.value) for each in records] == rows_of("abz")
+
+
+def declare_callback(app, kind, sinks, name="due"):
+    """Return a function that makes a callback of this kind yield a row for an event, later."""
+
+    def report(*_):
+        yield {"word": "b"}
+
+    if kind == "timer":
+        timers = app.Timers(name, on_due=report, sink=sinks)
+        return lambda event: timers.set(event.key, at=event.timestamp + 1)
+    if kind == "expiry":
+        table = app.Table(name, ttl=1, on_expire=report, sink=sinks)
+    else:
+        table = app.Table(name, on_window_close=report, sink=sinks)
+        table = table.tumbling(5, grace=0) if kind == "window" else table.session(5, merge=max)
+    return lambda event: table.__setitem__(event.key, 1)
+
+
+class Dashboard:
+    def __init__(self):
+        self.rows, self.is_down = [], False
+
+    def push(self, row):
+        if self.is_down:
+            raise ConnectionError("the dashboard is down")
+        self.rows.append(row)
+
+
+@pytest.mark.parametrize(
+    ("kind", "others"),
+    [(each, "") for each in ("window", "session", "timer", "expiry")]
+    + [("window", each) for each in ("topic", "database", "window")],
+)
+async def test_the_input_of_an_existing_application_outruns_a_function(
+    tmp_path, path, kind, others
+):
+    app, words = new_app(compatibility="0.3.0", on_error="wait", retry_backoff_ms=1)
+    dashboard, out = Dashboard(), app.topic("out")
+    further = {"topic": [app.topic("rows")], "database": [SqliteParticipant(path)]}
+    updates = [declare_callback(app, kind, [dashboard.push, *further.get(others, ())])]
+    if others == "window":
+        updates.append(declare_callback(app, "window", [dashboard.push], "second"))
+
+    @app.agent(words)
+    async def copy(stream):
+        async for event in stream.events():
+            for update in updates:
+                update(event)
+            await out.send(value=event.value)
+
+    dashboard.is_down = True
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        running = asyncio.create_task(driver.until(asyncio.Event().wait()))
+        for count in range(1, 5):
+            await driver.feed("words", "a", key="k", timestamp=NOON_S + 100 * count)
+            await until(lambda count=count: len(driver.outputs("out")) == count)
+        running.cancel()
+        await asyncio.wait([running])
+        dashboard.is_down = False
+        await driver.settle()
+    assert len(dashboard.rows) >= 3 * len(updates)
+
+
+@pytest.mark.parametrize("writer", ["sink", "call", "partial", "list", "send", "name"])
+async def test_no_other_writer_overtakes_the_rows_of_an_existing_application(tmp_path, writer):
+    app, words = new_app(compatibility="0.3.0")
+    dashboard, seen, out = Dashboard(), [], app.topic("out")
+    sinks = {"partial": [partial(dashboard.push)], "list": [seen.append]}
+    sinks |= dict.fromkeys(("send", "name"), (out, lambda _: None))
+    update = declare_callback(app, "timer", sinks.get(writer, [dashboard.push]))
+    write = {
+        "sink": lambda _: None,
+        "list": lambda row: seen.append(row),  # noqa: PLW0108
+        "send": lambda row: out.send(key="k", value=row),
+        "name": lambda row: app.send("out", key="k", value=row),
+    }.get(writer, dashboard.push)
+
+    @app.agent(words, sink=[dashboard.push] if writer == "sink" else [])
+    async def copy(stream):
+        async for event in stream.events():
+            if event.value == "a":
+                update(event)
+            if sent := write({"word": event.value}):
+                await sent
+            yield {"word": event.value}
+
+    sent = [json.loads(each.value) for each in await run(app, tmp_path, topic="out")]
+    assert sent + seen + dashboard.rows == rows_of("abz")
+
+
+@pytest.mark.parametrize("kind", ["window", "session", "timer", "expiry"])
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+async def test_rows_for_a_topic_have_the_timestamp_of_their_release(tmp_path, kind, release):
+    app, words = new_app(compatibility=release)
+    update, begun_s = declare_callback(app, kind, [app.topic("out")]), time.time() - 1
+
+    @app.agent(words)
+    async def copy(stream):
+        async for event in stream.events():
+            update(event)
+
+    [record] = await run(app, tmp_path, topic="out")
+    assert record.timestamp > begun_s if release == "0.3.0" else record.timestamp <= NOON_S + 5
 
 
 async def test_dead_lettered_rows_have_distinct_offsets(tmp_path, path):

@@ -628,12 +628,24 @@ def test_paused_records_are_read_again_after_a_growing_backoff():
         holding.start_backoff()
         timers[-1][1]()
         holding.pause_until_available(frozenset({other}))
-        assert not holding.is_due, "the trouble has begun anew"
+        assert not holding.release({place: 7}), "the trouble has begun anew"
 
     loop.run_until_complete(hold())
     loop.close()
     assert [after_s for after_s, _ in timers] == [0.1, 0.2, 0.1]
     assert due == [{place, other}, {place, other}, {place}]
+
+
+async def test_each_pause_ends_by_itself():
+    due = asyncio.Event()
+    paused = SinkPausedPartitions(InputPartitions(), due.set)
+    of_sink, of_row, of_record = (Partition(each, 0) for each in ("sink", "row", "record"))
+    paused.pause_until_available(frozenset({of_sink}))
+    paused.pause_for(frozenset({of_record, of_sink}), 0)
+    paused.pause_for(frozenset({of_row}), 600)
+    await due.wait()
+    assert paused.release(dict.fromkeys((of_sink, of_row, of_record), 7)) == {of_record: 7}
+    assert paused.partitions == {of_sink, of_row}
 
 
 async def test_a_late_failure_of_an_aborted_epoch_pauses_no_partition(tmp_path, path):

@@ -1,0 +1,18 @@
+"""While the sink of one part is down, an unrelated part of the same task delivers in time."""
+
+import pytest
+
+from onceflow.simulation.runner import run_in_subprocesses
+from simulation.sink_outages import SCENARIOS
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["event-function-0.4.0", "window-two_phase-0.3.0"],
+        pytest.param([*SCENARIOS], marks=pytest.mark.long),
+    ],
+)
+def test_an_unrelated_part_does_not_wait_for_a_sink(names):
+    results = run_in_subprocesses("simulation.sink_outages:play", names)
+    assert not [f"{name}: {failure}" for name, failure in results if failure]
