@@ -109,7 +109,8 @@ class Shop:
         ended = self.command("check", "--no-probe", "-o", "json", release=release)
         findings = json.loads(ended.stdout)["findings"]
         own = [each for each in findings if each["check"] == "compatibility"]
-        assert {each["level"] for each in own} == {"ok"}
+        assert own[0]["level"] == "ok"
+        self.warnings = {each["subject"]: each for each in own if each["level"] != "ok"}
         return [each["subject"] for each in own]
 
 
@@ -213,5 +214,11 @@ def test_only_an_added_agent_gets_key_order_through_upgrade_and_rollback(shop, t
     assert run("0.3.0", "old")[0] == [True]
     assert run("0.5.0", "old kept")[0] == [True, True]
     assert run(None, "old kept new") == ([True, True, False], True)
+    shop.environ["ONCEFLOW_STRICT"] = "1"
+    shop.check()
+    assert shop.warnings.keys() == {"key_order_ignored", "tests"}
+    assert shop.warnings["key_order_ignored"]["message"].endswith("agent old, agent kept")
+    assert "0.3.0. Test new without it" in shop.warnings["tests"]["action"]
+    del shop.environ["ONCEFLOW_STRICT"]
     assert run("0.5.0", "old kept new")[0] == [True, True, True]
     assert run(None, "old kept new") == ([True, True, False], True)

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, cast
 from faust.agents.models import ReqRepRequest
 from faust.exceptions import Skip
 
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.error_policy import UNLIMITED_RETRIES
 from onceflow.engine.adapter.repartition import (
     build_key_function,
@@ -350,7 +351,8 @@ class _DeduplicationSteps:
         if self.agent is None:
             return True
         runtime = get_runtime(self.table.app)
-        if not runtime.compatibility.are_tombstones_deduplicated(runtime.app.agents[self.agent]):
+        agent = runtime.app.agents[self.agent]
+        if not runtime.compatibility.is_kept_by(agent, KeptBehavior.TOMBSTONES_DEDUPLICATED):
             return True
         if self.get_id is None and event.batch.run.keys[event.index] is not None:
             return False

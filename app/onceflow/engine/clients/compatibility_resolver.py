@@ -299,9 +299,8 @@ class CompatibilityResolver:
                 has_topic = bool(await self._clients.admin.describe_topics([pending_topic]))
         return is_kept and has_run and not has_topic
 
-    def are_tombstones_deduplicated(self, agent: Any) -> bool:
-        """Return whether an agent keeps `TOMBSTONES_DEDUPLICATED`, after `load`."""
-        behavior = KeptBehavior.TOMBSTONES_DEDUPLICATED
+    def is_kept_by(self, agent: Any, behavior: KeptBehavior) -> bool:
+        """Return whether an agent keeps a behaviour that affects it, after `load`."""
         if behavior not in self._context.compatibility.kept:
             return False
         if (key := (behavior, agent.name)) not in self.agent_choices:
@@ -309,6 +308,17 @@ class CompatibilityResolver:
             is_kept = is_kept_by_agent(behavior, self._describe_agent(agent), deployments)
             self.agent_choices[key] = is_kept
         return self.agent_choices[key]
+
+    def ignores_retry_after(self, agent: Any) -> bool:
+        is_affected = agent.is_transient is None and agent.rate_limit is None
+        return is_affected and self.is_kept_by(agent, KeptBehavior.RETRY_AFTER_IGNORED)
+
+    def decide_for_agents(self) -> None:
+        """Complete ``agent_choices`` with those that the declarations did not need."""
+        for agent in cast("Iterable[Any]", self._context.app.agents.values()):
+            if agent.deduplication is not None:
+                self.is_kept_by(agent, KeptBehavior.TOMBSTONES_DEDUPLICATED)
+            self.ignores_retry_after(agent)
 
     def get_choices_for_restore(self) -> dict[tuple[KeptBehavior, str], bool]:
         """Return the ``agent_choices`` that matter under the release of the ``savepoint``."""
@@ -351,9 +361,7 @@ class CompatibilityResolver:
         else:
             self._adopt(_NO_BACKUP if self._history is _NEW else self._history)
         self._is_confirmed = True
-        for agent in cast("Iterable[Any]", self._context.app.agents.values()):
-            if agent.deduplication is not None:
-                self.are_tombstones_deduplicated(agent)  # The first claim must store the choice.
+        self.decide_for_agents()
         self.compare_with_stored(self._metadata_at_start)
         kept = sorted(map(str, self._context.compatibility.kept))
         if self.source.is_assumption:

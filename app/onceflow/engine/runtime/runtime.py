@@ -342,10 +342,9 @@ class EngineRuntime(EngineComponents):
         threads = sum(each.concurrent_calls_max for each in self.app.agents.values())
         if threads and KeptBehavior.FIXED_THREAD_POOL not in kept:
             env.grow_default_executor(asyncio.get_running_loop(), threads)
-        if KeptBehavior.RETRY_AFTER_IGNORED in kept:
-            for name, agent in self.app.agents.items():
-                if agent.is_transient is None and agent.rate_limit is None:
-                    self.failures.policy.ignore_retry_after(name)
+        for name, agent in self.app.agents.items():
+            if self.compatibility.ignores_retry_after(agent):
+                self.failures.policy.ignore_retry_after(name)
 
     def _subscribe_to_role_changes(self) -> None:
         """Notify the components of this version's blue/green upgrade role.

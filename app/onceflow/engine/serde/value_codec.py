@@ -63,19 +63,17 @@ _ENTRIES_AS_JSON = KeptBehavior.ENTRIES_AS_JSON
 class _StoredTable(Protocol):
     """The part of `StoredTable` that a value codec needs beyond Faust's table."""
 
-    has_indirect_value_type: bool
     unknown_fields: UnknownFieldKeeper
 
     @property
     def is_faust_kind(self) -> bool: ...
 
 
-def _find_ignoring_behavior(table: Table) -> KeptBehavior | None:
+def find_ignoring_behavior(table: Any) -> KeptBehavior | None:
     """Return the behaviour of earlier releases under which a table ignores its value type."""
     if not needs_model_reader(table.value_type):
         return None
-    is_indirect = cast("_StoredTable", table).has_indirect_value_type
-    if is_indirect or not has_fields(table.value_type):
+    if table.has_indirect_value_type or not has_fields(table.value_type):
         return KeptBehavior.VALUE_TYPES_IGNORED
     return KeptBehavior.VALUE_CLASSES_IGNORED
 
@@ -114,7 +112,7 @@ class ValueCodec:
         )
         self._model = self.value_type if is_record else None
         self._model_names = _list_attribute_names(self._model) if is_record else frozenset[str]()
-        self._ignored_by = _find_ignoring_behavior(table)
+        self._ignored_by = find_ignoring_behavior(table)
         self._older_behaviors = frozenset({_ENTRIES_CONSTRUCTED, self._ignored_by})
         is_untyped = self._declared is None and self.value_type is None and self._json_values
         self._has_json_form = (is_untyped or is_record) and cast(

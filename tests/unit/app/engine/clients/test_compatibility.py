@@ -112,7 +112,7 @@ async def test_the_setting_is_stored_and_does_not_move_existing_keys(shop):
     assert await shop.run(typed_keys="plain") == await shop.run() == ("0.3.0", {CONVERTED})
 
 
-async def test_only_an_agent_that_has_run_deduplicates_tombstones(shop):
+async def test_only_an_agent_that_has_run_keeps_the_behaviors_of_agents(shop):
     manifest = kinds.MANIFEST.encode(None, Manifest(agents=("old",), format_version=1))
     shop.store(V020, PLAIN_KEYS, PendingRecord(BACKUP, *manifest))
 
@@ -133,6 +133,8 @@ async def test_only_an_agent_that_has_run_deduplicates_tombstones(shop):
                 await driver.feed(name, value, key=key, timestamp=1000.0)
             await driver.settle()
         assert passed == {"new": 2, "old": 1}
+        ignores_retry_after = get_runtime(app).compatibility.ignores_retry_after
+        assert [name for name, each in app.agents.items() if ignores_retry_after(each)] == ["old"]
 
 
 async def test_a_prepared_backup_topic_does_not_deprive_a_first_start_of_key_order(shop, tmp_path):
