@@ -6,8 +6,8 @@ example to query an external service. These calls run concurrently.
 Calls start in offset order, round-robin across partitions. If calls are ordered by key, a
 record's call waits for the calls of all earlier records with that key. Agents receive the
 records of a partition in order. A record may therefore have to wait for an earlier record,
-even though its own call has completed. A completed record can *hold* its key until it is
-committed, so that the key's next call sees its effects.
+even though its own call has completed. A completed record can *hold* its key until the agents
+have processed it, so that the key's next call sees its effects.
 
 A call's result stays in memory until its record is committed. All partitions share one
 memory budget. A partition may start a call only while it uses less memory than is still
@@ -56,7 +56,8 @@ class _PartitionCallQueue:
         ready: a heap of the offsets whose calls may start.
         keys: the key of each record that is unfinished or in ``holding``, by offset. It is used
             only if calls are ordered by key.
-        holding: the offsets of the finished records that hold their keys.
+        holding: the offset of the finished record that holds each key.
+        awaited: the keys in ``holding`` for which another record waits.
         waiting_by_key: for each key, the offsets that wait for the key's current call.
         batch_limits: maps the offset of each record whose call failed to the maximum batch
             size for the retry.
@@ -72,7 +73,8 @@ class _PartitionCallQueue:
     ready: list[int] = field(default_factory=list[int])
     keys: dict[int, bytes] = field(default_factory=dict[int, bytes])
     waiting_by_key: dict[bytes, deque[int]] = field(default_factory=dict[bytes, deque[int]])
-    holding: set[int] = field(default_factory=set[int])
+    holding: dict[bytes, int] = field(default_factory=dict[bytes, int])
+    awaited: dict[bytes, None] = field(default_factory=dict[bytes, None])
     batch_limits: dict[int, int] = field(default_factory=dict[int, int])
     retries: set[int] = field(default_factory=set[int])
     running: int = 0
@@ -130,6 +132,8 @@ class AsyncCallScheduler:
             calls.keys[offset] = key
             if key in calls.waiting_by_key:
                 calls.waiting_by_key[key].append(offset)
+                if key in calls.holding:
+                    calls.awaited[key] = None
                 return
             calls.waiting_by_key[key] = deque()
         self._mark_record_ready_for_call(partition, offset)
@@ -218,27 +222,43 @@ class AsyncCallScheduler:
         self._charge_budget(calls, size_bytes)
         calls.batch_limits.pop(offset, None)
         if offset in calls.keys:
-            waiting = calls.waiting_by_key[calls.keys[offset]]
+            waiting = calls.waiting_by_key[key := calls.keys[offset]]
             # An earlier record whose call is repeated must not wait for this record's commit.
             if holds_key and min(waiting, default=offset) >= offset:
-                calls.holding.add(offset)
+                calls.holding[key] = offset
+                if waiting:
+                    calls.awaited[key] = None
             else:
                 self._release_key(partition, offset)
 
     def is_holding_keys(self, partition: Partition) -> bool:
-        """Return whether a finished record of the partition holds its key until a commit."""
+        """Return whether a finished record of the partition holds its key."""
         return partition in self._partitions and bool(self._partitions[partition].holding)
 
     def release_held_keys(self) -> None:
-        """Let the calls start that wait for the commit of their predecessors."""
+        """Let the calls start that wait for their predecessors to be processed."""
         for partition, calls in self._partitions.items():
-            for offset in sorted(calls.holding):
+            for offset in sorted(calls.holding.values()):
                 self._release_key(partition, offset)
+
+    def list_awaiting_partitions(self) -> list[Partition]:
+        """Return the partitions in which a call waits for a record that holds its key."""
+        return [partition for partition, calls in self._partitions.items() if calls.awaited]
+
+    def list_awaited_keys(self, partition: Partition, end_offset: int) -> list[bytes]:
+        """Return the keys that records before ``end_offset`` hold, and that a call waits for."""
+        calls = self._partitions[partition]
+        return [key for key in calls.awaited if calls.holding[key] < end_offset]
+
+    def release_key(self, partition: Partition, key: bytes) -> None:
+        """Let a key's next call start before the commit of the record that holds the key."""
+        self._release_key(partition, self._partitions[partition].holding[key])
 
     def _release_key(self, partition: Partition, offset: int) -> None:
         calls = self._partitions[partition]
-        calls.holding.discard(offset)
         key = calls.keys.pop(offset)
+        calls.holding.pop(key, None)
+        calls.awaited.pop(key, None)
         if calls.waiting_by_key[key]:
             self._mark_record_ready_for_call(partition, calls.waiting_by_key[key].popleft())
         else:
@@ -254,8 +274,10 @@ class AsyncCallScheduler:
         """Discard the result of a record's completed async call, and queue the call again."""
         calls = self._partitions[partition]
         self._charge_budget(calls, -calls.completed.pop(offset))
-        if offset in calls.holding or any(calls.keys[each] == key for each in calls.holding):
-            calls.holding.discard(offset)
+        if key is not None and key in calls.holding:
+            if calls.holding[key] == offset:
+                del calls.holding[key]
+                calls.awaited.pop(key, None)
             self._mark_record_ready_for_call(partition, offset)
         else:
             self._enqueue(partition, offset, key)
@@ -321,7 +343,7 @@ class AsyncCallScheduler:
                 break
             gone.append(calls.uncommitted.popleft())
             self._charge_budget(calls, -calls.completed.pop(gone[-1]))
-            if gone[-1] in calls.holding:
+            if (key := calls.keys.get(gone[-1])) is not None and calls.holding.get(key) == gone[-1]:
                 self._release_key(partition, gone[-1])
         return gone
 

@@ -75,6 +75,8 @@ class StateQuery(NamedTuple):
             in hexadecimal.
         equal_to: A key and its type, serialized and written in hexadecimal. Entries whose keys are
             equal to this key also match.
+        uncommitted: The encoded entries that replace the stored ones, by partition and store key.
+            They are never sent to another worker.
     """
 
     table: str
@@ -92,6 +94,7 @@ class StateQuery(NamedTuple):
     owner: str = ""
     is_encoded: bool = False
     equal_to: str = ""
+    uncommitted: dict[int, dict[bytes, bytes | None]] | None = None
 
     @property
     def is_simple_lookup(self) -> bool:

@@ -18,6 +18,7 @@ from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
+from onceflow.engine.execution.uncommitted_writes import SpeculativeLookups
 from onceflow.errors import ProcessingError
 from onceflow.kafka.records import RecordRun
 
@@ -43,12 +44,19 @@ class AsyncCallResult:
     Fields:
         size_bytes: the approximate size of the result in memory.
         log_offset: the record's offset in Kafka; None if no call has produced the result.
+        speculation: the lookups of the call, if they may have seen uncommitted writes.
     """
 
-    __slots__ = ("_pickled", "_value", "log_offset", "size_bytes")
+    __slots__ = ("_pickled", "_value", "log_offset", "size_bytes", "speculation")
 
-    def __init__(self, value: Any, size_bytes: int, log_offset: int | None = None) -> None:
-        self.log_offset = log_offset
+    def __init__(
+        self,
+        value: Any,
+        size_bytes: int,
+        log_offset: int | None = None,
+        speculation: SpeculativeLookups | None = None,
+    ) -> None:
+        self.log_offset, self.speculation = log_offset, speculation
         self._value = value
         self._pickled: bytes | None = None
         """A pickled copy of the call's result, made when the agent first receives the result.

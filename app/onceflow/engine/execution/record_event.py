@@ -32,6 +32,7 @@ from onceflow.engine.execution.stream_reader import (
     find_delivered_range,
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, build_message
+from onceflow.engine.execution.uncommitted_writes import SpeculativeLookups
 from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
@@ -302,9 +303,10 @@ class AheadEvent(RecordEvent):
         origins: The partition number and offset at which each of those records was produced.
         has_read_table: Whether the function has read this worker's copy of a table.
         looked_up_tables: Where `lookup` notes its table, with the topics whose records write it.
+        speculation: Where `lookup` finds the uncommitted writes of the key's earlier records.
     """
 
-    __slots__ = ("agent", "has_read_table", "looked_up_tables", "offsets", "origins")
+    __slots__ = ("agent", "has_read_table", "looked_up_tables", "offsets", "origins", "speculation")
 
     given_as = "ahead="
     """How error messages refer to the user's function that receives this event.
@@ -325,6 +327,7 @@ class AheadEvent(RecordEvent):
         self.agent = ""
         self.has_read_table = False
         self.looked_up_tables: dict[str, AbstractSet[str]] = {}
+        self.speculation: SpeculativeLookups | None = None
 
     def idempotency_key(self, *, per_agent: bool = False) -> str:
         """Return a key with which an external service can recognize a repeated call.

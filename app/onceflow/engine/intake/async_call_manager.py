@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -21,6 +21,7 @@ from onceflow.engine.execution.input_partition import InputPartition, InputParti
 from onceflow.engine.execution.record_event import (
     RecordEvent,
 )
+from onceflow.engine.execution.uncommitted_writes import UncommittedRows
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
 from onceflow.engine.intake.misrouted_records import is_misrouted
 from onceflow.environment import env
@@ -77,6 +78,9 @@ class CallRunner(Protocol):
     def on_commit(self, ended: EpochEnded) -> None:
         """Forget the committed records."""
 
+    def on_abort(self) -> None:
+        """Note that the uncommitted records are about to be added again."""
+
     def begin_drain(self) -> None:
         """Take on no further records, because the worker is about to stop."""
 
@@ -132,6 +136,10 @@ class AsyncCallManager(EpochListener):
         self.get_cursors = cursors
         self.is_held_back: Callable[[Partition], bool]
         """Whether a partition waits for a record in key order that has reserved its tables."""
+        self.is_in_use: Callable[[Collection[str]], bool]
+        """Whether a record that uses any of these tables is half done."""
+        self.copy_rows: Callable[[str, Partition, bool], UncommittedRows | None]
+        """See `runtime.table_lookup.copy_uncommitted_rows`."""
         self._suspended: frozenset[Partition] = frozenset()
         """The partitions for which runners may have kept work during a rebalance."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -279,6 +287,8 @@ class AsyncCallManager(EpochListener):
         """
         del ended
         self.delivered_bytes = 0
+        for each in self.agents.values():
+            each.on_abort()
 
     def update_metrics(self) -> None:
         for name, each in self.agents.items():

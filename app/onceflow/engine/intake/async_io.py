@@ -6,7 +6,8 @@ delivered. This module runs only on the event loop.
 
 Results stay in memory until their records are committed. After an abort, the agent gets the same
 results again, unmodified (see `async_io_results`). So it does if a rebalance returns its partition:
-the records are scheduled anew, and their calls take the kept results.
+the records are scheduled anew, and their calls take the kept results. An abort takes that path too
+if calls have seen uncommitted writes (see `uncommitted_writes`).
 
 Results do not survive a crash. Storing them in
 a topic would cost an extra transaction before each record, so applications that need this must
@@ -28,6 +29,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.async_io_scheduling import AsyncCallRecords, AsyncCallScheduler
 from onceflow.decisions.call_throttling import CallAttempt
+from onceflow.decisions.commit.state_machine_events import CommitDue, CommitReason
 from onceflow.decisions.error_policy import ApplyFailureActionNow, FailureKind
 from onceflow.engine.execution.async_io_results import (
     AsyncCallResult,
@@ -53,12 +55,13 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
+from onceflow.engine.execution.uncommitted_writes import SpeculativeLookups, UncommittedWrites
 from onceflow.engine.failures.failure_options import resolve_retry_after_s
 from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.engine.intake.call_pacing import CallPacer, TimedCallThrottle
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
-from onceflow.ids import MIN_OFFSET, AttemptId, Partition
+from onceflow.ids import MIN_OFFSET, AttemptId, Offset, Partition
 from onceflow.kafka.backlog import find_origin
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
@@ -180,6 +183,8 @@ class AgentAsyncCallRunner:
         """The results and calls from before a revocation, by the record's offset in Kafka."""
         self._has_committed = False
         self._may_hold_keys = ahead.in_order is not None
+        self._writes: dict[Partition, UncommittedWrites] = {}
+        """Of the partitions in which a key was released before the commit."""
         self._variables: Variables = copy_context()
         self._last_result: Any = None
         """The previous result of the agent's ``ahead=`` function.
@@ -208,6 +213,7 @@ class AgentAsyncCallRunner:
                 del state.results[offset]
                 self.scheduler.requeue_completed_record(partition, offset, key)
                 state.pending[offset] = PendingAsyncCall(run, index)
+        self._release_processed_keys()
         self.start_ready_calls()
 
     @property
@@ -281,11 +287,28 @@ class AgentAsyncCallRunner:
                 self._leave_line(call)
                 self.start_ready_calls()
                 await asyncio.wait([earlier.task])
-            result = kept.pop(record.log_offset, None)
-            if isinstance(result, AsyncCallResult) and not result.is_unrestorable:
+            result = kept.get(record.log_offset)
+            is_valid = isinstance(result, AsyncCallResult) and await self._revalidate(result, call)
+            kept.pop(record.log_offset, None)
+            if is_valid and isinstance(result, AsyncCallResult):
                 del call.records[offset]
                 self._store_result(call.partition, offset, result)
                 self._manager.schedule_delivery(call.partition)
+
+    async def _revalidate(self, result: AsyncCallResult, call: _Call) -> bool:
+        """Return whether a kept result may take the place of ``call``."""
+        if result.is_unrestorable or result.speculation is None:
+            return not result.is_unrestorable
+        if not await result.speculation.are_still_right(writes := self._find_writes(call)):
+            return False
+        result.speculation = result.speculation.rebase(writes)
+        return True
+
+    def _find_writes(self, call: _Call) -> UncommittedWrites | None:
+        """Return the uncommitted writes, if they include earlier records of the call's keys."""
+        writes = self._writes.get(call.partition)
+        is_needed = writes and any(each.key in writes.keys for each in call.records.values())
+        return writes if is_needed else None
 
     def _end_call(self, call: _Call, size_bytes: int = 0) -> None:
         del self._running[call]
@@ -337,22 +360,23 @@ class AgentAsyncCallRunner:
         size_bytes = self._estimate_result_bytes(values)
         self._end_call(call, size_bytes)
         share_bytes = size_bytes // len(call.records)
+        speculation = call.event and call.event.speculation
         for offset, record in call.records.items():
             log_offset = record.log_offset if offset in values else None
-            result = AsyncCallResult(values.get(offset), share_bytes, log_offset)
+            result = AsyncCallResult(values.get(offset), share_bytes, log_offset, speculation)
             self._store_result(call.partition, offset, result)
             if record.tried:
                 self._manager.failures.policy.on_retry_succeeded(self.name)
 
     def _keep_results(self, call: _Call, values: dict[int, Any]) -> None:
         del self._suspended[call]
-        if cast("AheadEvent", call.event).has_read_table:
+        if (event := cast("AheadEvent", call.event)).has_read_table:
             return  # The table's partitions may have been closed at that moment.
         share_bytes = self._estimate_result_bytes(values) // len(call.records)
         kept = self._kept.setdefault(call.partition, {})
         for offset, value in values.items():
             log_offset = call.records[offset].log_offset
-            kept[log_offset] = AsyncCallResult(value, share_bytes, log_offset)
+            kept[log_offset] = AsyncCallResult(value, share_bytes, log_offset, event.speculation)
 
     async def _invoke_function(self, call: _Call) -> dict[int, Any]:
         """Call the agent's ``ahead=`` function, and return a dict of the results by offset.
@@ -361,9 +385,10 @@ class AgentAsyncCallRunner:
         call.
         """
         values: dict[int, Any] = {}
+        exhausted = self._manager.failures.policy.get_exhausted_records(call.partition)
         for offset, each in call.records.items():
             each.is_called = True
-            if offset in each.run.untimed:
+            if offset in each.run.untimed or self.name in exhausted.get(Offset(offset), ()):
                 continue  # its agent does not get it
             if self._manager.is_record_for_other_agents(self.name, each.run, each.index):
                 continue
@@ -382,6 +407,8 @@ class AgentAsyncCallRunner:
         event = call.event = AheadEvent(self._channel, batch, first.index, origins)
         event.value, event.agent = argument, self.name
         event.looked_up_tables = self.looked_up_tables
+        if writes := self._find_writes(call):
+            event.speculation = SpeculativeLookups(writes)
         current_event_ref.set(CurrentRecordWeakRef(event))
         traces = self._manager.tracing.traces
         with (
@@ -442,6 +469,52 @@ class AgentAsyncCallRunner:
             table in self.agent_tables or partition.topic in writers
             for table, writers in self.looked_up_tables.items()
         )
+
+    def _release_processed_keys(self) -> None:
+        """Let the calls start whose predecessors are processed, and show them those writes."""
+        failures, scheduler = self._manager.failures, self.scheduler
+        if not (self._may_hold_keys and self.looked_up_tables):
+            return
+        if not failures.inbox.is_open or failures.inbox.events or failures.is_attempt_void:
+            return
+        for partition in scheduler.list_awaiting_partitions():
+            cursors = self._manager.get_cursors(partition)
+            if any(each.in_progress for each in cursors):
+                continue
+            end = min((each.get_reached_offset(partition) for each in cursors), default=MIN_OFFSET)
+            if (keys := scheduler.list_awaited_keys(partition, end)) and self._copy_writes(
+                partition
+            ):
+                self._writes[partition].keys.update(keys)
+                for key in keys:
+                    scheduler.release_key(partition, key)
+                self.start_ready_calls()
+
+    def _copy_writes(self, partition: Partition) -> bool:
+        """Update the copy of a partition's uncommitted entries. Return False if that must wait."""
+        manager, tables = self._manager, [*self.looked_up_tables]
+        if manager.is_in_use(tables):
+            return False
+        copies = {e: manager.copy_rows(e, partition, e in self.agent_tables) for e in tables}
+        if None in copies.values():
+            return False
+        if partition not in self._writes:
+            commit = partial(manager.failures.inbox.post, CommitDue(CommitReason.INTERVAL))
+            self._writes[partition] = UncommittedWrites(partition.number, commit)
+        for table, rows in copies.items():
+            self._writes[partition].set_rows(table, rows or {})
+        return True
+
+    def on_abort(self) -> None:
+        """Schedule the partitions anew whose calls may have seen the aborted writes."""
+        self.suspend(partitions := frozenset(self._writes))
+        for at in self._list_inputs():
+            results = at.calls[self.name].results
+            seen = (each.speculation.writes for each in results.values() if each.speculation)
+            if at.partition in partitions or not all(each.is_committed for each in seen):
+                self.scheduler.drop_partitions([at.partition])
+                self._cancel_scheduled_calls(frozenset({at.partition}))
+                results.clear()
 
     def _on_call_failed(
         self, call: _Call, attempt: CallAttempt, error: BaseException, kind: FailureKind | None
@@ -522,6 +595,8 @@ class AgentAsyncCallRunner:
         records of the partition must be committed first. If they now are, this method stops
         the worker.
         """
+        while self._writes:
+            self._writes.popitem()[1].end(is_committed=True)
         for at in ended.inputs:
             state = at.calls.get(self.name)
             if state is not None:
@@ -561,6 +636,7 @@ class AgentAsyncCallRunner:
         if cursor.owner == self.name:
             for partition in self.scheduler.blocked_partitions:
                 self._manager.schedule_delivery(partition)
+        self._release_processed_keys()
         if self._may_hold_keys and any(
             self.scheduler.is_holding_keys(each.partition) for each in cursor.collected
         ):
@@ -634,6 +710,8 @@ class AgentAsyncCallRunner:
     def _cancel_scheduled_calls(self, partitions: frozenset[Partition]) -> None:
         self.scheduler.cancel_queued_calls(partitions)
         self._throttle.forget_partitions(partitions)
+        for partition in sorted(partitions & self._writes.keys()):
+            self._writes.pop(partition).end(is_committed=False)
         for call in [each for each in self._running if each.partition in partitions]:
             del self._running[call]
             call.task.cancel()

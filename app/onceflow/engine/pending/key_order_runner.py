@@ -445,6 +445,9 @@ class KeyOrderRunner:
             self._forget(at, ended.offsets.get(at.partition, MIN_OFFSET))
             self._on_change(at)
 
+    def on_abort(self) -> None:
+        """Do nothing: `EffectApplier` buffers the effects again."""
+
     def _select(self, partitions: Iterable[Partition]) -> list[PendingPartition]:
         return [self._partitions[each] for each in sorted(self._partitions.keys() & {*partitions})]
 

@@ -8,6 +8,7 @@ starts.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from faust.types import AppT
 
@@ -72,6 +73,7 @@ from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
 from onceflow.engine.runtime.fatal_error_handler import exit_on_fatal_error
 from onceflow.engine.runtime.rejected_start import RejectedStartCleaner
 from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
+from onceflow.engine.runtime.table_lookup import copy_uncommitted_rows
 from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
@@ -406,6 +408,8 @@ class EngineComponents:
         self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks, self.intake)
         contention = TableContention(self.intake, self.graph)
         self.intake.calls.is_held_back = contention.is_held_back
+        self.intake.calls.is_in_use = contention.is_in_use
+        self.intake.calls.copy_rows = partial(copy_uncommitted_rows, self.state_registry)
         self.pending_effects = EffectApplier(self.failures, self.sink_rows, contention)
         baselines = SinkBaselines(
             context, self.inbox, self.participants, self.outbox_sinks, self.offset_backup

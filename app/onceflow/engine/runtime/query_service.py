@@ -238,7 +238,8 @@ class QueryService(EpochListener):
             return None
         copy = StoredTablePartition(store, target.name)
         shape = self._select_decoder(target, query, task.number)
-        row = read_single_value(copy, shape, get_key_encodings(query))
+        seen = copy.with_uncommitted((query.uncommitted or {}).get(task.number))
+        row = read_single_value(seen, shape, get_key_encodings(query))
         if row is None:
             return None
         as_of = self.build_freshness_info(copy, task, is_here=True)
@@ -557,10 +558,11 @@ class QueryService(EpochListener):
         if copy is None:
             return None
         shape = self._select_decoder(target, query, number)
-        options = _extend_filter_to_equal_keys(_build_row_filter(query), query, copy, shape)
+        seen = copy.with_uncommitted((query.uncommitted or {}).get(number))
+        options = _extend_filter_to_equal_keys(_build_row_filter(query), query, seen, shape)
         if query.at_ms is None:
             page = await read_page_of_rows(
-                copy, shape, options, _parse_start_key(query), query.limit
+                seen, shape, options, _parse_start_key(query), query.limit
             )
         else:
             forms = sorted(options.keys or ()) if query.equal_to else get_key_encodings(query)

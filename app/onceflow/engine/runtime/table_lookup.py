@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeAlias
 
 from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.engine.event_time.windowed_table import WindowedCodec, to_unix_seconds
 from onceflow.engine.execution.external_call_guard import unguarded
+from onceflow.engine.execution.uncommitted_writes import UncommittedRows, UncommittedWrites
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_lookup import Found, FoundRow, LookupRequest
@@ -19,9 +21,11 @@ from onceflow.engine.tables.row_decoders import (
     create_row_decoder,
     make_decoder_return_hex_values,
 )
+from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.errors import Unanswered
 from onceflow.http.query_api import InputPosition, StateQuery
+from onceflow.ids import Partition
 from onceflow.limits import STATE_RESPONSE_MARGIN_S, STATE_ROWS_MAX
 from onceflow.serialization.tables.key_equality import KeyEncodingCount, serialize_key_structure
 from onceflow.state.restore import StoreKeyLayout
@@ -45,20 +49,10 @@ async def look_up_key(
         limit=STATE_ROWS_MAX,
         is_encoded=True,
     )
-    try:
-        async with asyncio.timeout(request.wait_s + STATE_RESPONSE_MARGIN_S):
-            with unguarded():  # The query may go to another worker.
-                document = await execute(query)
-                if not document.get("rows") and document.get("partition") is None:
-                    document = (
-                        await _query_other_key_encodings(execute, source, request.key, query)
-                        or document
-                    )
-    except TimeoutError:
-        raise Unanswered(503, "Kafka or the worker that owns the key did not respond.") from None
-    rows, as_of = document.get("rows"), document["as_of"]
-    if rows is None:
-        rows, as_of = [document] if document["partition"] is not None else [], [as_of]
+    look_up = partial(_read_rows, execute, source, request.key, query)
+    rows, as_of = await look_up(request.speculation and request.speculation.writes)
+    if request.speculation is not None:
+        request.speculation.answers.append((partial(_read_only_rows, look_up), rows))
     decode = _get_value_decoder(source)
     found = [
         FoundRow(decode(row["value"]), _window_to_seconds(row.get("window")), row["partition"])
@@ -68,6 +62,68 @@ async def look_up_key(
         tuple(window_type.query_results(found, window_ms)),
         ",".join(each["after"] for each in as_of if each.get("after")),
     )
+
+
+_Rows: TypeAlias = tuple[list[dict[str, Any]], list[dict[str, Any]]]
+"""The rows of a response, and the ``as_of`` of each partition."""
+
+
+async def _read_rows(
+    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]],
+    source: StoredTable | WindowedAggregate,
+    key: Any,
+    query: StateQuery,
+    writes: UncommittedWrites | None,
+) -> _Rows:
+    if writes is not None:
+        written = writes.rows.get(source.name)
+        if written is None or (written and query.at_ms is not None):
+            await writes.wait_for_commit()
+        else:
+            query = query._replace(uncommitted={writes.number: written})
+    try:
+        async with asyncio.timeout(query.wait_s + STATE_RESPONSE_MARGIN_S):
+            with unguarded():  # The query may go to another worker.
+                document = await execute(query)
+                if not document.get("rows") and document.get("partition") is None:
+                    document = (
+                        await _query_other_key_encodings(execute, source, key, query) or document
+                    )
+    except TimeoutError:
+        raise Unanswered(503, "Kafka or the worker that owns the key did not respond.") from None
+    if (rows := document.get("rows")) is not None:
+        return rows, document["as_of"]
+    row = {name: document.get(name) for name in ("value", "window", "partition")}
+    return [row] if row["partition"] is not None else [], [document["as_of"]]
+
+
+async def _read_only_rows(
+    look_up: Callable[[UncommittedWrites | None], Awaitable[_Rows]],
+    writes: UncommittedWrites | None,
+) -> object:
+    return (await look_up(writes))[0]
+
+
+def copy_uncommitted_rows(
+    registry: StatefulOperatorRegistry,
+    name: str,
+    partition: Partition,
+    is_named: bool,  # noqa: FBT001
+) -> UncommittedRows | None:
+    """Return what the records of ``partition`` may have written to a table in the open epoch.
+
+    ``is_named`` is whether their agent names the table. None means that only a commit shows it.
+    """
+    table = next((each for each in registry.list_tables() if each.name == name), None)
+    if table is None:  # An aggregate folds its records at the commit.
+        return None if is_named else {}
+    part = table.parts.get(partition.number)
+    if part is None or not (is_named or partition.topic in table.writing_topics):
+        return {}
+    try:
+        return part.copy_uncommitted_rows()
+    except Exception:  # noqa: BLE001 - the commit meets the same error, and handles it
+        return None
 
 
 async def _query_other_key_encodings(

@@ -16,6 +16,7 @@ from onceflow.engine.api_types import ConsistencyLevel, Instant, K, MaybeNone, V
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.record_event import AheadEvent, current_record
+from onceflow.engine.execution.uncommitted_writes import SpeculativeLookups
 from onceflow.errors import OutsideRecord
 
 
@@ -67,6 +68,7 @@ class LookupRequest(NamedTuple):
     at: Any
     after: str
     wait_s: float
+    speculation: SpeculativeLookups | None
 
 
 @dataclass(eq=False)
@@ -122,7 +124,8 @@ class LookupMixin(Generic[K, V]):
         """Run an interactive query: read the committed state of a key from the worker that has it.
 
         Call this from web views, tasks, `@app.timer` functions or `ahead=` functions. Queries that
-        reach other workers need the setting `http_state_token_file`.
+        reach other workers need the setting `http_state_token_file`. In an `ahead=` function with
+        `in_order="key"`, the result includes the uncommitted updates of the key's earlier records.
 
         Args:
             key: The key, in the form in which agents use it.
@@ -167,7 +170,10 @@ class LookupMixin(Generic[K, V]):
                 f"result. The current transaction was not committed. Use {source.name}[key], or a "
                 "GlobalTable."
             )
+        speculation = None
         if isinstance(event := faust.current_event(), AheadEvent):
             event.looked_up_tables[source.name] = getattr(self, "writing_topics", frozenset[str]())
+            speculation = event.speculation
         client = get_component_registry(source.app)[LookupClient]
-        return await client.fetch(self, LookupRequest(key, read, window, at, after, wait))
+        request = LookupRequest(key, read, window, at, after, wait, speculation)
+        return await client.fetch(self, request)

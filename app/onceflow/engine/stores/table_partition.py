@@ -671,6 +671,16 @@ class TablePartition(ExpiringPartition):
         """Return the encoded entries that the current transaction wrote or deleted."""
         return self._encode_cells(self.dirty)
 
+    def copy_uncommitted_rows(self) -> dict[bytes, bytes | None]:
+        """Return the encoded value of each changed entry by store key, without caching it."""
+        encode = self.codec.encode_value
+        return {
+            each.store_key: each.row
+            if each.row is not None or each.value is ABSENT
+            else each.mark + encode(each.value)
+            for each in self.dirty
+        }
+
     def _encode_cells(self, dirty: list[TableCacheEntry]) -> PartitionRowChanges:
         rows = PartitionRowChanges()
         rows.store_keys = [cell.store_key for cell in dirty]

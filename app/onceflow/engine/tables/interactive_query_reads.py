@@ -10,8 +10,9 @@ import asyncio
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
+from onceflow.engine.execution.uncommitted_writes import UncommittedRows
 from onceflow.engine.stores.equal_key_lookup import (
     committed_key_seeker,
     has_same_quote_count,
@@ -24,6 +25,7 @@ from onceflow.engine.tables.row_decoders import (
     TimerOrSessionRowDecoder,
     WindowBounds,
 )
+from onceflow.engine.tables.store_overlay import StoreOverlay
 from onceflow.environment import env
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_ROWS_SCANNED_MAX
@@ -51,6 +53,12 @@ class StoredTablePartition(NamedTuple):
 
     store: TaskStore
     family: str
+
+    def with_uncommitted(self, rows: UncommittedRows | None) -> StoredTablePartition:
+        """Return a partition in which the functions of this module also find ``rows``."""
+        if not rows:
+            return self
+        return self._replace(store=cast("TaskStore", StoreOverlay(self.store, rows)))
 
 
 class FormattedRow(NamedTuple):
