@@ -116,6 +116,15 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
 """
 
 
+def _hide_flag_types(command: Any, ctx: object) -> None:
+    """Keep Typer from showing ``<bool>`` after the flags of a command, which take no value."""
+    for parameter in command.get_params(ctx):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for subcommand in getattr(command, "commands", {}).values():
+        _hide_flag_types(subcommand, ctx)
+
+
 class _LazyCommandGroup(TyperGroup):
     """A Typer command group that imports a command's module only when the command is used.
 
@@ -130,13 +139,14 @@ class _LazyCommandGroup(TyperGroup):
     def list_commands(self, ctx: object) -> list[str]:  # noqa: ARG002
         return list(COMMANDS)
 
-    def get_command(self, ctx: object, cmd_name: str) -> Any:  # noqa: ARG002
+    def get_command(self, ctx: object, cmd_name: str) -> Any:
         if cmd_name not in COMMANDS:
             return None
         module = import_module(COMMANDS[cmd_name].module)
         command = get_command(cast("typer.Typer", module.app))
         # Completion is installed once, for the whole command line.
         command.params = [p for p in command.params if not str(p.name).endswith("_completion")]
+        _hide_flag_types(command, ctx)
         return command
 
     def format_commands(self, ctx: object, formatter: Any) -> None:  # noqa: ARG002

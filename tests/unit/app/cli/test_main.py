@@ -70,6 +70,12 @@ def test_every_command_explains_itself(run: Run, noun: str):
     assert "--install-completion" not in out
 
 
+def test_no_flag_is_shown_with_a_type(run: Run):
+    for name, _ in walk_commands():
+        code, out, _ = run(*name.split()[1:], "--help")
+        assert (code, "--help" in out, "<bool" in out) == (0, True, False), name
+
+
 def test_every_help_ends_with_exit_codes_or_valid_examples():
     for name, command in walk_commands():
         assert not find_usage_error([*name.split()[1:], "--help"]), name
