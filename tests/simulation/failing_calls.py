@@ -23,8 +23,9 @@ class Scenario:
     Fields:
         style: "ahead", "key order" or "plain".
         service: "bad records" refuses those for good, "outage" all calls for `OUTAGE_S`, and
-            "quota" all but ten calls per second.
-        until_s: the run ends then, or when every record that is not bad is done.
+            "quota" all but ten calls per second, and "busy host" the bad records for
+            ``retry_after_s``.
+        until_s: the run ends then, or when every record is done that can be.
     """
 
     style: str
@@ -71,6 +72,8 @@ class Service:
             return tokens < 1
         if self._scenario.service == "outage":
             return now_s < OUTAGE_S
+        if self._scenario.service == "busy host" and now_s >= self._scenario.retry_after_s:
+            return False
         return any(map(self._scenario.is_bad, values))
 
 
@@ -152,18 +155,19 @@ QUOTAS = {
         ("transient", TRANSIENT, 0),
     ]
 }
-# One customer, who has a third of the records, is refused.
+# One customer, who has all records of one partition, is refused for a minute or for good.
 BUSY_HOSTS = {
-    f"busy host, {style}": Scenario(
+    f"{service}, {style}: one customer": Scenario(
         style,
-        "bad records",
+        service,
         {**DEAD_LETTER, slots: 4},
         150,
         60,
-        lambda n: n % 3 == 0,
-        key_of=lambda n: n if n % 3 else 0,
+        lambda n: n % PARTITIONS == 0,
+        key_of=lambda n: n if n % PARTITIONS else 0,
     )
     for style, slots in SLOTS.items()
+    for service in ("busy host", "bad records")
 }
 OLD_PROGRAMS = {
     f"0.3.0, {style}{name}": Scenario(
@@ -186,6 +190,7 @@ def play(name):
         simulation = Simulation(0, directory)
         service, results, dead = Service(scenario, simulation.scheduler), [], []
         good = {n for n in range(scenario.records) if not scenario.is_bad(n)}
+        awaited = {*range(scenario.records)} if name in BUSY_HOSTS else good
 
         def note(transaction):
             for each in transaction.records:
@@ -195,7 +200,7 @@ def play(name):
                     dead.append(json.loads(each.value))
 
         def is_over():
-            is_done = good <= {*dead, *[value for value, _ in results]}
+            is_done = awaited <= {*dead, *[value for value, _ in results]}
             return is_done or simulation.scheduler.now > service.began_s + scenario.until_s
 
         def run():
@@ -210,7 +215,9 @@ def play(name):
             return {
                 "missing": sorted(good - {*dead, *[value for value, _ in results]}),
                 "repeated": len(results) - len(dict(results)),
-                "last_result_s": max((at_s - service.began_s for _, at_s in results), default=0),
+                "last_result_s": max(
+                    [0, *(at_s - service.began_s for n, at_s in results if n in good)]
+                ),
                 "dead_letters": dead,
                 "refused": service.refused,
                 "running_max": service.running_max,

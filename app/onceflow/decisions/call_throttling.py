@@ -11,6 +11,8 @@ If a call that began after a failure succeeds, the service is up. The failed rec
 A service with a quota also lets some calls succeed. So after a ``Retry-After`` or a successful
 retry, successes isolate only one call at first, and then twice as many each. While refused records
 succeed later, a ``Retry-After`` does not count as an attempt, because other calls took the quota.
+Nor does a record's first one count before the ``Retry-After`` of a given-up record with the same key
+has passed, or one refusal would cost all records of that key in the meantime.
 """
 
 from __future__ import annotations
@@ -91,6 +93,8 @@ class CallThrottle:
         """The failures since each partition's last success."""
         self._failing_keys: dict[bytes, int] = {}
         """The number of attempts before each key began to fail."""
+        self._refused_keys: dict[tuple[Partition, bytes | None], tuple[CallAttempt, int]] = {}
+        """For the key of a given-up record, the refused call and the number of attempts by then."""
         self._isolations = slots
         """How many calls the next success may isolate."""
         self._successes_in_a_row = 0
@@ -196,11 +200,14 @@ class CallThrottle:
             self._isolations = min(2 * self._isolations, self._slots)
 
     def try_excuse_refusal(self, attempt: CallAttempt) -> bool:
-        """Return whether a ``Retry-After`` may be due to the quota that other calls have used."""
-        if not self._has_quota:
+        """Return whether a ``Retry-After`` may be due to a quota, or to a call that came early."""
+        refusal = self._refused_keys.get((attempt.partition, attempt.keys[0]))
+        is_early = refusal is not None and refusal[1] < attempt.number
+        if not (is_early or self._has_quota):
             return False
         record = self._get_record(attempt.partition, attempt.offsets[0])
-        if record.successes == self._successes:
+        is_quota = self._has_quota and record.successes != self._successes
+        if not is_quota and (record.excuses or not is_early):
             return False
         record.excuses += 1
         return record.excuses <= _EXCUSES_MAX
@@ -221,6 +228,12 @@ class CallThrottle:
             self._pausing[attempt] = since
             self._isolations, self._successes_in_a_row = 1, 0
             self._refusals_max = max(self._refusals_max, records[0].refusals)
+
+    def on_give_up(self, attempt: CallAttempt, *, has_retry_after: bool) -> None:
+        """Note that the record of a failed call gets no retry."""
+        self.forget_records(attempt.partition, attempt.offsets)
+        if has_retry_after:
+            self._refused_keys[attempt.partition, attempt.keys[0]] = attempt, self._attempts
 
     def _have_others_succeeded(
         self, attempt: CallAttempt, records: list[_FailedRecord], *, by_key: bool
@@ -257,6 +270,9 @@ class CallThrottle:
         """Stop holding back other calls because of a failed one."""
         self._reserving.pop(attempt, None)
         self._pausing.pop(attempt, None)
+        key = attempt.partition, attempt.keys[0]
+        if key in self._refused_keys and self._refused_keys[key][0] is attempt:
+            del self._refused_keys[key]
         if self._failed_probe is attempt:
             self._failed_probe = None
 

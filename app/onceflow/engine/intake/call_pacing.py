@@ -55,7 +55,7 @@ class TimedCallThrottle(CallThrottle):
             return
         self.on_failure(attempt, has_retry_after=retry_after_s > 0)
         if retry is None:
-            self.forget_records(attempt.partition, attempt.offsets)
+            self.on_give_up(attempt, has_retry_after=retry_after_s > 0)
         if after_s or retry:
             call_later(after_s, self._end, attempt, retry)
         else:
