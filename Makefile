@@ -38,7 +38,8 @@ export PATH := $(PATH):$(HOME)/.cache/onceflow/programs/bin
 PREREQUISITES = PYTHONPATH=tests $(BIN)/python -m harness.programs.prerequisites
 
 .PHONY: help setup develop programs long-programs maven lint check test-fast test test-rest test-all \
-	acceptance suite-split long run faults sim nexmark bench counts bench-consensus docs reference clean
+	acceptance suite-split long run faults sim compare-release isolation nexmark bench counts \
+	bench-consensus docs reference clean
 
 help: ## show this help
 	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' \
@@ -151,6 +152,13 @@ SIMULATED = --first $(SEED) $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 sim: $(DEVELOPING) ## run SEEDS=n deterministic simulations starting at SEED=s; ENGINE=workers|raft|paxos|all
 	$(if $(filter-out workers epochs,$(ENGINE)),$(SIMULATE_GROUP) $(SIMULATED))
 	$(if $(filter workers epochs all,$(ENGINE)),$(SIMULATE_WORKERS) $(SIMULATED))
+
+GENERATED = PYTHONPATH=tests $(BIN)/python -m corpus.generated $(SIMULATED)
+compare-release: $(DEVELOPING) ## run SEEDS=n generated programs on the last release and the working tree; ARGS=--help for options
+	$(GENERATED)
+
+isolation: $(DEVELOPING) ## hold up one part of SEEDS=n generated programs; the other parts must not wait
+	$(GENERATED) --isolation
 
 nexmark: maven $(DEVELOPING) ## run the Nexmark queries and verify them with DuckDB; ARGS="--queries q0,q17 --runs killed --events N"
 	$(BIN)/python tests/nexmark_check $(ARGS)

@@ -45,7 +45,7 @@ def _output_after(result, earlier):
         has_sessions = name.endswith("-changelog") and any(e[1] == b"session" for e in records)
         compared = _without_index_times(records) if has_sessions else records
         found[name] = [
-            Row(partition, key, value, _timestamp(result, timestamp_s), _stable(headers))
+            Row(partition, key, value, _timestamp(result, timestamp_s), stable_headers(headers))
             for key, value, timestamp_s, headers, partition, offset in compared
             if offset >= ends[partition] and (partition, offset) not in redundant
         ]
@@ -106,7 +106,7 @@ def _split_notes(row):
     )
 
 
-def _stable(headers):
+def stable_headers(headers):
     """Leave out the stack trace of a dead letter, and keep only the class of its error."""
     return tuple(
         (name, re.match(rb"(?:\w+\.)*(\w*)", value)[1] if name == "onceflow-error" else value)

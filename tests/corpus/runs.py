@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import NamedTuple
@@ -43,18 +43,21 @@ class Step(NamedTuple):
 
 
 class Runner:
-    """A process of `corpus.runner`, which starts when it is needed."""
+    """A process of a runner module on the onceflow in ``sources``. It starts when it is needed.
 
-    def __init__(self, sources, log):
+    It prints to the file ``log``, or with None to the standard error.
+    """
+
+    def __init__(self, module, sources, log):
+        self._module = module
         self._sources = sources
         self._log = log
         self._process = None
         self._job_count = 0
 
-    def run(self, name, step, directory):
+    def run(self, job):
         process = self._process = self._process or self._start()
         self._job_count += 1
-        job = [name, step.part.name, step.compatibility, step.is_faust, str(directory)]
         answer = None
         try:
             print(json.dumps(job), file=process.stdin, flush=True)
@@ -62,7 +65,7 @@ class Runner:
         finally:
             if not answer or self._job_count % JOBS_PER_PROCESS == 0:
                 self.close()
-        assert answer == "done\n", f"{step}: {answer}{self._log.read_text()[-3000:]}"
+        assert answer == "done\n", f"{job}: {answer}{self._log and self._log.read_text()[-3000:]}"
 
     def close(self):
         if self._process:
@@ -72,9 +75,10 @@ class Runner:
 
     def _start(self):
         environment = {"PYTHONPATH": python_path(self._sources), "PYTHONHASHSEED": "0", "TZ": "UTC"}
-        with self._log.open("w") as log:
+        environment["PYTHONDONTWRITEBYTECODE"] = ""  # or each process would compile the release
+        with self._log.open("w") if self._log else nullcontext() as log:
             return subprocess.Popen(
-                [sys.executable, "-m", "corpus.runner", str(self._sources)],
+                [sys.executable, "-m", self._module, str(self._sources)],
                 env=os.environ | environment,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -83,20 +87,26 @@ class Runner:
             )
 
 
+def list_libraries():
+    return sorted({(e.name, e.version) for e in distributions() if e.name != "onceflow"})
+
+
+def clean_cache():
+    CACHE.mkdir(parents=True, exist_ok=True)
+    for path in CACHE.iterdir():
+        with suppress(FileNotFoundError):  # other test runs use the cache too
+            if time.time() - path.stat().st_mtime > CACHE_AGE_MAX_S:
+                path.unlink()
+
+
 class Runs:
     """The runs of all programs, each of which happens when it is first needed."""
 
     def __init__(self, directory):
         self._directory = directory
         self._runners = {}
-        self._libraries = sorted(
-            {(each.name, each.version) for each in distributions() if each.name != "onceflow"}
-        )
-        CACHE.mkdir(parents=True, exist_ok=True)
-        for path in CACHE.glob("*.tar.gz"):
-            with suppress(FileNotFoundError):  # other test runs use the cache too
-                if time.time() - path.stat().st_mtime > CACHE_AGE_MAX_S:
-                    path.unlink()
+        self._libraries = list_libraries()
+        clean_cache()
 
     def result(self, name, *steps):
         """The result of a program after the steps, each of which continues the previous one."""
@@ -141,8 +151,10 @@ class Runs:
             sources = REPOSITORY if step.version == TREE else self._directory / step.version
             if not sources.exists():
                 unpack_release(step.version, sources)
-            self._runners[key] = Runner(sources, self._directory / f"{key}.log")
-        self._runners[key].run(name, step, place)
+            self._runners[key] = Runner("corpus.runner", sources, self._directory / f"{key}.log")
+        self._runners[key].run(
+            [name, step.part.name, step.compatibility, step.is_faust, str(place)]
+        )
 
 
 def _read_with_imports(module):

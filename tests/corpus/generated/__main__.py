@@ -1,0 +1,72 @@
+"""Runs generated programs on a release and on the working tree, or checks their isolation."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+from corpus.catalogue import RELEASES
+from corpus.generated.design import FIRST_RELEASE
+from corpus.generated.properties import check_isolation, compare_release
+from corpus.generated.runs import Runs
+from corpus.generated.source import write_source
+from corpus.runs import TREE
+
+
+def parse_arguments():
+    releases = RELEASES[RELEASES.index(FIRST_RELEASE) :]
+    parser = argparse.ArgumentParser("make compare-release ARGS=", description=__doc__)
+    add = parser.add_argument
+    add("--first", type=int, default=0, help="the first seed")
+    add("--seeds", type=int, default=100, help="the number of seeds")
+    add("--release", choices=releases, default=releases[-1], help="the release to compare with")
+    add(
+        "--candidate", choices=releases, default=TREE, help="a release in place of the working tree"
+    )
+    add("--isolation", action="store_true", help="check the isolation of parts instead")
+    add("--log", action="store_true", help="run the first seed, and print its program and logs")
+    add("--jobs", type=int, default=os.cpu_count(), help="the number of seeds that run at a time")
+    return parser.parse_args()
+
+
+def main():
+    options = parse_arguments()
+    seeds = range(options.first, options.first + (1 if options.log else options.seeds))
+    if options.isolation:
+        check = partial(check_isolation, candidate=options.candidate)
+    else:
+        check = partial(compare_release, release=options.release, candidate=options.candidate)
+    failed, notes = [], Counter()
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        closing(Runs(Path(directory), is_verbose=options.log)) as runs,
+        ThreadPoolExecutor(options.jobs) as pool,
+    ):
+        for verdict in pool.map(partial(check, runs), seeds):
+            if options.log:
+                print(write_source(verdict.design))
+            if verdict.failures:
+                failed.append(verdict.seed)
+                print(verdict, flush=True)
+            if verdict.by_chance:
+                print(
+                    f"seed {verdict.seed} varies with timing: {sorted(verdict.by_chance)}",
+                    flush=True,
+                )
+                notes["Results vary with timing, also in the expected run."] += 1
+            notes.update({*verdict.explained.values()})
+    for note, count in notes.most_common():
+        print(f"{count:5} seeds: {note}")
+    print(f"{len(seeds) - len(failed)} seeds passed, {len(failed)} failed", *failed)
+    return bool(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

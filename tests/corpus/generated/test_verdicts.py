@@ -1,0 +1,115 @@
+"""The comparison of two outcomes sees each kind of break, and overlooks only chance."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from corpus.catalogue import RELEASES
+from corpus.generated.comparison import find_diagnostic_differences, find_differences
+from corpus.generated.design import FEATURES, FIRST_RELEASE, SINCE, draw_design
+from corpus.generated.outcome import Outcome
+from corpus.generated.properties import Verdict
+from corpus.generated.source import write_source
+from corpus.generated.traffic import USERS
+from onceflow.kafka.partitioner import partition_for
+
+
+def record(key=b"ann", value=b"1", time_ms=1000, headers=(), partition=0, committed_s=3):
+    return key, value, time_ms, headers, partition, committed_s
+
+
+def sent(*records, **fields):
+    return Outcome(records={"totals": [*records]}, **fields)
+
+
+SECOND = record(value=b"2")
+EXPECTED = sent(record(), SECOND)
+
+
+@pytest.mark.parametrize(
+    ("found", "names"),
+    [
+        (sent(record(), SECOND), ""),
+        (sent(record(committed_s=2), SECOND), ""),
+        (sent(record(committed_s=5), SECOND), ""),
+        (sent(record(committed_s=7), SECOND), "totals:late"),
+        (sent(record()), "totals:count"),
+        (sent(record(), SECOND, SECOND), "totals:count"),
+        (sent(SECOND, record()), "totals:order"),
+        (sent(record(value=b"0"), SECOND), "totals:value"),
+        (sent(record(key=b"al"), SECOND), "totals:key"),
+        (sent(record(partition=1), SECOND), "totals:partition"),
+        (sent(record(time_ms=2000), SECOND), "totals:timestamp"),
+        (sent(record(time_ms=2950), SECOND), "totals:timestamp"),
+        (sent(record(headers=[("trace", b"7")]), SECOND), "totals:headers"),
+        (Outcome(error="ConfigError"), "error"),
+    ],
+)
+def test_each_change_of_a_record_is_named(found, names):
+    assert sorted(find_differences(EXPECTED, found)) == names.split()
+
+
+def test_times_from_the_wall_clock_are_equal():
+    assert not find_differences(sent(record(time_ms=2917)), sent(record(time_ms=2950)))
+
+
+def test_calls_may_repeat_but_keep_their_idempotency_keys():
+    def called(*keys):
+        return Outcome(requests={"bank": [(3, {"user": "ann"}, key) for key in keys]})
+
+    assert not find_differences(called("a"), called("a", "a"))
+    assert [*find_differences(called("a"), called("b"))] == ["bank:key"]
+
+
+def test_a_changelog_is_compared_by_its_final_entries():
+    def logged(*values):
+        return Outcome(records={"t-changelog": [record(value=each) for each in values]})
+
+    assert not find_differences(logged(b"1", b"2"), logged(b"2"))
+    assert [*find_differences(logged(b"1", b"2"), logged(b"1"))] == ["t-changelog:value"]
+
+
+def test_a_run_may_get_further_than_an_incomplete_one_but_must_have_its_results():
+    incomplete = sent(record(), is_complete=False)
+    assert not find_differences(incomplete, EXPECTED)
+    assert [*find_differences(incomplete, sent(SECOND))] == ["totals:count"]
+    assert [*find_differences(EXPECTED, incomplete)] == ["totals:late"]
+
+
+def test_a_diagnostic_may_only_become_advice():
+    quiet, warned, advised = Outcome(), Outcome(diagnostics={"a:t"}), Outcome(advice={"a:t"})
+    assert not find_diagnostic_differences(quiet, advised)
+    assert not find_diagnostic_differences(warned, advised)
+    assert [*find_diagnostic_differences(quiet, warned)] == ["diagnostics:new a"]
+    assert [*find_diagnostic_differences(warned, quiet)] == ["diagnostics:missing a"]
+
+
+@pytest.mark.parametrize("does_vary", [False, True])
+def test_chance_explains_a_difference_only_if_the_expected_run_varies(does_vary):
+    def run_expected(timing):
+        return sent(record(value=b"5"), SECOND) if does_vary and timing == 2 else EXPECTED
+
+    verdict = Verdict(0, None)
+    verdict.judge(run_expected, sent(record(value=b"0"), SECOND), find_differences, lambda *_: None)
+    assert [*(verdict.by_chance if does_vary else verdict.failures)] == ["totals:value"]
+    assert not (verdict.failures if does_vary else verdict.by_chance)
+
+
+def test_designs_have_every_form_that_their_release_has_and_no_other():
+    forms = {form for each in FEATURES.values() for form in each}
+    for release, missing in (FIRST_RELEASE, SINCE.keys() & forms), (RELEASES[-1], set()):
+        designs = [draw_design(seed, release) for seed in range(200)]
+        drawn = {getattr(part, name) for e in designs for part in e.parts for name in FEATURES}
+        assert forms - drawn == missing
+        for design in designs:
+            compile(write_source(design), "shop.py", "exec")
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_users_reach_every_partition(count):
+    part = replace(draw_design(0).parts[0], route="group_by", reference="rekeyed")
+    for topic in "-input", "-reference", "-notes":
+        keys = [part.get_key(topic, user).encode() for user in USERS]
+        assert len({partition_for(key, count) for key in keys}) == count
