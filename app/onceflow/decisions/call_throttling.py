@@ -11,8 +11,8 @@ If a call that began after a failure succeeds, the service is up. The failed rec
 A service with a quota also lets some calls succeed. So after a ``Retry-After`` or a successful
 retry, successes isolate only one call at first, and then twice as many each. While refused records
 succeed later, a ``Retry-After`` does not count as an attempt, because other calls took the quota.
-Nor does a record's first one count before the ``Retry-After`` of a given-up record with the same key
-has passed, or one refusal would cost all records of that key in the meantime.
+Nor does a record's first one count before the ``Retry-After`` of a given-up record with the same
+key has passed, or one refusal would cost all records of that key in the meantime.
 """
 
 from __future__ import annotations
