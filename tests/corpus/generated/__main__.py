@@ -19,6 +19,8 @@ from corpus.generated.runs import Runs
 from corpus.generated.source import write_source
 from corpus.runs import TREE
 
+PROGRESS_SEEDS = 50
+
 
 def parse_arguments():
     releases = RELEASES[RELEASES.index(FIRST_RELEASE) :]
@@ -62,6 +64,8 @@ def main():
                 )
                 notes["Results vary with timing, also in the expected run."] += 1
             notes.update({*verdict.explained.values()})
+            if (done := verdict.seed - options.first + 1) % PROGRESS_SEEDS == 0:
+                print(f"{done} of {len(seeds)} seeds done", flush=True)
     for note, count in notes.most_common():
         print(f"{count:5} seeds: {note}")
     print(f"{len(seeds) - len(failed)} seeds passed, {len(failed)} failed", *failed)
