@@ -11,16 +11,19 @@ The pause covers one *part* of the application in one task: all that is connecte
 through topics, tables or sinks. Its callbacks pause, and so do the inputs that could overtake them:
 those that update a table with a callback, and those whose agents write to the same sinks.
 
+Each retry of a row aborts the transaction. If the tasks took turns at that, nothing else would ever
+commit. So after such an abort the part *yields* in all tasks, until other aborted work has committed.
+
 Rows that always pass through their topic pause nothing; see `callback_queueing`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import AGENT
@@ -33,6 +36,7 @@ from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
+from onceflow.limits import RETRY_BACKOFF_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -47,6 +51,16 @@ if TYPE_CHECKING:
 
 _POLL_S: Final = 0.1
 """The default commit interval, with which other workers publish their progress."""
+
+_YIELD_S: Final = 0.25
+"""How long a part yields if no other input was aborted. Other callbacks may be due meanwhile."""
+
+
+class _Yield(NamedTuple):
+    """A pause that ends with the first commit past one of ``offsets``."""
+
+    offsets: Mapping[Partition, int]
+    end: Callable[[], None]
 
 
 @dataclass(eq=False)
@@ -67,6 +81,9 @@ class CallbackPauser(EpochListener):
         """The offsets whose commit a task waits for, by its partition of their rows topic."""
         self._barriers: dict[Partition, OutboxBarrier] = {}
         """What a task waits for after those offsets, by its partition of a rows topic."""
+        self._failed_topics: dict[str, int] = {}
+        """The rows topics with a failure in this transaction, and their partition counts."""
+        self._yields: dict[str, _Yield] = {}
         self._markers = EndOffsetTracker(self.clients)
         self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
         self._owner_poller = OnDemandPoller(self.context, self.inbox, self._poll_owners, _POLL_S)
@@ -114,6 +131,7 @@ class CallbackPauser(EpochListener):
 
     def pause_for(self, batch: CallbackRowBatch, for_s: float) -> None:
         """Pause the callback of a row for a backoff. The caller must abort the transaction."""
+        self._failed_topics[batch.partition.topic] = batch.callback.table.partition_count
         if TableCallbacks(batch.number, batch.callback.table.name) not in self.paused.callbacks:
             self.paused.pause_for(self.build_pause(batch.task, batch.partition.topic), for_s)
 
@@ -250,7 +268,25 @@ class CallbackPauser(EpochListener):
 
     def on_commit(self, ended: EpochEnded) -> None:
         self._resume_tasks(ended.offsets)
+        for topic, each in [*self._yields.items()]:
+            if any(ended.offsets.get(p, at + 1) > at for p, at in each.offsets.items()):
+                self._yields.pop(topic).end()
 
     def on_abort(self, ended: EpochEnded) -> None:
-        del ended
+        while self._failed_topics:
+            self._yield_to_other_parts(*self._failed_topics.popitem(), ended)
         self.paused.include_idle_partitions()
+
+    def _yield_to_other_parts(self, rows_topic: str, count: int, ended: EpochEnded) -> None:
+        tasks = [TaskId(count, n) for n in range(count) if TaskId(count, n) in self.tasks.open]
+        pause: Pause = frozenset().union(*(self.build_pause(each, rows_topic) for each in tasks))
+        aborted = {
+            at.partition: ended.offsets.get(at.partition, MIN_OFFSET)
+            for at in ended.inputs
+            if at.partition not in pause and not at.is_held_by_sink and at.held_by is None
+        }
+        if aborted:
+            end = self.paused.pause_for(pause, RETRY_BACKOFF_S_MAX)
+            self._yields[rows_topic] = _Yield(aborted, end)
+        elif len({each.number for each in self.paused.callbacks if each in pause}) > 1:
+            self.paused.pause_for(pause, _YIELD_S)

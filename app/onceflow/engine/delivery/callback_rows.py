@@ -168,7 +168,10 @@ class CallbackRowWriter(EpochListener):
             record = RecordEvent(topic, batch, 0, row.decode())
             token = current_event_ref.set(CurrentRecordWeakRef(record))
             try:
+                is_awaited = row_id in self._awaited
                 await self._write_row(agent, batch, record)
+                if is_awaited:
+                    self._on_awaited_row_written(row_id)
             finally:
                 record.live = False
                 current_event_ref.reset(token)
@@ -186,10 +189,6 @@ class CallbackRowWriter(EpochListener):
     async def _write_row(
         self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent
     ) -> None:
-        if batch.row_id in self._awaited:
-            self._awaited.remove(batch.row_id)
-            # A longer transaction could meet a new failure in every attempt, and never commit.
-            self.callbacks.is_epoch_full |= not self._awaited
         if (known := self._find_failure(batch)) and known.is_exhausted:
             self._apply_failure_action(batch, record, known.error)
             return
@@ -220,6 +219,16 @@ class CallbackRowWriter(EpochListener):
                 self._apply_failure_action(batch, record, error)
                 return
             self.callbacks.has_new_failure = True
+
+    def _on_awaited_row_written(self, row_id: CallbackRowId) -> None:
+        """End the transaction after a partition's last failed row.
+
+        A longer transaction could meet a new failure in every attempt, and never commit.
+        """
+        self._awaited.discard(row_id)
+        if not self.callbacks.has_new_failure:
+            is_last = all(each.partition != row_id.partition for each in self._awaited)
+            self.callbacks.is_epoch_full |= is_last
 
     def _find_failure(self, batch: CallbackRowBatch) -> _RowFailure | None:
         known, run = self._failed.get(batch.row_id), batch.run

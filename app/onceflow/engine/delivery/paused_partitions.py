@@ -49,7 +49,7 @@ class SinkPausedPartitions:
         self.is_due = False
         self.callbacks: set[TableCallbacks] = set()
         self._pinned: dict[Partition, Pause] = {}
-        self._timed: list[Pause] = []
+        self._timed: dict[object, Pause] = {}
         self._awaiting_sinks: Pause = frozenset()
         self._is_backoff_over = False
         self._inputs = inputs
@@ -108,20 +108,21 @@ class SinkPausedPartitions:
             "other partitions continue",
         )
 
-    def pause_for(self, pause: Pause, for_s: float) -> None:
-        """Pause for ``for_s`` seconds, because records or rows keep failing.
+    def pause_for(self, pause: Pause, for_s: float) -> Callable[[], None]:
+        """Pause for ``for_s`` seconds, or until the returned function is called.
 
         A failing record can abort the transaction, and the records of all other partitions in
         that transaction must then be reprocessed too. The pause lets the other partitions make
         progress.
         """
         self._mark_paused(pause)
-        self._timed.append(pause)
-        asyncio.get_running_loop().call_later(for_s, partial(self._end_timed_pause, pause))
+        self._timed[token := object()] = pause
+        asyncio.get_running_loop().call_later(for_s, self._end_timed_pause, token)
+        return partial(self._end_timed_pause, token)
 
-    def _end_timed_pause(self, pause: Pause) -> None:
-        self._timed.remove(pause)
-        self._request_release()
+    def _end_timed_pause(self, token: object) -> None:
+        if self._timed.pop(token, None) is not None:
+            self._request_release()
 
     def start_backoff(self) -> None:
         """Start the backoff timer that resumes the paused partitions.
@@ -162,7 +163,7 @@ class SinkPausedPartitions:
         """
         if self._is_backoff_over:
             self._awaiting_sinks, self._is_backoff_over = frozenset(), False
-        remaining = self._awaiting_sinks.union(*self._timed, *self._pinned.values())
+        remaining = self._awaiting_sinks.union(*self._timed.values(), *self._pinned.values())
         held, self.is_due = self.partitions - remaining, False
         self.callbacks.intersection_update(remaining)
         for each in held:
