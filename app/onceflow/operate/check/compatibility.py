@@ -73,5 +73,5 @@ def _report_tests(program: ProgramParts) -> Finding:
     action = f"Run the tests with ONCEFLOW_COMPATIBILITY={resolver.release}."
     exempt = {name for (_, name), is_kept in resolver.agent_choices.items() if not is_kept}
     if added := sorted(exempt & program.agents.keys()):
-        action += f" Test {', '.join(added)} without it, because workers treat them as new."
+        action += f" Test the added agents ({', '.join(added)}) without it: they keep nothing."
     return CheckFindingFactory("compatibility", "tests").warning(message, action)
