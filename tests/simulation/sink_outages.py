@@ -161,33 +161,33 @@ def survive_outage(source, sink, release, shop):
     assert not shop.simulation.problems, shop.simulation.problems
 
 
-def survive_rows_that_keep_failing(on_error, partitions, shop):
-    """Windows keep closing in every partition, and each failure of their rows causes an abort."""
-
+def make_app_with_failing_rows(on_error, partitions):
     async def push(_):
         raise ConnectionError("the dashboard is down")
 
-    def make_app():
-        app = onceflow.App("shop", topic_partitions=partitions, on_error=on_error)
-        rows = app.Table("clicks", on_window_close=lambda *_: (yield {}), sink=[push])
-        windows, approved = rows.tumbling(1, grace=0), app.topic("approved", value_type=int)
+    app = onceflow.App("shop", topic_partitions=partitions, on_error=on_error)
+    rows = app.Table("clicks", on_window_close=lambda *_: (yield {}), sink=[push])
+    windows, approved = rows.tumbling(1, grace=0), app.topic("approved", value_type=int)
 
-        @app.agent(app.topic("clicks", key_type=str, value_type=int))
-        async def click(stream):
-            async for key, number in stream.items():
-                windows[key] = number
+    @app.agent(app.topic("clicks", key_type=str, value_type=int))
+    async def click(stream):
+        async for key, number in stream.items():
+            windows[key] = number
 
-        @app.agent(app.topic("cards", value_type=int))
-        async def approve(stream):
-            async for number in stream:
-                await approved.send(value=number)
+    @app.agent(app.topic("cards", value_type=int))
+    async def approve(stream):
+        async for number in stream:
+            await approved.send(value=number)
 
-        return app
+    return app
 
+
+def survive_rows_that_keep_failing(on_error, partitions, shop):
+    """Windows keep closing in every partition, and each failure of their rows causes an abort."""
     shop.kafka.network.latency_s = (0.02,)
     for topic in "clicks", "cards":
         shop.kafka.create_topic(topic, partitions)
-    shop.simulation.add_worker(make_app).start()
+    shop.simulation.add_worker(partial(make_app_with_failing_rows, on_error, partitions)).start()
     shop.sleep(5)
     for second in range(20):
         for number in range(2 * partitions):

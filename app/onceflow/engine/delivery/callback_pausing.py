@@ -12,7 +12,7 @@ through topics, tables or sinks. Its callbacks pause, and so do the inputs that 
 those that update a table with a callback, and those whose agents write to the same sinks.
 
 Each retry of a row aborts the transaction. If the tasks took turns at that, nothing else would ever
-commit. So after such an abort the part *yields* in all tasks, until other aborted work has committed.
+commit. So after such an abort the part *yields* in all tasks, until other aborted input commits.
 
 Rows that always pass through their topic pause nothing; see `callback_queueing`.
 """
