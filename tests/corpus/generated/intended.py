@@ -5,21 +5,32 @@ Each rule gets the design, the part in which the difference shows, and its name 
 
 from __future__ import annotations
 
+import re
+
 from corpus.generated.traffic import list_inputs
 
 IDLE_AFTER_S = 5
 
 
 def _has_missed_a_loading_table(design, part, name, text):
-    if not (name.endswith(":value") and part.reference in {"global", "rekeyed"}):
+    if not (name.endswith((":value", ":late")) and part.reference in {"global", "rekeyed"}):
         return False
-    expected, _, found = text.replace(" ", "").partition(",found")
-    return part.traffic == "backlog" and '"price":null' in expected and '"price":null' not in found
+    expected, _, found = str(text).replace(" ", "").partition(",found")
+    return part.traffic != "live" and '"price":null' in expected and '"price":null' not in found
 
 
-def _has_seen_future_values(design, part, name, _):
-    is_empty_at_first = part.traffic == "burst" and part.reference == "plain"
-    return is_empty_at_first and "-results" in name and name.endswith(":value")
+def _has_seen_future_values(design, part, name, text):
+    if not (part.traffic == "burst" and "-results" in name and part.reference == "plain"):
+        return False
+    # Prices grow. The first one of each side belongs to the same record.
+    sides = str(text).replace(" ", "").split(",found")
+    prices = [int(found[1]) for each in sides if (found := re.search(r'"price":{"n":(\d+)', each))]
+    return name.endswith(":value") and len(prices) == 2 and prices[0] > prices[1]
+
+
+def _has_lost_a_due_timer(design, part, name, text):
+    is_forwarded = part.route in {"send", "through"} and part.timeout == "timer"
+    return is_forwarded and "-timeouts" in name and str(text).startswith("expected [], found")
 
 
 def _has_misjudged_the_delay(design, part, name, delay):
@@ -54,8 +65,16 @@ def _calls_ahead_of_a_two_phase_sink(design, part, name, delay):
     return is_call and _waits_for_a_two_phase_sink(design, part, name, delay)
 
 
-def _is_time_of_a_send(design, part, name, _):
-    return name.endswith(("-relayed:timestamp", "-inbox:timestamp"))
+def _meets_its_own_failing_callback(design, part, name, delay):
+    """Return whether at most one result per partition shares the epoch of a failing callback."""
+    target = design.hold_up.target
+    is_failing = part.outputs.get(target) == "function" and not target.endswith("-results")
+    return is_failing and name.endswith(":late") and delay.count < design.partitions
+
+
+def _is_time_of_a_send(design, part, name, text):
+    sends_to_itself = part.route == "send" or "agent" in part.outputs.values()
+    return sends_to_itself and name.endswith(":timestamp") and "expected ['wall clock']" in text
 
 
 CHANGES = {
@@ -69,10 +88,18 @@ CHANGES = {
     ),
     "Lookups saw future values if the table's topic was empty at the first start.": (
         _has_seen_future_values,
-        ("0.4.0", "0.5.0"),
+        ("0.3.0", "0.4.0", "0.5.0"),
+    ),
+    "Behind send() or through(), a record could replace a timer that was due before it.": (
+        _has_lost_a_due_timer,
+        ("0.3.0",),
     ),
     "A Retry-After paused all calls, so a key that stayed refused was given up more slowly.": (
         _gives_up_a_refused_key,
+        ("0.4.0", "0.5.0"),
+    ),
+    "Retries of a callback's rows did not yield, so a partition could pause one record later.": (
+        _meets_its_own_failing_callback,
         ("0.4.0", "0.5.0"),
     ),
     "A partition with rows for a failed two-phase sink stalled its worker, and made calls then.": (

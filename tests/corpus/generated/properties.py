@@ -104,12 +104,13 @@ def _is_lasting(design, name):
 
 
 def _is_beside_the_bad_key(design, name, row):
-    """Return whether a result of the held part belongs to another partition, or to another key."""
+    """Return whether a result is the failing agent's, but of another partition or key."""
     part, service = design.parts[0], design.hold_up.target
-    if name not in {f"{part.name}-results", service}:
+    is_main_agent = service.endswith("-service")
+    if name != service and not (is_main_agent and name == f"{part.name}-results"):
         return False
     user = json.loads(row.value)["user"]
-    if part.is_in_key_order and service.endswith("-service"):
+    if part.is_in_key_order and is_main_agent:
         return user != BAD_USER
     return all(
         partition_for(part.get_key(topic, user).encode(), design.partitions)
