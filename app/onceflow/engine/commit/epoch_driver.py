@@ -129,7 +129,7 @@ class EpochDriver:
         self._closed_at_s = 0.0
         self._sealed_s: float | None = None
         """Since when the current epoch has been waiting for sinks and brokers, or None."""
-        self._lost_at_s = self._idle_until_s = -math.inf
+        self._lost_at_s = -math.inf
         """When a record last ran out of retries and caused an abort, on the monotonic clock.
 
         `back_off_partition` uses this time to compute how long to pause a partition.
@@ -375,7 +375,6 @@ class EpochDriver:
             can_prolong = self.work.tasks.watermarks.idle.can_prolong_empty_epoch
             if (now_s - self.closed_s < _IDLE_S or can_prolong()) and self.is_idle():
                 await self._wait_for_reader_progress(_IDLE_S)
-                self._idle_until_s = env.monotonic()
                 continue
             self.context.health.record_heartbeat(HeartbeatSource.LOOP)
             if inbox.is_open:
@@ -479,13 +478,13 @@ class EpochDriver:
         The pause keeps failing records from taking most of the worker's time. Its length is
         ``BACKOFF_FACTOR * wasted - productive``, but at most `RETRY_BACKOFF_S_MAX`:
 
-        - ``wasted`` is the duration of the aborted transaction, without its wait for input.
+        - ``wasted`` is the duration of the aborted transaction, from its first record on.
         - ``productive`` is the time from the previous such abort to the start of that transaction.
 
         If the result is not positive, the partition is not paused.
         """
         before_s, self._lost_at_s = self._lost_at_s, env.monotonic()
-        begun_s = max(self.opened_s, self._idle_until_s)
+        begun_s = max(self.opened_s, self.gate.first_delivery_s or 0)
         for_s = BACKOFF_FACTOR * (self._lost_at_s - begun_s) - (begun_s - before_s)
         if for_s > 0:
             self.paused.pause_for(frozenset({partition}), min(for_s, RETRY_BACKOFF_S_MAX))

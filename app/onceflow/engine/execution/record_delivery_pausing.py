@@ -567,6 +567,8 @@ class RecordDeliveryGate:
         closed: whether delivery is paused. Streams check this before every record.
         opened: an asyncio event that is set while the gate is open.
         is_committing: true from the time a commit is requested until the next epoch opens.
+        first_delivery_s: when the epoch's first record was delivered, or None. An abort loses no
+            work from before that time.
         is_epoch_full: whether the epoch has reached its record limit; see `epoch_size_limit`.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
         is_read_only: whether only a callback may send and write; see `callback_requests`.
@@ -612,6 +614,7 @@ class RecordDeliveryGate:
         self.excluded_records: set[Any] = set()
         self.is_committing = False
         self.is_epoch_full = False
+        self.first_delivery_s: float | None = None
         self.is_punctuating = False
         self.is_read_only = False
         self.answering_topics: set[str] = set()

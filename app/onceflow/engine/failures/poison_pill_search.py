@@ -219,6 +219,9 @@ class PoisonPillIsolator:
         While ``lost_s`` exceeds `_LOST_S_MAX`, `_choose_plan` postpones retries.
         """
         before_s, self._opened_s = self._opened_s, env.monotonic()
+        first_s, self.gate.first_delivery_s = self.gate.first_delivery_s, None
+        if self.is_lost and self.plan is None:  # Until then, the epoch held up no partition.
+            before_s = max(before_s, first_s or 0)
         passed_s = self._opened_s - before_s
         lost_s = self.lost_s + (passed_s if self.is_lost else -passed_s / BACKOFF_FACTOR)
         self.lost_s = min(max(0.0, lost_s), _LOST_S_MAX + RETRY_BACKOFF_S_MAX / BACKOFF_FACTOR)

@@ -613,7 +613,8 @@ class RecordIntake(EpochListener):
             for cursor in skipping:
                 cursor.done[run.partition] = batch.next_offset
             self.progress.on_records_delivered(at, run)
-            self._began_s[id(run)] = env.monotonic()
+            now_s = self._began_s[id(run)] = env.monotonic()
+            self.gate.first_delivery_s = self.gate.first_delivery_s or now_s
             if not batch.readers_left:
                 self.on_records_finished(run)
 
