@@ -62,7 +62,7 @@ def main():
                     f"seed {verdict.seed} varies with timing: {sorted(verdict.by_chance)}",
                     flush=True,
                 )
-                notes["Results vary with timing, also in the expected run."] += 1
+                notes["Results vary with timing."] += 1
             notes.update({*verdict.explained.values()})
             if (done := verdict.seed - options.first + 1) % PROGRESS_SEEDS == 0:
                 print(f"{done} of {len(seeds)} seeds done", flush=True)

@@ -10,6 +10,7 @@ import re
 from corpus.generated.traffic import list_inputs
 
 IDLE_AFTER_S = 5
+DEAD_LETTERS = "shop-dead-letter"
 
 
 def _has_missed_a_loading_table(design, part, name, text):
@@ -20,7 +21,7 @@ def _has_missed_a_loading_table(design, part, name, text):
 
 
 def _has_seen_future_values(design, part, name, text):
-    if not (part.traffic == "burst" and "-results" in name and part.reference == "plain"):
+    if not (part.traffic == "burst" and "-results" in name and part.reference):
         return False
     # Prices grow. The first one of each side belongs to the same record.
     sides = str(text).replace(" ", "").split(",found")
@@ -28,9 +29,28 @@ def _has_seen_future_values(design, part, name, text):
     return name.endswith(":value") and len(prices) == 2 and prices[0] > prices[1]
 
 
+def _has_missed_a_change_behind_a_retry(design, part, name, text):
+    """Return whether a rekeyed table's source has waited for a retry, and lookups have not."""
+    is_stuck = design.hold_up.target == f"{part.name}-neighbour" and part.neighbour == "reference"
+    is_awaited = (part.reference, part.reader) == ("rekeyed", "after")
+    return is_stuck and is_awaited and name.startswith(f"{part.name}-results")
+
+
 def _has_lost_a_due_timer(design, part, name, text):
-    is_forwarded = part.route in {"send", "through"} and part.timeout == "timer"
-    return is_forwarded and "-timeouts" in name and str(text).startswith("expected [], found")
+    is_forwarded = part.route in {"send", "through", "join"} and part.traffic == "backlog"
+    has_fired_more = str(text).startswith("expected [], found") or name.startswith(DEAD_LETTERS)
+    return is_forwarded and part.timeout == "timer" and "-timeout" in name and has_fired_more
+
+
+def _has_run_through_an_outage(design, part, name, text):
+    """Return whether the error policy gives up records in an outage, but no further ones."""
+    hold_up = design.hold_up
+    is_down = (hold_up.kind, hold_up.target) == ("outage", f"{part.name}-service")
+    is_concurrent = part.is_ahead or part.is_in_key_order
+    gives_up = (part.on_error or design.on_error) != "wait" and part.call_option != "transient"
+    is_count = name.startswith(DEAD_LETTERS) and name.endswith(":count")
+    has_further = is_count and not text.endswith("found []")
+    return is_down and is_concurrent and gives_up and not has_further
 
 
 def _has_misjudged_the_delay(design, part, name, delay):
@@ -41,6 +61,12 @@ def _has_misjudged_the_delay(design, part, name, delay):
     is_idle = delay.due_s > max(each for each in written_s if each < delay.due_s) + IDLE_AFTER_S
     has_lagged = design.hold_up.kind == "lag" and design.hold_up.target in part.inputs
     return is_idle and (part.traffic == "burst" or has_lagged)
+
+
+def _has_overtaken_a_failing_predecessor(design, part, name, _):
+    is_failing = part is design.parts[0] and design.hold_up.kind in {"outage", "bad key"}
+    looks_up = part.call == "ahead by key" and part.has_cache
+    return is_failing and looks_up and name == f"{part.name}-service:late"
 
 
 def _gives_up_a_refused_key(design, part, *_):
@@ -90,7 +116,19 @@ CHANGES = {
         _has_seen_future_values,
         ("0.3.0", "0.4.0", "0.5.0"),
     ),
-    "Behind send() or through(), a record could replace a timer that was due before it.": (
+    "A call looked up its table before the previous record of its key was processed.": (
+        _has_overtaken_a_failing_predecessor,
+        ("0.3.0",),
+    ),
+    "With after=, lookups did not wait for the source of a rekeyed table.": (
+        _has_missed_a_change_behind_a_retry,
+        ("0.3.0",),
+    ),
+    "An outage of a service ran through the backlog, and dead-lettered more records.": (
+        _has_run_through_an_outage,
+        ("0.3.0",),
+    ),
+    "Behind send(), through() or a join, a record could replace a timer that was due before it.": (
         _has_lost_a_due_timer,
         ("0.3.0",),
     ),

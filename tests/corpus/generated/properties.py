@@ -26,7 +26,8 @@ class Verdict:
     Attributes:
         failures: The differences that violate the property.
         explained: The intended differences, with their reasons.
-        by_chance: The differences in which the expected run itself varies with its timing.
+        by_chance: The differences in which the expected run itself varies with its timing, and
+            the delays that occur only with some timings.
     """
 
     seed: int
@@ -40,9 +41,9 @@ class Verdict:
         head = f"seed {self.seed} {'failed' if self.failures else 'passed'}"
         return "\n  ".join([head, *str(self.design).splitlines(), *failures])
 
-    def judge(self, run_expected, found, compare, explain):
-        """Add the differences of the outcome ``found`` from that of ``run_expected(timing)``."""
-        expected = run_expected(0)
+    def judge(self, run_expected, run_found, compare, explain):
+        """Add the differences between two runs, each of which is a function of its timing."""
+        expected, found = run_expected(0), run_found(0)
         if expected.error:
             self.failures["error of the expected run"] = expected.error
             return
@@ -57,6 +58,11 @@ class Verdict:
             if differences:
                 other = run_expected(timing)
                 stable = compare(other, found).keys() - compare(expected, other).keys()
+                if delays := {
+                    each for each in stable & differences.keys() if each.endswith(":late")
+                }:
+                    # A result can narrowly miss the start of a hold-up, but a wait always shows.
+                    stable -= delays - compare(other, run_found(timing)).keys()
                 self.by_chance |= {e: differences.pop(e) for e in differences.keys() - stable}
         self.failures |= differences
 
@@ -65,14 +71,15 @@ def compare_release(runs, seed, release=RELEASES[-1], candidate=TREE):
     """Run a program of ``release`` on that release, and on the later version ``candidate``."""
     design = draw_design(seed, release)
     # No default depends on an application's age, so the last release's programs need no setting.
-    found = runs.outcome(design, Version(candidate, None if release == RELEASES[-1] else release))
+    later = Version(candidate, None if release == RELEASES[-1] else release)
 
     def compare(expected, found):
         results = find_differences(expected, found, lambda name, _: _is_lasting(design, name))
         return results | find_diagnostic_differences(expected, found)
 
     verdict, run_release = Verdict(seed, design), partial(runs.outcome, design, Version(release))
-    verdict.judge(run_release, found, compare, partial(explain_change, release, design))
+    explain = partial(explain_change, release, design)
+    verdict.judge(run_release, partial(runs.outcome, design, later), compare, explain)
     return verdict
 
 
@@ -80,12 +87,12 @@ def check_isolation(runs, seed, candidate=TREE):
     """Hold up the first part of a program. What does not depend on it must not notice."""
     design = draw_design(seed)
     held, *others = design.parts
-    found, verdict = runs.outcome(design, Version(candidate)), Verdict(seed, design)
+    run_held, verdict = partial(runs.outcome, design, Version(candidate)), Verdict(seed, design)
 
     def expect_as_if_alone(parts, is_compared, explain):
         alone = replace(design, parts=tuple(parts), hold_up=None)
         compare = partial(find_differences, is_compared=is_compared)
-        verdict.judge(partial(runs.outcome, alone, Version(candidate)), found, compare, explain)
+        verdict.judge(partial(runs.outcome, alone, Version(candidate)), run_held, compare, explain)
 
     expect_as_if_alone(
         others,

@@ -134,7 +134,8 @@ class Run:
         if now_s < max(last_event_s, self._last_result_s) + QUIET_S:
             return False
         topics = {each.topic for each in (*simulation.kafka.committed("shop"), *self._inputs)}
-        has_work = any(map(self._has_work, self._design.parts))
+        is_in_doubt = any(each.prepared for each in outside.databases.values())
+        has_work = is_in_doubt or any(map(self._has_work, self._design.parts))
         return not (has_work or simulation.kafka.lag("shop", topics))
 
     def _has_work(self, part):

@@ -86,13 +86,28 @@ def test_a_diagnostic_may_only_become_advice():
     assert [*find_diagnostic_differences(warned, quiet)] == ["diagnostics:missing a"]
 
 
+def no_reason(*_):
+    return None
+
+
+@pytest.mark.parametrize(("late_timings", "is_wait"), [({0, 1, 2, 3}, True), ({0, 2}, False)])
+def test_a_delay_is_a_wait_only_if_it_shows_with_every_timing(late_timings, is_wait):
+    def run_found(timing):
+        return sent(record(committed_s=9 if timing in late_timings else 3), SECOND)
+
+    verdict = Verdict(0, None)
+    verdict.judge(lambda _: EXPECTED, run_found, find_differences, no_reason)
+    assert [*(verdict.failures if is_wait else verdict.by_chance)] == ["totals:late"]
+
+
 @pytest.mark.parametrize("does_vary", [False, True])
 def test_chance_explains_a_difference_only_if_the_expected_run_varies(does_vary):
     def run_expected(timing):
         return sent(record(value=b"5"), SECOND) if does_vary and timing == 2 else EXPECTED
 
     verdict = Verdict(0, None)
-    verdict.judge(run_expected, sent(record(value=b"0"), SECOND), find_differences, lambda *_: None)
+    changed = sent(record(value=b"0"), SECOND)
+    verdict.judge(run_expected, lambda t: EXPECTED if t else changed, find_differences, no_reason)
     assert [*(verdict.by_chance if does_vary else verdict.failures)] == ["totals:value"]
     assert not (verdict.failures if does_vary else verdict.by_chance)
 
