@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections import defaultdict
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ FRESH_MS = 900
 EVENT_TIME_STEP_MS = 50
 TIMED_HEADERS = {"onceflow-order", "onceflow-offset", "onceflow-log-offset"}
 """The values of these headers have offsets, which depend on where commits fall."""
+IDENTIFYING_FIELD = re.compile(r'"(n|user|start|last)": ?([^,}]+)')
 
 
 def list_results(outcome):
@@ -53,11 +55,21 @@ def _to_text(value):
     return json.dumps(value, ensure_ascii=False, sort_keys=True)
 
 
+def _read_fields(row):
+    """Return the fields that say which record, window or timeout a result belongs to."""
+    text = row.value.decode(errors="replace") if isinstance(row.value, bytes) else row.value or ""
+    return dict(IDENTIFYING_FIELD.findall(text)[::-1])
+
+
+def _identify(row):
+    """Return what stays the same if a result has another value."""
+    return row.key, frozenset(_read_fields(row).items()) or row.value
+
+
 def _get_order_scope(result):
     """Only the results of one user keep their order, since partitions run independently."""
     row, _ = result
-    value = row.value.decode(errors="replace") if isinstance(row.value, bytes) else row.value or ""
-    return str(row.key or ""), value.partition('"user":')[2].strip()[:4]
+    return str(row.key or ""), _read_fields(row).get("user", "")
 
 
 def _to_row(record):
@@ -110,9 +122,9 @@ def find_differences(expected, found, is_compared=lambda name, row: True):
 
 def _keep_reached(results, incomplete):
     """Leave out the final state, and the results to which an incomplete run did not get."""
-    reached = {(name, row.key, row.value) for name in incomplete for row, _ in incomplete[name]}
+    reached = {(name, _identify(row)) for name in incomplete for row, _ in incomplete[name]}
     return {
-        name: [(r, at_s) for r, at_s in rows if at_s and (name, r.key, r.value) in reached]
+        name: [(r, at_s) for r, at_s in rows if at_s and (name, _identify(r)) in reached]
         for name, rows in results.items()
     }
 
@@ -120,10 +132,10 @@ def _keep_reached(results, incomplete):
 def _find_delay(expected, found, missing_s):
     times = defaultdict(list)
     for row, at_s in found:
-        times[row.key, row.value].append(at_s)
+        times[_identify(row)].append(at_s)
     late = []
     for row, due_s in expected:
-        candidates = times[row.key, row.value]
+        candidates = times[_identify(row)]
         at_s = candidates.pop(0) if candidates else missing_s
         if due_s and at_s:
             retry_s = BACKOFF_S_MAX + RETRY_AFTER_S if due_s >= RECOVERY_S else 0

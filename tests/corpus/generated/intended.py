@@ -11,29 +11,25 @@ from corpus.generated.traffic import list_inputs
 
 IDLE_AFTER_S = 5
 DEAD_LETTERS = "shop-dead-letter"
+PRICE = re.compile(r'"price":(?:null|{"n":(\d+))')
 
 
-def _has_missed_a_loading_table(design, part, name, text):
-    if not (name.endswith((":value", ":late")) and part.reference in {"global", "rekeyed"}):
-        return False
-    expected, _, found = str(text).replace(" ", "").partition(",found")
-    return part.traffic != "live" and '"price":null' in expected and '"price":null' not in found
+def _compare_prices(name, text):
+    """Return by how much the first differing result's price has grown. Later prices are higher."""
+    prices = [PRICE.search(each) for each in str(text).replace(" ", "").split(",found")]
+    if not ("-results" in name and name.endswith(":value") and all(prices)):
+        return 0
+    expected, found = (int(each[1] or -1) for each in prices)
+    return found - expected
+
+
+def _has_missed_changes(design, part, name, text):
+    is_loading = part.reference == "global" and part.traffic == "backlog"
+    return (is_loading or part.reference == "rekeyed") and _compare_prices(name, text) > 0
 
 
 def _has_seen_future_values(design, part, name, text):
-    if not (part.traffic == "burst" and "-results" in name and part.reference):
-        return False
-    # Prices grow. The first one of each side belongs to the same record.
-    sides = str(text).replace(" ", "").split(",found")
-    prices = [int(found[1]) for each in sides if (found := re.search(r'"price":{"n":(\d+)', each))]
-    return name.endswith(":value") and len(prices) == 2 and prices[0] > prices[1]
-
-
-def _has_missed_a_change_behind_a_retry(design, part, name, text):
-    """Return whether a rekeyed table's source has waited for a retry, and lookups have not."""
-    is_stuck = design.hold_up.target == f"{part.name}-neighbour" and part.neighbour == "reference"
-    is_awaited = (part.reference, part.reader) == ("rekeyed", "after")
-    return is_stuck and is_awaited and name.startswith(f"{part.name}-results")
+    return part.traffic == "burst" and _compare_prices(name, text) < 0
 
 
 def _has_lost_a_due_timer(design, part, name, text):
@@ -104,8 +100,8 @@ def _is_time_of_a_send(design, part, name, text):
 
 
 CHANGES = {
-    "Lookups missed the entries of a global or rekeyed table that was still loading.": (
-        _has_missed_a_loading_table,
+    "Lookups did not wait for a global table's load, or for the source of a rekeyed table.": (
+        _has_missed_changes,
         ("0.3.0",),
     ),
     "The idle timeout ignored a record if an epoch ended before the record was processed.": (
@@ -118,10 +114,6 @@ CHANGES = {
     ),
     "A call looked up its table before the previous record of its key was processed.": (
         _has_overtaken_a_failing_predecessor,
-        ("0.3.0",),
-    ),
-    "With after=, lookups did not wait for the source of a rekeyed table.": (
-        _has_missed_a_change_behind_a_retry,
         ("0.3.0",),
     ),
     "An outage of a service ran through the backlog, and dead-lettered more records.": (
