@@ -118,7 +118,8 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
 
 def _hide_flag_types(command: Any, ctx: object) -> None:
     """Keep Typer from showing ``<bool>`` after the flags of a command, which take no value."""
-    for parameter in command.get_params(ctx):
+    # Only a context adds the help option. Code that inspects the commands has none.
+    for parameter in command.params if ctx is None else command.get_params(ctx):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
     for subcommand in getattr(command, "commands", {}).values():
