@@ -25,7 +25,8 @@ def _compare_prices(name, text):
 
 def _has_missed_changes(design, part, name, text):
     is_loading = part.reference == "global" and part.traffic == "backlog"
-    return (is_loading or part.reference == "rekeyed") and _compare_prices(name, text) > 0
+    change = _compare_prices(name, text)
+    return (is_loading and change > 0) or (part.reference == "rekeyed" and change != 0)
 
 
 def _has_seen_future_values(design, part, name, text):
@@ -100,7 +101,7 @@ def _is_time_of_a_send(design, part, name, text):
 
 
 CHANGES = {
-    "Lookups did not wait for a global table's load, or for the source of a rekeyed table.": (
+    "Lookups did not wait for a global table's load, nor keep order with a rekeyed table.": (
         _has_missed_changes,
         ("0.3.0",),
     ),
