@@ -95,6 +95,13 @@ def _meets_its_own_failing_callback(design, part, name, delay):
     return is_failing and name.endswith(":late") and delay.count < design.partitions
 
 
+def _looks_up_without_order(design, part, name, text):
+    """Return whether such a wait changes lookups for which workers advise ``order="time"``."""
+    is_unsorted = part.route not in {None, "deduplicate"} and not part.is_ordered
+    is_waiting = _waits_for_a_two_phase_sink(design, part, ":late", None)
+    return is_unsorted and is_waiting and _compare_prices(name, text) > 0
+
+
 def _is_time_of_a_send(design, part, name, text):
     sends_to_itself = part.route == "send" or "agent" in part.outputs.values()
     return sends_to_itself and name.endswith(":timestamp") and "expected ['wall clock']" in text
@@ -105,7 +112,7 @@ CHANGES = {
         _has_missed_changes,
         ("0.3.0",),
     ),
-    "The idle timeout ignored a record if an epoch ended before the record was processed.": (
+    "The idle timeout ignored the age of a record that had to wait in the worker.": (
         _has_misjudged_the_delay,
         ("0.3.0",),
     ),
@@ -142,6 +149,7 @@ CHANGES = {
 
 DEPENDENCES = {
     "The two-phase sinks of an application wait for each other.": _waits_for_a_two_phase_sink,
+    "That wait changes lookups with the advice order_not_guaranteed.": _looks_up_without_order,
     "Sends inherit the event time if any part has event time.": _is_time_of_a_send,
 }
 """How a part may depend on another. The README's limits must name each wait."""
