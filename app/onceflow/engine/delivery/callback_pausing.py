@@ -26,7 +26,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from onceflow.decisions.compatibility import KeptBehavior
-from onceflow.decisions.dataflow import AGENT
+from onceflow.decisions.dataflow import AGENT, Part
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.delivery.callback_queueing import find_queued_topics
 from onceflow.engine.delivery.callback_routes import OutboxBarrier
@@ -109,13 +109,17 @@ class CallbackPauser(EpochListener):
     def _list_bypassed_topics(self) -> set[str]:
         return {each for each in self._map_rows_topics() if not self.is_queue(each)}
 
-    def build_pause(self, task: TaskId, rows_topic: str) -> Pause:
-        """Return the callbacks and inputs of a task that pause for the rows of one table."""
+    def _find_part(self, rows_topic: str) -> Part:
         agents: dict[str, Any] = dict(self.context.app.agents)
         sink_ids = {AGENT + name: each.sink_ids for name, each in agents.items()}
         first = {sink: name for name, own in sink_ids.items() for sink in own}
         links = [(name, first[sink]) for name, own in sink_ids.items() for sink in own]
-        part = self.graph.flow.find_part(self._map_rows_topics()[rows_topic], links)
+        return self.graph.flow.find_part(self._map_rows_topics()[rows_topic], links)
+
+    def build_pause(self, task: TaskId, rows_topic: str) -> Pause:
+        """Return the callbacks and inputs of a task that pause for the rows of one table."""
+        agents: dict[str, Any] = dict(self.context.app.agents)
+        part = self._find_part(rows_topic)
         rows_topics = self._list_bypassed_topics() & part.topics
         writers = [({*get_topic_names(e.channel)}, e.sink_ids) for e in agents.values()]
         sinks = {sink for read, own in writers if read & rows_topics for sink in own}
@@ -280,10 +284,11 @@ class CallbackPauser(EpochListener):
     def _yield_to_other_parts(self, rows_topic: str, count: int, ended: EpochEnded) -> None:
         tasks = [TaskId(count, n) for n in range(count) if TaskId(count, n) in self.tasks.open]
         pause: Pause = frozenset().union(*(self.build_pause(each, rows_topic) for each in tasks))
+        own = self._find_part(rows_topic).topics  # These may have to wait for the paused inputs.
         aborted = {
             at.partition: ended.offsets.get(at.partition, MIN_OFFSET)
             for at in ended.inputs
-            if at.partition not in pause and not at.is_held_by_sink and at.held_by is None
+            if at.partition.topic not in own and not at.is_held_by_sink and at.held_by is None
         }
         if aborted:
             end = self.paused.pause_for(pause, RETRY_BACKOFF_S_MAX)
