@@ -66,6 +66,24 @@ def _has_overtaken_a_failing_predecessor(design, part, name, _):
     return is_failing and looks_up and name == f"{part.name}-service:late"
 
 
+def _has_followed_an_unrelated_topic(design, part, name, text):
+    """Return whether an agent was taken for a writer, and the watermark thereby changed."""
+    if not any(each.client == "host" or each.has_reports for each in design.parts):
+        return False
+    has_fired_more = part.timeout == "timer" and str(text).startswith("expected [], found")
+    is_lost_timer = has_fired_more and part.traffic == "backlog" and "-timeouts" in name
+    return is_lost_timer or _has_misjudged_the_delay(design, part, name, text)
+
+
+def _has_timed_out_during_the_outage(design, part, name, text):
+    """Return whether only the release's shorter idle timeout made rows meet a failing function."""
+    is_down = design.hold_up.target == f"{part.name}-timeouts" and part.traffic == "burst"
+    is_delivered = (
+        str(text).endswith("found []") if name.startswith(DEAD_LETTERS) else "-timeouts" in name
+    )
+    return is_down and name.endswith(":count") and is_delivered
+
+
 def _gives_up_a_refused_key(design, part, *_):
     """Return whether the times of a key's calls decide which of its records are dead-lettered."""
     hold_up = design.hold_up
@@ -124,9 +142,17 @@ CHANGES = {
         _has_overtaken_a_failing_predecessor,
         ("0.3.0",),
     ),
-    "An outage of a service ran through the backlog, and dead-lettered more records.": (
-        _has_run_through_an_outage,
+    "The watermark of a table followed the topic of an unrelated agent.": (
+        _has_followed_an_unrelated_topic,
+        ("0.4.0", "0.5.0"),
+    ),
+    "Too short an idle timeout let callbacks run, and fail, before the end of an outage.": (
+        _has_timed_out_during_the_outage,
         ("0.3.0",),
+    ),
+    "An outage of a service dead-lettered more records, or others, without probe calls.": (
+        _has_run_through_an_outage,
+        ("0.3.0", "0.4.0", "0.5.0"),
     ),
     "Behind send(), through() or a join, a record could replace a timer that was due before it.": (
         _has_lost_a_due_timer,
