@@ -78,10 +78,8 @@ def _has_followed_an_unrelated_topic(design, part, name, text):
 def _has_timed_out_during_the_outage(design, part, name, text):
     """Return whether only the release's shorter idle timeout made rows meet a failing function."""
     is_down = design.hold_up.target == f"{part.name}-timeouts" and part.traffic == "burst"
-    is_delivered = (
-        str(text).endswith("found []") if name.startswith(DEAD_LETTERS) else "-timeouts" in name
-    )
-    return is_down and name.endswith(":count") and is_delivered
+    has_more_rows = "-timeouts" in name and str(text).startswith("expected [], found")
+    return is_down and name.endswith(":count") and (has_more_rows or name.startswith(DEAD_LETTERS))
 
 
 def _gives_up_a_refused_key(design, part, *_):
