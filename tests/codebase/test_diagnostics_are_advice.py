@@ -38,7 +38,6 @@ PLACES_IN_0_3_0 = {
     "key_format_mismatch": 2,
     "state_abandoned": 1,
     "state_reinterpreted": 1,
-    "grace_shortened": 1,
     "field_renamed": 1,
     "field_removed": 1,
     "table_keys_changed": 1,

@@ -85,7 +85,8 @@ class TableFacts(NamedTuple):
         fed_by: Its input topics, if the engine alone writes it.
         delay_ms: The event time between the timestamp of a callback and its call.
         results: The topics to which an aggregate emits.
-        pairs: The topics to which a stream-stream join emits.
+        pairs: The topics to which the buffer or the timers of a stream-stream join emit.
+        emits_when_due: Whether a due entry has a callback or a final result.
         has_history: Whether it is a versioned table.
     """
 
@@ -94,6 +95,7 @@ class TableFacts(NamedTuple):
     delay_ms: int = 0
     results: frozenset[str] = frozenset()
     pairs: frozenset[str] = frozenset()
+    emits_when_due: bool = True
     has_history: bool = False
 
 
@@ -156,7 +158,7 @@ class Dataflow:
         possible: Iterable[Edge] = (),
     ) -> None:
         self._observed_ms = observed_ms or {}
-        self._tables = tables
+        self.tables = tables
         self._topics = topics
         self.origins = origins
         self._awaited = awaited
@@ -199,10 +201,10 @@ class Dataflow:
 
     @cached_property
     def _known_feeds(self) -> Mapping[str, frozenset[str]]:
-        return {name: frozenset(self._find_feeds(name, set())) for name in self._tables}
+        return {name: frozenset(self._find_feeds(name, set())) for name in self.tables}
 
     def _find_feeds(self, table: str, seen: set[str]) -> set[str]:
-        if (fed_by := self._tables[table].fed_by) is not None:
+        if (fed_by := self.tables[table].fed_by) is not None:
             return {*fed_by}
         seen.add(table)
         found: set[str] = set()
@@ -215,7 +217,7 @@ class Dataflow:
 
     def get_feeds(self, table: str) -> frozenset[str]:
         """Return the topics whose records reach a table; all topics if none is known."""
-        is_used = self._processors[Access.USES, table] or self._tables.get(table, _PLAIN).fed_by
+        is_used = self._processors[Access.USES, table] or self.tables.get(table, _PLAIN).fed_by
         return (self._known_feeds.get(table) if is_used else None) or self._topics
 
     def get_inputs(self, processor: str) -> frozenset[str]:
@@ -227,9 +229,9 @@ class Dataflow:
     @cached_property
     def history_readers(self) -> Mapping[str, HistoryReaders]:
         """Maps each versioned table to its possible readers, also through chains of callbacks."""
-        users = {CALLBACK + e: self.get_possible_processors(Access.USES, e) for e in self._tables}
+        users = {CALLBACK + e: self.get_possible_processors(Access.USES, e) for e in self.tables}
         found: dict[str, HistoryReaders] = {}
-        for name in [name for name, table in self._tables.items() if table.has_history]:
+        for name in [name for name, table in self.tables.items() if table.has_history]:
             readers = find_transitive_closure(users[CALLBACK + name], users)
             found[name] = HistoryReaders(
                 frozenset[str]().union(*map(self.get_inputs, readers)),
@@ -242,8 +244,11 @@ class Dataflow:
         """Maps each intermediate topic to its source topics, each with its longest delay."""
         found = defaultdict[str, dict[str, int]](dict)
         for topic in sorted(self._topics - self.origins.keys()):
-            for processor in self.get_possible_processors(Access.SENDS, topic):
-                table = self._tables.get(processor.removeprefix(CALLBACK), _PLAIN)
+            aggregates = {
+                CALLBACK + e for e, facts in self.tables.items() if topic in facts.results
+            }
+            for processor in self.get_possible_processors(Access.SENDS, topic) | aggregates:
+                table = self.tables.get(processor.removeprefix(CALLBACK), _PLAIN)
                 for source in self.get_inputs(processor):
                     found[topic][source] = max(table.delay_ms, found[topic].get(source, 0))
         return dict(found)
@@ -289,7 +294,7 @@ class Dataflow:
 
     @cached_property
     def _timed_tables(self) -> list[str]:
-        return [name for name, table in self._tables.items() if table.has_event_time]
+        return [name for name, table in self.tables.items() if table.has_event_time]
 
     @cached_property
     def sources(self) -> Mapping[str, UpstreamTopicSources]:
@@ -316,18 +321,18 @@ class Dataflow:
 
     def _find_result_topics(self, table: str) -> set[str]:
         """Return the topics that receive a table's results, also through other tables."""
-        used = {name: self._targets[CALLBACK + name, Access.USES] for name in self._tables}
+        used = {name: self._targets[CALLBACK + name, Access.USES] for name in self.tables}
         found: set[str] = set()
         for name in find_transitive_closure({table}, used):
             sends = CALLBACK + name, Access.SENDS
-            found |= self._tables[name].results | self._targets[sends]
-            found |= self._possible_targets[sends]
+            found |= self.tables[name].results | self._targets[sends]
+            found |= self.tables[name].pairs | self._possible_targets[sends]
         return found
 
     @cached_property
     def result_topics(self) -> frozenset[str]:
-        """The topics written by the callbacks of windows, sessions and event-time timers."""
-        tables = [name for name in self._timed_tables if not self._tables[name].results]
+        """The topics that get the results of windows, event-time timers and outer joins."""
+        tables = [name for name in self._timed_tables if self.tables[name].emits_when_due]
         return frozenset[str]().union(*map(self._find_result_topics, tables))
 
     def find_downstream_topics(self, table: str) -> set[str]:
@@ -336,7 +341,7 @@ class Dataflow:
         for topic, sources in (*self._senders.items(), *self.origins.items()):
             for source in sources:
                 targets[source].add(topic)
-        for name in self._tables:
+        for name in self.tables:
             results = self._find_result_topics(name)
             for source in self.get_feeds(name):
                 targets[source] |= results
@@ -345,28 +350,16 @@ class Dataflow:
     @cached_property
     def downstream_tables(self) -> Mapping[str, set[str]]:
         """Maps each table to those that its callback may write, also through their callbacks."""
-        writable = {name for name, table in self._tables.items() if table.fed_by is None}
-        used = {e: self._targets[CALLBACK + e, Access.USES] & writable for e in self._tables}
-        return {name: find_transitive_closure(used[name], used) for name in self._tables}
+        writable = {name for name, table in self.tables.items() if table.fed_by is None}
+        used = {e: self._targets[CALLBACK + e, Access.USES] & writable for e in self.tables}
+        return {name: find_transitive_closure(used[name], used) for name in self.tables}
 
     @cached_property
     def awaited_tables(self) -> frozenset[str]:
         """The event-time tables and joins whose results reach another one through a topic."""
-        return frozenset(name for name, readers in self._topic_readers.items() if readers)
-
-    @cached_property
-    def _topic_readers(self) -> Mapping[str, set[str]]:
-        """Maps each event-time table to the others that its results reach through a topic."""
         feeding = {e: self.find_upstream_topics(self.get_feeds(e)) for e in self._timed_tables}
-        sent = {e: self._find_result_topics(e) | self._tables[e].pairs for e in self._timed_tables}
-        return {
-            name: {e for e in feeding if e != name and feeding[e] & sent[name]} for name in sent
-        }
-
-    def find_event_time_readers(self, table: str) -> set[str]:
-        """Return the other event-time tables that get a table's results, by callback or topic."""
-        written = {*self._timed_tables}.intersection(self.downstream_tables.get(table, ()))
-        return written.union(self._topic_readers.get(table, ())) - {table}
+        sent = {each: self._find_result_topics(each) for each in self._timed_tables}
+        return frozenset(n for n in sent if any(e != n and feeding[e] & sent[n] for e in feeding))
 
     @cached_property
     def tables_using_others(self) -> frozenset[str]:
@@ -374,6 +367,11 @@ class Dataflow:
         return frozenset(
             name for name in self._timed_tables if self._targets[CALLBACK + name, Access.USES]
         )
+
+    @property
+    def _chained_tables(self) -> list[set[str]]:
+        timed = self._timed_tables
+        return [self._targets[CALLBACK + each, Access.USES].intersection(timed) for each in timed]
 
     @cached_property
     def shared_tables(self) -> frozenset[str]:
@@ -396,7 +394,7 @@ class Dataflow:
             for (processor, access), names in targets.items():
                 prefix = CALLBACK if access is Access.USES else STREAM
                 pairs += [(processor, prefix + each) for each in names]
-        for name, facts in self._tables.items():
+        for name, facts in self.tables.items():
             topics = facts.results.union(facts.pairs, facts.fed_by or ())
             pairs += [(CALLBACK + name, STREAM + each) for each in topics]
         pairs += [(STREAM + t, STREAM + e) for t, sources in self.origins.items() for e in sources]
@@ -408,7 +406,7 @@ class Dataflow:
         feeds[CALLBACK + table] = [STREAM + each for each in self.get_feeds(table)]
         found = find_transitive_closure({CALLBACK + table}, neighbours, feeds)
         return Part(
-            frozenset(each for each in self._tables if CALLBACK + each in found),
+            frozenset(each for each in self.tables if CALLBACK + each in found),
             frozenset(each.removeprefix(STREAM) for each in found if each.startswith(STREAM)),
         )
 
@@ -416,6 +414,7 @@ class Dataflow:
         """Return whether both graphs run a task's callbacks between the same records."""
         return (
             self.tables_using_others == other.tables_using_others
+            and self._chained_tables == other._chained_tables
             and self.shared_tables == other.shared_tables
             and all(self.get_feeds(name) == other.get_feeds(name) for name in self._timed_tables)
         )

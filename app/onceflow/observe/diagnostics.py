@@ -59,7 +59,6 @@ RELEASED_SUSPICIONS: Final = frozenset(
         LogEvent.KEY_FORMAT_MISMATCH,
         LogEvent.STATE_ABANDONED,
         LogEvent.STATE_REINTERPRETED,
-        LogEvent.GRACE_SHORTENED,
         LogEvent.FIELD_RENAMED,
         LogEvent.FIELD_REMOVED,
         LogEvent.TABLE_KEYS_CHANGED,
@@ -76,7 +75,6 @@ ADVICE: Final = frozenset(DIAGNOSTICS) - WRONG_RESULTS - RELEASED_SUSPICIONS
 NEVER_ERRORS: Final = ADVICE | {
     LogEvent.LATE_RECORDS_DROPPED,
     LogEvent.FIELD_REMOVED,
-    LogEvent.GRACE_SHORTENED,
 }
 """The diagnostics that remain warnings in strict mode, as a correct program can cause them."""
 

@@ -934,6 +934,13 @@ class LogEvent(StrEnum):
     Action: Give the agent ``after=[table]``, or ``order="arrival"`` if a stale value is
     acceptable."""
 
+    EVENT_TIME_CYCLE = "event_time_cycle"
+    """warning: The results of a window, join or timer can return to ``table``, directly or through
+    topics. A watermark cannot wait for itself, so results within the cycle can be late.
+
+    Action: Give the returning results a table and an agent of their own. If they do not return,
+    declare ``uses=``."""
+
     ORDER_NOT_GUARANTEED = "order_not_guaranteed"
     """warning: Timers, lookups or ``order="time"`` depend on the order of ``topic``, which is not
     restored after an outage. ``cause`` says why.
@@ -1023,12 +1030,10 @@ class LogEvent(StrEnum):
     upgrade, or with ``onceflow reset``."""
 
     GRACE_SHORTENED = "grace_shortened"
-    """warning: Sessions, timers or the unmatched records of an outer join were stored with a longer
-    grace period or session gap, and fire at their old times. Their results may be late for the
-    event-time tables that the message names.
+    """warning: Not reported, because tables wait for results that have a former, longer grace
+    period. ``ignore_diagnostics`` accepts the name.
 
-    Action: Until they have fired, give those tables a grace period that also covers the time that
-    was removed. If they already have one, no action is needed."""
+    Action: None."""
 
     FIELD_RENAMED = "field_renamed"
     """warning: The class of a table's values has lost one field and gained another. If that is a

@@ -12,8 +12,9 @@ its key.
 A callback may write to other tables. For example, a window of counts may feed a table of maxima,
 which must fire afterwards. So all tables share one firing order (INV-DUE-1):
 
-1. Earlier due times fire first.
-2. At equal times, tables fire in the order of their declaration, and timers fire last.
+1. Earlier due times fire first. A table's `WatermarkHold` postpones its due times.
+2. At equal times, tables fire in the order of their declaration, and timers fire last. But a table
+   follows those whose results it needs (`StageGraph.sort_for_firing`).
 3. Within a table, keys fire in sorted order.
 
 During a callback, every window that comes later in this order is still open, even if the watermark
@@ -22,12 +23,14 @@ has passed it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from heapq import heappop, heappush
 from typing import Generic, TypeVar
 
 from msgspec import Struct
 
+from onceflow.decisions.event_time.watermark_holds import WatermarkHold
 from onceflow.errors import invariant
 
 Key = TypeVar("Key", bytes, str, int)
@@ -139,6 +142,24 @@ class DueWindowOrTimerQueue(Generic[Key]):
         return heappop(self._due_heap)[1]
 
 
+class HeldQueue(Generic[Key]):
+    """Shows a table's queue with the input watermarks at which its hold releases the entries."""
+
+    def __init__(self, queue: DueWindowOrTimerQueue[Key], hold: WatermarkHold) -> None:
+        self._queue, self._to_input_ms, self.pop = queue, cache(hold.to_input_ms), queue.pop
+
+    @property
+    def earliest_ms(self) -> int:
+        return min(_END_MS, self._to_input_ms(self._queue.earliest_ms))
+
+    @property
+    def complete_until_ms(self) -> int:
+        return min(_END_MS, self._to_input_ms(self._queue.complete_until_ms + 1) - 1)
+
+    def next_due_ms(self) -> int | None:
+        return None if self._queue.next_due_ms() is None else self.earliest_ms
+
+
 class FiringOrderKey(Struct, frozen=True, order=True, gc=False):
     """The sort key that orders the firing of windows and timers: due time, then ``rank``.
 
@@ -158,9 +179,19 @@ class FiringQueue(Generic[Key]):
             Invariant (INV-DUE-1): it never decreases.
     """
 
-    def __init__(self, tables: Sequence[DueWindowOrTimerQueue[Key]]) -> None:
+    def __init__(
+        self,
+        tables: Sequence[DueWindowOrTimerQueue[Key]],
+        holds: Mapping[int, WatermarkHold] | None = None,
+    ) -> None:
+        """``holds`` has the hold of each table that has one, by its index in ``tables``."""
         self.now = FiringOrderKey(-(1 << 63), 0)
-        self._tables = tables
+        self._queues, self._holds = tables, holds or {}
+        self._tables: list[DueWindowOrTimerQueue[Key] | HeldQueue[Key]] = [*tables]
+        for rank in self._holds:
+            self._tables[rank] = HeldQueue(tables[rank], self._holds[rank])
+        self._own_due_ms = self.now.due_ms
+        """The due time of the current entry without its table's hold."""
 
     def peek_next(self) -> FiringOrderKey | None:
         """Return the sort key of the next due window or timer, or None if nothing is due."""
@@ -189,7 +220,7 @@ class FiringQueue(Generic[Key]):
             now=self.now,
             turn=position,
         )
-        self.now = position
+        self.now, self._own_due_ms = position, self._queues[position.rank].earliest_ms
         return self._tables[position.rank].pop()
 
     def complete_until_ms(self) -> int:
@@ -214,4 +245,12 @@ class FiringQueue(Generic[Key]):
         due_ms, fired = self.now.due_ms, self.now.rank + 1
         # Tables that fire later get 1 ms less, so that their windows with the same due time are
         # still open.
-        return [due_ms] * min(fired, len(self._tables)) + [due_ms - 1] * (len(self._tables) - fired)
+        count = len(self._tables)
+        found_ms = [due_ms] * min(fired, count) + [due_ms - 1] * (count - fired)
+        for rank in self._holds:
+            # A hold may release several due times at once.
+            is_firing = rank == self.now.rank
+            found_ms[rank] = (
+                self._own_due_ms if is_firing else self._holds[rank].to_table_ms(found_ms[rank])
+            )
+        return found_ms

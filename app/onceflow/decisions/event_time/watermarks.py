@@ -197,6 +197,8 @@ class Progress(NamedTuple):
         prior_age_ms: the age of `InputWatermark.highest_ms` before this transaction.
         topic_watermark_ms: the watermark that the rest of the topic gives to an idle partition.
         has_sender_backlog: whether the application is behind in the input that it sends here.
+        spare_ms: how far tables may pass ``limit_ms`` while the partition is idle. It is None
+            unless the partition gets the results of a stage, which need no new input.
     """
 
     latest_ms: int | None = None
@@ -209,6 +211,14 @@ class Progress(NamedTuple):
     prior_age_ms: int = 0
     topic_watermark_ms: int | None = None
     has_sender_backlog: bool = False
+    spare_ms: int | None = None
+
+    @property
+    def sender_ms(self) -> int | None:
+        """The value of `InputWatermark.sender_ms`, if the partition is idle."""
+        if self.has_sender_backlog:
+            return self.limit_ms
+        return None if self.spare_ms is None else self.limit_ms and self.limit_ms + self.spare_ms
 
     @property
     def newest_age_ms(self) -> int:
@@ -257,8 +267,8 @@ class InputWatermark(Struct, frozen=True):
         is_left_out: whether tables ignore the idle partition whatever its own delay is, because
             it follows its topic or has reached `HOLD_MS_MAX`.
         topic_lag_ms: the age of the watermark while it follows its topic, or else None.
-        sender_ms: while the senders of an idle partition have a backlog, their watermark. No table
-            passes it, even if it ignores the partition.
+        sender_ms: the watermark of an idle partition's senders, if they have a backlog or emit
+            results. No table passes it, even if it ignores the partition.
         is_per_partition: see `PartitionIdleTimeout`.
     """
 
@@ -415,7 +425,7 @@ class InputWatermark(Struct, frozen=True):
                 self,
                 watermark_ms=self._cap_watermark_at_limit(reached_ms, progress),
                 topic_lag_ms=None if topic_ms is None else progress.prior_age_ms,
-                sender_ms=progress.limit_ms if progress.has_sender_backlog else None,
+                sender_ms=progress.sender_ms,
                 is_left_out=progress.limit_ms is None
                 and (topic_ms is not None or self.has_reached_hold_limit(now_ms, idle_timeout)),
             )

@@ -256,5 +256,5 @@ def build_window_close_arguments(
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)
     return WindowOrTimerCallbackArgs(
-        key, value, int(key[1][1] * 1000), text, codec.encode_value(value)
+        key, value, round(key[1][1] * 1000), text, codec.encode_value(value)
     )

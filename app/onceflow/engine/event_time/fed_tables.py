@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from onceflow.decisions.dataflow import Dataflow
     from onceflow.decisions.event_time.watermarks import FeedingTopics
+    from onceflow.engine.event_time.chained_stages import ChainedStages
     from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.stores.state_source import StateSource
     from onceflow.engine.stores.task import Task
@@ -22,11 +23,11 @@ if TYPE_CHECKING:
 
 
 class FedTable(NamedTuple):
-    """An event-time table, its feeding topics, and whether readers of its history limit it."""
+    """An event-time table, its feeding topics, and whether other tables or readers limit it."""
 
     table: StateSource
     feeds: FeedingTopics
-    has_history_readers: bool
+    is_limited: bool
 
 
 @dataclass(eq=False)
@@ -35,6 +36,7 @@ class FedTableCache:
 
     state: EventTimeStateView
     graph: DataflowGraph
+    stages: ChainedStages
     find_feeds: Callable[[StateSource, Task], FeedingTopics]
 
     def __post_init__(self) -> None:
@@ -48,6 +50,9 @@ class FedTableCache:
         """Return the event-time tables with this count in firing order, then the aggregates."""
         tables = sorted(self.state.list_tables(), key=attrgetter("firing_rank"))
         sources: list[StateSource] = [*tables, *self.state.aggregates]
+        if self.stages.graph.writers:
+            by_name = {each.name: each for each in sources}
+            sources = [by_name[each] for each in self.stages.graph.sort_for_firing(tuple(by_name))]
         return [e for e in sources if e.follows_clock and e.partition_count == partition_count]
 
     def map_tasks(self, tasks: Iterable[Task]) -> dict[Task, list[FedTable]]:
@@ -59,8 +64,9 @@ class FedTableCache:
         for task in tasks:
             key = task.id.partition_count, frozenset(map(get_topic, task.watermarks.inputs))
             if key not in self._tables:
+                limited = {*flow.history_readers, *self.stages.graph.holds}
                 self._tables[key] = [
-                    FedTable(each, self.find_feeds(each, task), each.name in flow.history_readers)
+                    FedTable(each, self.find_feeds(each, task), each.name in limited)
                     for each in self.list_tables(task.id.partition_count)
                 ]
             found[task] = self._tables[key]

@@ -11,20 +11,16 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol
 
 from onceflow.decisions.event_time.watermarks import FeedingTopics, WatermarkState, min_watermark
+from onceflow.engine.event_time.stage_waits import StageView
 
 if TYPE_CHECKING:
     from onceflow.engine.stores.state_source import StateSource
     from onceflow.engine.stores.task import Task
-    from onceflow.engine.stores.window_expiry import ExpiringPartition
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
-class WatermarkView(Protocol):
+class WatermarkView(StageView, Protocol):
     """The part of `TaskWatermarks` that shows how far readers are."""
-
-    def event_time_tables(self, task: Task) -> list[tuple[StateSource, ExpiringPartition]]: ...
-
-    def feeding_topics(self, table: StateSource, task: Task) -> FeedingTopics: ...
 
     def iter_input_limits_ms(
         self, task: Task, watermarks: WatermarkState, topics: FeedingTopics
@@ -57,6 +53,7 @@ def iter_reader_times_ms(
                     *watermarks.iter_input_limits_ms(task, task.watermarks, readers.topics),
                 ]
             )
+            at_ms = watermarks.stages.get_hold(other).apply(at_ms)
             if at_ms is not None and part.has_due_rows(at_ms):
                 dues = part.due_time_range(at_ms)
                 at_ms = None if dues is None else dues.first_ms

@@ -19,6 +19,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import AGENT, Access
+from onceflow.decisions.event_time.watermark_holds import NO_HOLD
 from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, InputWatermark, Progress
 from onceflow.engine.event_time.idle_timeout import get_idle_timeout
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS, ReaderWatermark
@@ -72,15 +73,17 @@ class OverdueWindowFinder:
     def find_due_ms(
         self, cursor: SubscriptionCursor, run: RecordRun, index: int, record_ms: int
     ) -> int | None:
-        """Return the due time of the first window, if it must close before a record."""
+        """Return the input watermark that closes the first window, if a record must follow it."""
         if cursor.merge is not None and run.merge_times:  # An initial load is not in time order.
             record_ms = min(record_ms, run.merge_times[index])
         is_strict = cursor in self._strict_cursors
         if not is_strict and (record_ms > self._backlog_end_ms or cursor not in self.cursors):
             return None
-        due_ms = self.queue.first_due_ms(record_ms - 1)
+        hold = self.watermarks.stages.graph.holds.get(self.table, NO_HOLD)
+        due_ms = self.queue.first_due_ms(hold.to_table_ms(record_ms - 1))
         if due_ms is None or (cursor.merge is not None and cursor.merge.is_overtaking):
             return None
+        due_ms = hold.to_input_ms(due_ms)
         for each in [each for each in self.readers if each.time_ms < due_ms]:
             next_ms = UNKNOWN_MS if each.latest is None else each.latest.next_ms
             if not each.cursor.readers or UNKNOWN_MS < next_ms <= due_ms:

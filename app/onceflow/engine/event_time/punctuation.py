@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.dataflow import Access
+from onceflow.decisions.event_time.watermark_holds import WatermarkHold
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.event_time.overdue_entries import OverdueEntryFinder
 from onceflow.engine.event_time.overdue_windows import OverdueWindowFinder
@@ -37,6 +38,7 @@ from onceflow.engine.event_time.shared_windows import (
     check_readers_take_turns,
     is_close_order_visible,
 )
+from onceflow.engine.event_time.stage_waits import derive_table_watermark_ms, iter_idle_writers
 from onceflow.engine.event_time.timer_queues import DueTimeQueue, TimerQueue, WindowQueue
 from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
 from onceflow.engine.event_time.ttl_expiry import TtlQueue
@@ -110,11 +112,12 @@ class _TableCallbackSchedule:
     queue: DueTimeQueue | None
     readers: Sequence[ReaderWatermark]
     watermark_ms: int
+    hold: WatermarkHold
     overdue: OverdueEntryFinder | None = None
     overdue_windows: OverdueWindowFinder | None = None
 
     def set_watermark(self, watermark_ms: int) -> None:
-        self.part.set_watermark(None if watermark_ms == UNKNOWN_MS else watermark_ms)
+        self.part.set_watermark(None if watermark_ms <= UNKNOWN_MS else watermark_ms)
 
 
 @dataclass(slots=True, eq=False)
@@ -158,12 +161,14 @@ class _TaskCallbackSchedule:
     def find_first_due_entry(self, ahead_ms: int = 0) -> tuple[int, int] | None:
         """Find the timer or window that fires next, if the watermark advances by ``ahead_ms``.
 
-        Return its due time and the index of its table, or None if nothing is due.
+        Return the input watermark at which it is due and the index of its table, or None.
         """
         first = None
         for rank, each in enumerate(self.tables):
             limit_ms = each.watermark_ms + ahead_ms
             due_ms = None if each.queue is None else each.queue.first_due_ms(limit_ms)
+            if due_ms is not None and each.hold.stages:
+                due_ms = each.hold.to_input_ms(due_ms)
             if due_ms is not None and (first is None or due_ms < first[0]):
                 first = due_ms, rank
         return first
@@ -186,8 +191,10 @@ class _TaskCallbackSchedule:
                 is_shared
                 and each.queue
                 # Otherwise the active version holds the watermark back, and no reader can help.
-                and each.watermark_ms >= min_reader_watermark_ms(each.readers)
-                and each.queue.first_due_ms(min_reader_watermark_ms(rest)) is not None
+                and each.watermark_ms
+                >= each.hold.to_table_ms(min_reader_watermark_ms(each.readers))
+                and each.queue.first_due_ms(each.hold.to_table_ms(min_reader_watermark_ms(rest)))
+                is not None
             ):
                 return True
         return False
@@ -489,7 +496,9 @@ class DueCallbackPunctuator:
                 self._raise_watermark(each, schedule.task, reached_ms)
 
     def _raise_watermark(self, due: _TableCallbackSchedule, task: Task, reached_ms: int) -> None:
-        bounded_ms = self.watermarks.limit_to_active_version(due.table, task, reached_ms)
+        bounded_ms: int | None = reached_ms
+        if due.hold.stages or self.context.upgrade.policy.is_shadow:
+            bounded_ms = derive_table_watermark_ms(self.watermarks, due.table, task, reached_ms)
         if bounded_ms is not None and bounded_ms > due.watermark_ms:
             due.watermark_ms = bounded_ms
             due.set_watermark(bounded_ms)
@@ -559,17 +568,22 @@ class DueCallbackPunctuator:
             for arguments in each.part.overwritten
         ]
         due_ms, rank = min(replaced, default=(due_ms, rank))
+        due, own_ms = schedule.tables[rank], due_ms
+        if replaced:
+            due_ms = due.hold.to_input_ms(own_ms)
+        elif due.hold.stages and due.queue is not None:
+            own_ms = due.queue.first[0]
         for other_rank, other in enumerate(schedule.tables):
             # As at the end of an epoch: windows whose turn comes later are still open.
-            other.set_watermark(min(due_ms - (other_rank > rank), other.watermark_ms))
+            at_ms = own_ms if other is due else other.hold.to_table_ms(due_ms - (other_rank > rank))
+            other.set_watermark(min(at_ms, other.watermark_ms))
             if isinstance(other.part, TimerOrSessionPartition):
                 other.part.closing_ms = other.watermark_ms
-        due = schedule.tables[rank]
         if replaced:
             await self._get_callback_runner().expire_overwritten_entries()
         elif due.queue is not None:
             arguments = due.queue.pop()
-            due.part.record_closed(due_ms)
+            due.part.record_closed(own_ms)
             await self._run_callback(due, arguments, due_ms)
 
     def _get_callback_runner(self) -> WindowAndTimerCallbackRunner:
@@ -691,7 +705,7 @@ class DueCallbackPunctuator:
         ]
         has_shared = self._must_close_windows_at_commits(task, timed)
         for table in timed:
-            feeds, part = watermarks.feeding_topics(table, task), table.parts[task.id.number]
+            hold, part = watermarks.stages.get_hold(table), table.parts[task.id.number]
             read = self._map_readers(table, task)
             readers: list[ReaderWatermark] = []
             if (
@@ -699,17 +713,25 @@ class DueCallbackPunctuator:
                 and (has_timers_or_ttl(table) or not has_shared)
                 and (_has_event_time_callback(table) or self._must_follow_callback(table, task))
             ):
-                holding = watermarks.find_blocking_partitions(task, feeds)
+                holding = self._find_awaited_inputs(table, task, limit_ms)
                 readers = [get_reader_watermark(p, each, holding) for p in read for each in read[p]]
             start_ms = watermarks.compute_table_watermark_ms(table, task, task.watermarks)
             queue = _create_due_queue(part) if _has_event_time_callback(table) else None
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
-            tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms))
+            tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms, hold))
             if queue is not None and readers:
                 tables[-1].overdue = self._create_overdue_finder(table, queue)
         for each in tables:
             each.overdue_windows = self._create_window_finder(task, each, tables)
         return _TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
+
+    def _find_awaited_inputs(self, table: StoredTable, task: Task, limit_ms: int) -> set[Partition]:
+        watermarks = self.watermarks
+        found = watermarks.find_blocking_partitions(task, watermarks.feeding_topics(table, task))
+        for writer, idle in iter_idle_writers(watermarks, table, task, task.watermarks):
+            if writer.parts[task.id.number].has_pending_rows(limit_ms):
+                found.update(idle)
+        return found
 
     def _map_readers(
         self, table: StoredTable, task: Task
@@ -790,7 +812,7 @@ class DueCallbackPunctuator:
         cursors = self._list_ordered_cursors(table, queue.part.number)
         if not (cursors and has_timers_or_ttl(table)):
             return None
-        is_direct = self._is_direct(table)
+        is_direct = self._is_direct(table) and table.name not in self.watermarks.stages.graph.holds
         if is_direct and table.kind.ttl_ms is None:
             return None
         uses_others = table.name in self.graph.flow.tables_using_others

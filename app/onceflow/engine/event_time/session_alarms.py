@@ -12,8 +12,7 @@ entry costs up to three changelog records. Instead, the scan passes the entry, a
 - An alarm never hides a stored entry. Checking a row twice has no effect.
 
 After a restart with a shorter grace period, a row with an early entry closes by the new period,
-with the same result. A table whose results reach other windows through a topic gets no alarms,
-because `shortened_grace_warning` needs its entries to warn of late results.
+with the same result.
 """
 
 from __future__ import annotations

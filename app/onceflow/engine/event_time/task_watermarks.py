@@ -6,7 +6,7 @@ only if the application uses event time, for example for windows with ``grace`` 
 
 The watermarks of the previous transaction decide which records are late. The new watermarks decide
 which windows close. Each table uses the watermark of the topics that feed it, according to
-`topology.dataflow_graph`.
+`topology.dataflow_graph`, less its `WatermarkHold`.
 """
 
 from __future__ import annotations
@@ -32,13 +32,18 @@ from onceflow.decisions.event_time.watermarks import (
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.event_time.chained_stages import ChainedStages
 from onceflow.engine.event_time.fed_tables import FedTable, FedTableCache
 from onceflow.engine.event_time.history_readers import iter_reader_times_ms
 from onceflow.engine.event_time.idle_mode import IDLE_PROPAGATION_MS, IdleMode
 from onceflow.engine.event_time.idle_timeout import get_inherited_idle_timeout
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
-from onceflow.engine.event_time.shortened_grace_warning import ShortenedGraceWarner
+from onceflow.engine.event_time.stage_waits import (
+    derive_table_watermark_ms,
+    find_topics_ahead_of_results,
+    wait_for_idle_writers,
+)
 from onceflow.engine.event_time.watermark_lag_warning import WaitingTable, WatermarkLagWarner
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
@@ -131,11 +136,11 @@ class TaskWatermarks(EpochListener):
         self.upstream = upstream
         self.idle = IdleMode(context, self, backup, inbox)
         self._late_warner = LateRecordWarner(context, state)
-        self._grace_warner = ShortenedGraceWarner(context)
+        self.stages = ChainedStages(context, state, tasks, backup.store)
         self._lag_warner = WatermarkLagWarner(context)
         self._is_pending = self._is_due = False
-        self._held: set[TaskId] = set()
-        self._fed_tables = FedTableCache(state, graph, self.feeding_topics)
+        self._held: dict[TaskId, set[str]] = {}
+        self._fed_tables = FedTableCache(state, graph, self.stages, self.feeding_topics)
         self._has_moved = False
         """Whether a watermark that others wait for has advanced since the last commit."""
         self._committed_ms = 0
@@ -197,10 +202,10 @@ class TaskWatermarks(EpochListener):
         for task, tables in self._map_fed_tables(tasks).items():
             watermarks = task.pending or task.watermarks
             found: list[TableAtWatermark] = []
-            for table, feeds, has_history_readers in tables:
+            for table, feeds, is_limited in tables:
                 if (part := table.parts.get(task.id.number)) is None:
                     continue
-                if is_shadow or has_history_readers:
+                if is_shadow or is_limited:
                     at_ms = self.compute_table_watermark_ms(table, task, watermarks)
                 elif (at_ms := watermarks.table_watermarks.get(feeds)) is None:
                     at_ms = watermarks.table_watermark_ms(feeds)
@@ -233,13 +238,12 @@ class TaskWatermarks(EpochListener):
     ) -> int | None:
         """Return a table's watermark, based on the watermarks of the table's input topics.
 
-        ``watermarks`` holds the input watermarks. In a blue/green upgrade, the standby version
-        must not close windows before the active version does, so the standby's result is capped.
-        So is that of a versioned table whose readers are behind.
+        ``watermarks`` holds the input watermarks. The table may be behind them because of earlier
+        stages, the active version of a blue/green upgrade, or the readers of its history.
         """
         own_ms = watermarks.table_watermark_ms(self.feeding_topics(table, task))
         readers_ms = iter_reader_times_ms(self._graph, self, table, task, watermarks)
-        return self.limit_to_active_version(table, task, min_watermark([own_ms, *readers_ms]))
+        return derive_table_watermark_ms(self, table, task, min_watermark([own_ms, *readers_ms]))
 
     def iter_input_limits_ms(
         self, task: Task, watermarks: WatermarkState, topics: FeedingTopics
@@ -253,46 +257,13 @@ class TaskWatermarks(EpochListener):
             elif each.topic in topics and task.sender_limits_ms.get(each) is not None:
                 yield task.sender_limits_ms[each] or None
 
-    def limit_to_active_version(
-        self, table: StateSource, task: Task, reached_ms: int | None
-    ) -> int | None:
-        """Limit a standby's watermark, so that it closes no window ahead of the active version.
-
-        The standby is the version of a blue/green upgrade that is not active. ``reached_ms`` is
-        the watermark that ``table`` has reached in ``task``. If this version is not a standby,
-        ``reached_ms`` is returned unchanged.
-
-        For a standby, the active version's progress sets a limit, and the result is at most that
-        limit. Once the standby is ready for the cutover, the result is exactly the limit, even if
-        ``reached_ms`` is lower. A result of None means that no window may close. There is no
-        limit for a table whose progress the active version does not report.
-        """
-        upgrade = self.context.upgrade
-        if not upgrade.policy.is_shadow:
-            return reached_ms
-        place = task.id.number, table.partition_count
-        return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
-
-    def _find_tasks_held_for_active_version(self) -> set[TaskId]:
-        """Return the tasks in which `limit_to_active_version` may delay due results.
-
-        If the application reads these results, their watermark must wait, or they would be late.
-        """
-        policy, held = self.context.upgrade_policy, set[TaskId]()
-        if not (policy.is_shadow and self._graph.result_topics):
-            return held
-        for task in self.tasks_with_pending_watermarks():
-            pending = cast("WatermarkState", task.pending)
-            for table, part in self.event_time_tables(task):
-                own_ms = pending.table_watermark_ms(self.feeding_topics(table, task))
-                if (
-                    table.closes_windows()
-                    and table.name not in policy.frozen_tables
-                    and (self.limit_to_active_version(table, task, own_ms) or 0) < (own_ms or 0)
-                    and (table.is_dirty() or part.has_due_rows(own_ms))
-                ):
-                    held.add(task.id)
-        return held
+    def _note_held_results(self) -> None:
+        """Add the inputs whose commit markers must tell the readers of results to wait."""
+        if not (self.stages.graph.emitting or self.context.upgrade.policy.is_shadow):
+            return
+        for task in self.tasks.values() if self._graph.flow.result_topics else ():
+            if task.pending and (topics := find_topics_ahead_of_results(self, task, task.pending)):
+                self._held.setdefault(task.id, set()).update(topics)
 
     def find_blocking_partitions(self, task: Task, feeds: FeedingTopics) -> set[Partition]:
         """Return the task's input partitions that can hold back a table's watermark.
@@ -355,7 +326,8 @@ class TaskWatermarks(EpochListener):
         for the table.
         """
         feeds = self.feeding_topics(table, task)
-        task.punctuated[feeds] = max(task.punctuated.get(feeds, watermark_ms), watermark_ms)
+        input_ms = self.stages.get_hold(table).to_input_ms(watermark_ms)
+        task.punctuated[feeds] = max(task.punctuated.get(feeds, input_ms), input_ms)
 
     def get_window_closing_progress(self) -> dict[str, WindowClosingProgress]:
         """Return, by table name, the watermarks up to which windows have been closed.
@@ -499,9 +471,6 @@ class TaskWatermarks(EpochListener):
                 task.sender_limits_ms = {p: at.limit_ms for p, at in progress.items()}
                 if merges:
                     self._hold_idle_inputs_for_merges(watermarks, progress)
-                if task.is_running and not task.is_grace_checked:
-                    task.is_grace_checked = True
-                    self._grace_warner.check(task, self.event_time_tables(task), self._graph.flow)
                 feeds = {each.feeds for each in tables if task.id.number in each.table.parts}
                 after = watermarks
                 if (recorded := self.context.mode.recorded_watermarks) is not None:
@@ -513,13 +482,16 @@ class TaskWatermarks(EpochListener):
                     }
                 elif not self.context.is_event_time_frozen:
                     after = watermarks.after_epoch(progress, now_ms, get_timeout, feeds)
+                    if self.stages.graph.writers:
+                        after = wait_for_idle_writers(self, task, after)
                 task.pending = task.read = after.with_tables_advanced(task.punctuated)
                 if self.closing is not None:
                     self._advance_to_final_watermarks(task, feeds, self.closing)
         self._track_source_watermark_advance()
         self.idle.update(offsets)
         self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
-        self._held = self._find_tasks_held_for_active_version()
+        self._held = {}
+        self._note_held_results()
         is_marked = any(
             task.has_marked_due or (task.has_marked_held and task.id not in self._held)
             for task in self.tasks_with_pending_watermarks()
@@ -638,7 +610,7 @@ class TaskWatermarks(EpochListener):
                 task.pending = task.pending.with_tables_capped(watermark_ms, task.read)
 
     def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
-        """Return when the first and the last timer or window of these tasks is due.
+        """Return the input watermarks at which the first and last entry of these tasks is due.
 
         Only timers and windows that run a callback or emit output count. Return None if there
         are none.
@@ -646,13 +618,12 @@ class TaskWatermarks(EpochListener):
         # Ignore entries that begin after this limit, because their timestamps must be wrong.
         limit_ms = self.context.mode.clock.wall_ms() + self.context.settings.clock_ahead_ms
         # Rows without a callback stay: later runs may still need them.
-        parts = [
-            part
+        dues = [
+            DueTimeRange(*map(self.stages.get_hold(table).to_input_ms, found))
             for task in tasks
             for table, part in self.event_time_tables(task)
-            if table.closes_windows()
+            if table.closes_windows() and (found := part.due_time_range(limit_ms)) is not None
         ]
-        dues = [found for part in parts if (found := part.due_time_range(limit_ms)) is not None]
         if not dues:
             return None
         return DueTimeRange(min(each.first_ms for each in dues), max(each.last_ms for each in dues))
@@ -686,7 +657,7 @@ class TaskWatermarks(EpochListener):
             max(0, env.monotonic() - at.progress.confirmed_s) if at.progress.at_end_s > 0 else 0
         )
         unconfirmed_ms = round(unconfirmed_s * 1000)
-        return Progress(
+        progress = Progress(
             latest_ms,
             self.progress.is_caught_up(at, position),
             None if first_ms is None else clock.age_ms(first_ms),
@@ -701,6 +672,13 @@ class TaskWatermarks(EpochListener):
                 partition, watermark, unconfirmed_ms
             ),
         )
+        if partition.topic not in (merged := self.stages.graph.merged_topics):
+            return progress
+        progress = progress._replace(spare_ms=merged[partition.topic])
+        if watermark.base_ms is None or position == 0:
+            # Without a watermark, the topics behind it would leave the partition out.
+            return progress._replace(topic_watermark_ms=progress.limit_ms or None)
+        return progress
 
     def _has_due_entries(self) -> bool:
         """Return whether the next commit would close a stored window or fire a stored timer.
@@ -775,11 +753,12 @@ class TaskWatermarks(EpochListener):
 
     def get_watermarks_to_commit(self) -> dict[Partition, MarkerWatermark]:
         """Return each partition's new watermark, to store in its committed offset's metadata."""
-        self._held |= self._find_tasks_held_for_active_version()  # Callbacks may have set timers.
+        self._note_held_results()  # Callbacks may have set timers.
         return {
             partition: MarkerWatermark(
                 at.watermark_ms,
-                has_due_left=task.has_due_left_behind([partition.topic]) or task.id in self._held,
+                has_due_left=task.has_due_left_behind([partition.topic])
+                or (task.id in self._held and partition.topic in self._held[task.id]),
             )
             for task in self.tasks.values()
             if task.pending is not None

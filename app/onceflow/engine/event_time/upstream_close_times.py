@@ -36,34 +36,40 @@ def record_upstream_close_times(
             part = table.parts[task.id.number]
             if part.closed is None:
                 continue
-            feeds = watermarks.feeding_topics(table, task)
+            feeds, hold = watermarks.feeding_topics(table, task), watermarks.stages.get_hold(table)
             limits_ms = [
                 watermarks.pending_watermark_ms(table, task.id.number),
                 # The final jump of a bounded run must not make more of the next run's records late.
-                task.read.table_watermark_ms(feeds),
+                hold.apply(task.read.table_watermark_ms(feeds)),
             ]
             # Readers of a topic follow the committed watermark, but wait for due callbacks.
             is_held = task.has_due_left_behind(feeds) and table.closes_windows()
             if is_held or table.name not in flow.awaited_tables:
-                limits_ms.append(_find_downstream_watermark_ms(flow, task, tables, table))
+                input_ms = _find_downstream_watermark_ms(flow, watermarks, task, tables, table)
+                limits_ms.append(hold.apply(input_ms))
             at_ms, stored_ms = min_watermark(limits_ms), part.lateness_watermark_ms(None)
             if at_ms is not None and part.horizon_key(at_ms) > part.horizon_key(stored_ms):
                 part.record_closed(at_ms)
 
 
 def _find_downstream_watermark_ms(
-    flow: Dataflow, task: Task, tables: Sequence[StoredTable], table: StoredTable
+    flow: Dataflow,
+    watermarks: TaskWatermarks,
+    task: Task,
+    tables: Sequence[StoredTable],
+    table: StoredTable,
 ) -> int | None:
-    """Return the watermark of ``table`` when a table behind it in the task last closed a window.
+    """Return the input's watermark when a table behind ``table`` last closed a window.
 
     ``tables`` must be in firing order. A table that fires later is 1 ms behind; see `FiringQueue`.
     """
     found_ms, behind_ms = None, 1
     for other in tables:
         closed = other.parts[task.id.number].closed
+        at_ms = None if closed is None else closed.recorded_watermark_ms
         if other is table:
             behind_ms = 0
-        elif other.name in flow.downstream_tables[table.name] and closed is not None:
-            at_ms = closed.recorded_watermark_ms
-            found_ms = max_ignoring_none(found_ms, None if at_ms is None else at_ms - behind_ms)
+        elif other.name in flow.downstream_tables[table.name] and at_ms is not None:
+            at_ms = watermarks.stages.get_hold(other).to_input_ms(at_ms)
+            found_ms = max_ignoring_none(found_ms, at_ms - behind_ms)
     return found_ms

@@ -194,7 +194,7 @@ class UpstreamWatermarks:
         self._find_backlogs(markers, ends)
         for topic, partitions in sources.items():
             if partitions:
-                is_result = topic in self._graph.result_topics
+                is_result = topic in self._graph.flow.result_topics
                 snapshots = {
                     p: self._build_source_snapshot(p, markers[p], ends[p], is_result=is_result)
                     for p in partitions

@@ -37,7 +37,7 @@ upstream windows before it closes. See
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import heapify, heappop, heapreplace
 from itertools import chain
@@ -48,6 +48,7 @@ from onceflow.decisions.event_time.end_of_input import (
     round_up_to_second,
 )
 from onceflow.decisions.event_time.timer_firing_order import FiringQueue
+from onceflow.decisions.event_time.watermark_holds import NO_HOLD, WatermarkHold
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
 from onceflow.engine.event_time.timer_table_partition import DueTimersOrSessions
 from onceflow.engine.event_time.ttl_expiry import purge_expired_entries
@@ -59,7 +60,6 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.observe import metric_definitions
 
@@ -158,7 +158,7 @@ async def _close_due_entries_of_all_tasks(
         found, called = _collect_due_rows(watermarks, task), callbacks.call_count
         if callbacks.skipped.paused:
             found = _leave_paused_tables(found, callbacks, watermarks, task)
-        due = _DueWindowAndTimerCloser(found)
+        due = _DueWindowAndTimerCloser(found, watermarks.stages.graph.holds)
         if due.has_due_entries() and await _close_due_entries_of_task(
             due, callbacks, called_before
         ):
@@ -264,8 +264,15 @@ def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueEntryCo
 class _DueWindowAndTimerCloser:
     """Closes the due windows and timers of several table partitions, in time order."""
 
-    def __init__(self, parts: Sequence[DueEntryCollector]) -> None:
-        self.queue = FiringQueue([each.entries for each in parts])
+    def __init__(
+        self, parts: Sequence[DueEntryCollector], holds: Mapping[str, WatermarkHold] | None = None
+    ) -> None:
+        self._holds: dict[int, WatermarkHold] = {}
+        if holds:
+            self._holds = {
+                n: hold for n, e in enumerate(parts) if (hold := holds.get(e.table.name))
+            }
+        self.queue = FiringQueue([each.entries for each in parts], self._holds)
         self.next_position = self.queue.peek_next()
         self._parts = parts
         self._writable = [pair for pair in enumerate(parts) if pair[1].is_writable_by_callbacks]
@@ -345,8 +352,9 @@ class _DueWindowAndTimerCloser:
 
         A timer is overdue if a callback sets it for a time that has already passed.
         """
-        for each in self._parts:
-            each.set_overdue_timer_firing_time(watermark_ms)
+        for rank, each in enumerate(self._parts):
+            hold = self._holds.get(rank, NO_HOLD)
+            each.set_overdue_timer_firing_time(hold.to_table_ms(watermark_ms))
 
     def finish(
         self,
@@ -361,13 +369,11 @@ class _DueWindowAndTimerCloser:
         """
         position = self.queue.peek_next()
         is_left = self._has_more_stored or position is not None
-        for each, late_ms in zip(
-            self._parts, self.queue.get_watermarks_during_callback_ms(), strict=True
-        ):
+        for rank, late_ms in enumerate(self.queue.get_watermarks_during_callback_ms()):
+            each = self._parts[rank]
             if isinstance(each, DueTimersOrSessions) and each.part.uses_alarms:
-                awaited = get_dataflow_graph(callbacks.context.app).flow.awaited_tables
                 # At the end of the input, the scan is rewound below, so it passes no entry.
-                each.may_set_alarms = committed is None and each.table.name not in awaited
+                each.may_set_alarms = committed is None
             each.finish(is_left=is_left)
             watermark_ms = None if committed is None else committed(each.table)
             if each.closed_count:
@@ -383,7 +389,8 @@ class _DueWindowAndTimerCloser:
             if watermark_ms is not None:
                 # Rows due after the watermark may be written into the range already scanned.
                 each.part.expiry.resume_next_scan_at(each.part.horizon_key(watermark_ms))
-                is_due = position is not None and position.due_ms <= watermark_ms
+                input_ms = self._holds.get(rank, NO_HOLD).to_input_ms(watermark_ms)
+                is_due = position is not None and position.due_ms <= input_ms
                 each.part.expiry.backlog = self._has_more_stored or is_due
         return any(each.part.expiry.backlog for each in self._parts)
 
@@ -413,7 +420,9 @@ async def _close_entries_at_end_of_input(
     One call closes only as many as the count and time limits of a transaction allow.
     """
     due = {
-        task: _DueWindowAndTimerCloser(_collect_due_rows(watermarks, task))
+        task: _DueWindowAndTimerCloser(
+            _collect_due_rows(watermarks, task), watermarks.stages.graph.holds
+        )
         for task in watermarks.tasks_with_pending_watermarks()
     }
     closing.until_ms = max(closing.until_ms, watermarks.max_read_watermark_ms)

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogRepair
 from onceflow.decisions.commit.sink_commit_history import SinkCommitHistory
+from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
@@ -188,6 +189,12 @@ HORIZON = Kind(
     Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_horizon,
 )
 """The time that a table partition reached without waiting for a link; see `edge_guard`."""
+
+CLOSE_DELAY = Kind(
+    "manifest close delay ", keys.NUMBERED, values.json(CloseDelay),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_entry,
+)
+"""How long a table partition delays the results that another table gets; see `chained_stages`."""
 
 OTHER_KEYS = Kind(
     "manifest other keys ", keys.NAME, values.json(int),

@@ -12,6 +12,7 @@ from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.ids import Partition
 
+K = TypeVar("K")
 V = TypeVar("V")
 
 
@@ -39,7 +40,7 @@ class Renaming:
     def adapt_table(self, name: str, value: V) -> tuple[str, V] | None:
         return (self._get_table(name), value) if self._is_copied(name) else None
 
-    def adapt_entry(self, key: tuple[str, bytes], value: V) -> tuple[tuple[str, bytes], V] | None:
+    def adapt_entry(self, key: tuple[str, K], value: V) -> tuple[tuple[str, K], V] | None:
         return ((self._get_table(key[0]), key[1]), value) if self._is_copied(key[0]) else None
 
     def adapt_partition(self, key: Partition, value: V) -> tuple[Partition, V]:

@@ -16,19 +16,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.event_time.watermarks import FeedingTopics
-from onceflow.engine.stores.table_base import StoredTable
-from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
-
-_BEFORE_END_MS = 100
-"""The gap in ms between the end of a Faust window and the start of the next window.
-
-For example, the 10-second window that starts at 0 ends at 9.9.
-"""
 
 
 class DownstreamWatermarkLimiter:
@@ -85,7 +77,8 @@ class DownstreamWatermarkLimiter:
                     table.closes_windows()
                     and (due_range := part.due_time_range(limit_ms)) is not None
                 ):
-                    yield table, watermarks.feeding_topics(table, task), due_range.first_ms
+                    due_ms = watermarks.stages.get_hold(table).to_input_ms(due_range.first_ms)
+                    yield table, watermarks.feeding_topics(table, task), due_ms
 
     def compute_watermark_limits_ms(self) -> dict[FeedingTopics, int]:
         """Return how far the watermarks of downstream tables may advance.
@@ -99,19 +92,9 @@ class DownstreamWatermarkLimiter:
         """
         limits_ms: dict[FeedingTopics, int] = {}
         for table, feeds, first_ms in self.iter_first_due_times():
-            # A result's timestamp is its window's end, which is `_BEFORE_END_MS` before the next
-            # window starts.
-            limit_ms = max(0, first_ms - _emit_delay_ms(table) - _BEFORE_END_MS - 1)
+            stages = self._watermarks.stages
+            before_ms = stages.get_hold(table).to_table_ms(first_ms - 1)
+            limit_ms = max(0, stages.graph.timings[table.name].get_next_result_ms(before_ms) - 1)
             for each in self._receivers.get((table.name, feeds), ()):
                 limits_ms[each] = min(limit_ms, limits_ms.get(each, limit_ms))
         return limits_ms
-
-
-def _emit_delay_ms(table: StoredTable | WindowedAggregate) -> int:
-    """Return the delay between a window's end and the emission of the window's result.
-
-    For a table with windows, this is the grace period, or 0 if the table has none.
-    """
-    if isinstance(table, WindowedAggregate):
-        return table.spec.grace_ms or 0
-    return table.callback_delay_ms

@@ -800,6 +800,9 @@ class TablePartition(ExpiringPartition):
     def close_grace_ms(self) -> int:
         return 0 if self.closed is None else self.closed.grace_ms
 
+    def get_removed_grace_ms(self) -> int:
+        return 0 if self.closed is None else self.closed.get_removed_grace_ms()
+
     def resume_expiry_at(self, time_ms: int | None) -> None:
         """Lower the time by which windows expire, before the first record."""
         if time_ms != self.newest_ms:

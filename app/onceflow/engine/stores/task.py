@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
+from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.event_time.watermarks import WatermarkState
 from onceflow.ids import Partition, TaskId
 
@@ -25,7 +26,7 @@ class Task:
         store: the task's state store; None if no table has this partition count.
         is_running: whether the task processes records. False until its state is restored
             and its previous owner is fenced.
-        is_grace_checked: whether `ShortenedGraceWarner` has checked the task.
+        close_delays: the delays that `ChainedStages` has determined for the task's tables.
         applied_s: when changes were last written to the store, on the monotonic clock.
         watermarks: the watermarks after the last completed transaction.
         pending: the watermarks that will apply once the commit in progress succeeds; None
@@ -44,7 +45,7 @@ class Task:
             transaction to close.
         paused_due_topics: the inputs of the paused tables, if the last transaction left due windows
             in them. None if it left none.
-        has_marked_held: whether the last commit left due results to wait for the active version.
+        has_marked_held: whether the last commit passed results that a held watermark delays.
         has_marked_due: the value of ``has_due_left`` in the last committed offset metadata.
             Downstream tables wait as long as this flag is True. So the task must commit
             again to clear the flag, even if it finds no window to close.
@@ -54,7 +55,7 @@ class Task:
     partitions: frozenset[Partition]
     store: TaskStore | None = None
     is_running: bool = False
-    is_grace_checked: bool = False
+    close_delays: dict[str, CloseDelay] = field(default_factory=dict[str, CloseDelay])
     applied_s: float = 0.0
     watermarks: WatermarkState = field(default_factory=WatermarkState)
     pending: WatermarkState | None = None

@@ -68,6 +68,10 @@ class ExpiringPartition:
     def close_grace_ms(self) -> int:
         """The difference between a watermark and the close time that is stored for it."""
 
+    @abstractmethod
+    def get_removed_grace_ms(self) -> int:
+        """Return by how much the stored grace period exceeds the current one, or 0."""
+
     @property
     def event_time_s(self) -> float | None:
         """The newest event time written to a window, in Unix seconds; None if it is unknown."""
@@ -322,8 +326,7 @@ class _ClosedWindowsRow(NamedTuple):
     more windows, because it had a shorter grace period or read other topics.
 
     Fields:
-        grace_ms: the grace period when the row was written. Only earlier onceflow versions need
-            it.
+        grace_ms: the grace period when the row was written.
         closed_ms: all windows that end by this time are closed. None if no window is closed.
     """
 
@@ -350,6 +353,10 @@ class WindowCloseTimeStore:
     def _read_row(self) -> _ClosedWindowsRow | None:
         row = self._store.get(self._table, self._key)
         return None if row is None else _ClosedWindowsRow(*orjson.loads(row))
+
+    def get_removed_grace_ms(self) -> int:
+        stored = self._read_row()
+        return 0 if stored is None else max(0, stored.grace_ms - self.grace_ms)
 
     @cached_property
     def closed_before_ms(self) -> int | None:

@@ -122,6 +122,9 @@ class AggregatePartition(ExpiringPartition):
     def close_grace_ms(self) -> int:
         return self.grace.grace_ms
 
+    def get_removed_grace_ms(self) -> int:
+        return self.grace.get_removed_grace_ms()
+
     def _find_floor_ms(self, batch: RecordBatch, index: int) -> int | None:
         if self.floors is None:
             return None

@@ -439,13 +439,15 @@ class DataflowGraph:
         if source in self._state.aggregates:
             read, aggregate = self._topology.partition_counts, cast("AggregateDeclaration", source)
             results = frozenset(each for each in read if aggregate.sends_results_to({each}))
-            return TableFacts(source.follows_clock, results=results)
+            return TableFacts(source.follows_clock, None, source.callback_delay_ms, results)
         fed_by = source.materialized_topics.union(source.fed_by or ()) or None
+        join: TableDeclaration | None = getattr(source, "unmatched_join", None)
         return TableFacts(
             source.follows_clock,
             fed_by,
             source.callback_delay_ms,
-            pairs=source.pairs_topics,
+            pairs=(source if join is None else join).pairs_topics,
+            emits_when_due=source.closes_windows(),
             has_history=isinstance(getattr(source, "grace", None), HistoryRetention),
         )
 
@@ -519,12 +521,6 @@ class DataflowGraph:
     def find_origin_topics(self, topics: Iterable[str]) -> set[str]:
         """Return the given topics, plus every topic that is forwarded or repartitioned to them."""
         return find_transitive_closure(topics, self.origins)
-
-    @property
-    def result_topics(self) -> frozenset[str]:
-        """The topics written by the callbacks of windows, sessions, timers and outer joins."""
-        of_joins = [each for each in self._state.list_tables() if each.unmatched_join is not None]
-        return self.flow.result_topics.union(*map(find_callback_topics, of_joins))
 
     def get_topics_that_update_table(self, table: TableDeclaration) -> frozenset[str]:
         """Return the topics whose watermarks close a table's windows; all if none is known."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from onceflow.engine.event_time.chained_stages import build_stage_graph, report_cycles
 from onceflow.engine.intake.disorder_warning import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import (
@@ -20,7 +21,9 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
     findings: list[Finding] = []
     try:
         check_declarations(runtime)
-        report_order_gaps(predict_order(runtime), diagnostics)
+        order, state = predict_order(runtime), runtime.state_registry
+        report_order_gaps(order, diagnostics)
+        report_cycles(build_stage_graph(order.flow, state), state, diagnostics)
     except OnceflowError as error:
         return [overall.from_error(error)]
     runtime.clients.admin.timeout_s = timeout_s

@@ -226,9 +226,9 @@ def _compute_entry_expiry_cutoff_ms(
     elif time_source is ExpiryTimeSource.PARTITION and number in table.parts:
         current_ms = table.parts[number].newest_ms
     elif table.follows_clock and task is not None:
-        current_ms = task.watermarks.table_watermark_ms(
-            runtime.tasks.watermarks.feeding_topics(cast("StoredTable", table), task)
-        )
+        watermarks, stored = runtime.tasks.watermarks, cast("StoredTable", table)
+        input_ms = task.watermarks.table_watermark_ms(watermarks.feeding_topics(stored, task))
+        current_ms = watermarks.stages.get_hold(stored).apply(input_ms)
     if current_ms is None or isinstance(table, Timers):
         return current_ms
     lookback_ms: int = 0 if time_source is None else table.kind.window_type.lookback_ms

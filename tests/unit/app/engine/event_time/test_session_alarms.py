@@ -119,14 +119,6 @@ async def test_a_bounded_run_closes_extended_sessions(tmp_path, is_restarted):
     assert read_results(driver) == [RESULT]
 
 
-async def test_a_chain_with_only_extended_sessions_reports_a_shorter_grace(tmp_path):
-    async with TopologyDriver(make_app(80, is_chained=True), tmp_path) as first:
-        await click(first, VISIT)
-    async with restart(first, make_app(is_chained=True), tmp_path) as second:
-        await click(second, [1101], "b")
-        assert "grace_shortened" in [each.name for each in second.diagnostics]
-
-
 async def test_a_run_of_callbacks_may_begin_to_use_a_table(tmp_path):
     app, closed, channels = onceflow.App("site", topic_partitions=1), [], []
 

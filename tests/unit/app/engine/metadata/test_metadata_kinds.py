@@ -13,6 +13,7 @@ import pytest
 from onceflow.decisions.changelog_loss import ChangelogRepair
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.dataflow import Access, Edge, EdgeOrigin, WatermarkLink
+from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.decisions.upgrade.cutover import (
     UpgradeRole,
@@ -67,6 +68,7 @@ EXAMPLES = {
     "CHANGELOG_REPAIR": (P, ChangelogRepair("id", 5, 6)),
     "EDGE": (EDGE.key, EDGE),
     "HORIZON": ((WatermarkLink("my table", "a"), 3), 5),
+    "CLOSE_DELAY": (("t", 1), CloseDelay(2, 500, 9)),
     "OTHER_KEYS": ("t", 1),
     "RESUMED_EMPTY": (P, 5),
     "INITIAL_LOAD": (P, 0),
@@ -176,8 +178,8 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
     ("empties_tables", "is_standby", "also"),
     [
         (False, True, ""),
-        (True, False, "CORRECTION HORIZON"),
-        (True, True, "CORRECTION HORIZON STANDBY_PLAN DEACTIVATION COPY_POSITION"),
+        (True, False, "CORRECTION HORIZON CLOSE_DELAY"),
+        (True, True, "CORRECTION HORIZON CLOSE_DELAY STANDBY_PLAN DEACTIVATION COPY_POSITION"),
     ],
 )
 def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):

@@ -7,10 +7,16 @@ import operator
 import pytest
 
 import onceflow
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import MetadataStore
 from onceflow.testing import TopologyDriver
 
 CHAINS = [
-    *((kind, link) for kind in ("session", "gap", "timer") for link in ("table", "topic")),
+    *(
+        (kind, link)
+        for kind in ("window", "session", "gap", "timer")
+        for link in ("table", "topic")
+    ),
     ("join", "topic"),
     ("aggregate", "topic"),
 ]
@@ -35,6 +41,8 @@ def declare_first(app, kind, delay, callback, results):
         first = app.windowed_aggregate("first", windows, aggregates=("count",), output=output)
     elif kind == "timer":
         first = app.Timers("first", on_due=callback, grace=delay)
+    elif kind == "window":
+        first = app.Table("first", default=int, on_window_close=callback).tumbling(10, grace=delay)
     else:
         gap, grace = (delay, 2) if kind == "gap" else (4, delay)
         first = app.Table("first", default=int, on_window_close=callback)
@@ -43,12 +51,17 @@ def declare_first(app, kind, delay, callback, results):
 
 
 def make_chain(kind, link, delay, totals_grace):
-    app = onceflow.App("chain", topic_partitions=1)
+    app = onceflow.App("chain", topic_partitions=1, ignore_diagnostics=["grace_shortened"])
     left, right, results = (
         app.topic(each, key_type=str, value_serializer="json")
         for each in ("left", "right", "results")
     )
-    totals = app.Table("totals", default=int, late="lost").tumbling(100, grace=totals_grace)
+
+    async def emit(key, count):
+        await app.send("out", key=str(int(key[1][0])), value=count)
+
+    totals = app.Table("totals", default=int, on_window_close=emit)
+    totals = totals.tumbling(100, grace=totals_grace)
 
     async def to_table(*_):
         totals["a"] += 1
@@ -70,14 +83,11 @@ def make_chain(kind, link, delay, totals_grace):
     return app
 
 
-async def redeploy(directory, kind, link, delay, totals_grace):
-    """Replace a delay of 500 s. Return the warnings and the number of late results."""
+async def deploy(directory, kind, link, *deployments):
+    """Run each (delay, grace of the totals, record times), and return the totals by their start."""
     log = None
-    for app, times in (
-        (make_chain(kind, link, 500, 500), [1010, 1020]),
-        (make_chain(kind, link, delay, totals_grace), [1200, 1300, 1400, 3000]),
-    ):
-        driver = TopologyDriver(app, directory)
+    for delay, totals_grace, times in deployments:
+        driver = TopologyDriver(make_chain(kind, link, delay, totals_grace), directory)
         driver._log = log = log or driver._log
         async with driver:
             for at in times:
@@ -85,23 +95,34 @@ async def redeploy(directory, kind, link, delay, totals_grace):
                 if kind == "join":
                     await driver.feed("right", at, key="other", timestamp=at)
                 await driver.settle()
-            found = [each for each in driver.diagnostics if each.name == "grace_shortened"]
-            lost = len(driver.outputs("lost"))
-    return found, lost
+            assert {each.name for each in driver.diagnostics} <= {"state_reinterpreted"}
+            totals = [(int(each.key), int(each.value)) for each in driver.outputs("out")]
+    return totals
 
 
 @pytest.mark.parametrize(("kind", "link"), CHAINS)
-async def test_the_warning_names_both_tables_and_its_fix_keeps_all_results(tmp_path, kind, link):
-    [warning], lost = await redeploy(tmp_path, kind, link, 2, 500)
-    assert (warning.subject, warning.is_error_if_strict, lost) == ("first", False, 0)
-    assert "498.0 s later" in warning.message
-    assert warning.message.endswith("late for totals")
+async def test_both_grace_periods_are_shortened_in_one_deployment(tmp_path, kind, link):
+    totals = await deploy(
+        tmp_path,
+        kind,
+        link,
+        (500, 500, [1010, 1020, 1150]),
+        (2, 2, [1210, 1310]),
+        (2, 2, [1410, 1710, 1810, 1830]),
+    )
+    # The last total closes by the new grace periods.
+    assert totals == [(1000, 2), (1100, 1), (1200, 1), (1300, 1), (1400, 1), (1700, 1)]
 
 
-@pytest.mark.parametrize(("kind", "link"), [("session", "table"), *CHAINS[-3:]])
-async def test_an_unchanged_grace_is_not_reported(tmp_path, kind, link):
-    assert await redeploy(tmp_path, kind, link, 500, 500) == ([], 0)
+@pytest.mark.parametrize(("kind", "link"), CHAINS)
+async def test_state_without_a_recorded_delay_is_awaited_too(tmp_path, monkeypatch, kind, link):
+    put = MetadataStore.put
 
+    def put_as_0_5_0(store, record_kind, key, value):
+        if record_kind is not kinds.CLOSE_DELAY or value.current_ms < 500_000:
+            put(store, record_kind, key, value)
 
-async def test_a_table_that_feeds_no_windows_is_not_reported(tmp_path):
-    assert await redeploy(tmp_path, "session", None, 2, 2) == ([], 0)
+    monkeypatch.setattr(MetadataStore, "put", put_as_0_5_0)
+    deployments = (500, 500, [1010, 1020, 1150]), (2, 2, [1210, 1310, 1710, 1730])
+    totals = await deploy(tmp_path, kind, link, *deployments)
+    assert totals == [(1000, 2), (1100, 1), (1200, 1), (1300, 1)]

@@ -1,0 +1,148 @@
+"""Derives from the dataflow graph which event-time stages wait for which.
+
+The stages of a cycle cannot wait for each other. All of them wait for the stages before the cycle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+
+from onceflow.decisions.dataflow import CALLBACK, Access, Dataflow, find_transitive_closure
+from onceflow.decisions.event_time.watermark_holds import (
+    NO_HOLD,
+    StageTiming,
+    UpstreamStage,
+    WatermarkHold,
+)
+
+
+class StageGraph:
+    """An immutable graph of an application's stages; see `watermark_holds`.
+
+    Args:
+        timings: The stages, by name.
+
+    Attributes:
+        holds: The holds of the stages that need one.
+        spare_ms: The part of each stage's tolerance that the results of other stages leave unused.
+        writers: Maps stages to those whose callbacks reach them without a topic, also indirectly.
+        emitting: The stages that another one waits for.
+        cycles: The stages of each cycle in which the order of results matters.
+    """
+
+    def __init__(self, flow: Dataflow, timings: Mapping[str, StageTiming]) -> None:
+        self.flow, self.timings = flow, timings
+        callers = {name: {*self._iter_callers(name)} for name in timings}
+        before = {e: callers[e].union(self._find_senders(self._get_inputs(e))) for e in timings}
+        reached = {name: find_transitive_closure(before[name], before) for name in timings}
+        cycles = {name: {e for e in reached[name] if name in reached[e]} for name in timings}
+        self.cycles = sorted(
+            {
+                tuple(sorted(cycle))
+                for name, cycle in cycles.items()
+                if len(cycle) > timings[name].is_timer  # A timer may set itself again.
+            }
+        )
+        self._callers = {name: callers[name] - cycles[name] for name in timings}
+        self.writers = {
+            name: find_transitive_closure(direct, self._callers)
+            for name, direct in self._callers.items()
+            if direct
+        }
+        self.holds: dict[str, WatermarkHold] = {}
+        self._firing_orders: dict[tuple[str, ...], list[str]] = {}
+        self.spare_ms: dict[str, int] = {}
+        self.emitting: set[str] = set()
+        for name in sorted(timings, key=lambda each: len(reached[each] | {each})):
+            members = cycles[name] | {name}
+            inputs = set[str]().union(*map(self._get_inputs, members))
+            leads_ms = self._find_senders(inputs, flow.feedback_topics)
+            leads_ms |= {each: 0 for member in members for each in callers[member]}
+            self._add_hold(name, {e: leads_ms[e] for e in sorted(leads_ms.keys() - members)})
+
+    def _add_hold(self, name: str, leads_ms: Mapping[str, int]) -> None:
+        own = self.timings[name]
+        stages = [
+            UpstreamStage(self.timings[each], self.holds.get(each, NO_HOLD), lead_ms)
+            for each, lead_ms in leads_ms.items()
+        ]
+        lags_ms = {each: each.get_lag_ms(own.step_ms) for each in stages}
+        self.emitting.update(leads_ms)
+        self.spare_ms[name] = max(0, own.tolerance_ms - max([0, *lags_ms.values()]))
+        if slower := tuple([each for each, lag_ms in lags_ms.items() if lag_ms > own.tolerance_ms]):
+            self.holds[name] = WatermarkHold(slower, own.tolerance_ms)
+
+    def _iter_callers(self, name: str) -> Iterator[str]:
+        """Yield the stages whose callbacks use a stage. A read needs its window open, too."""
+        if self.flow.tables[name].fed_by is None:
+            users = self.flow.get_processors(Access.USES, name)
+            yield from (each for each in self.timings if CALLBACK + each in users)
+
+    def _get_inputs(self, name: str) -> frozenset[str]:
+        """Return the topics whose records reach a stage without passing another one."""
+        users = self.flow.get_processors(Access.USES, name)
+        return self.flow.tables[name].fed_by or self._get_read_topics(users)
+
+    def _get_read_topics(self, processors: Iterable[str]) -> frozenset[str]:
+        return frozenset[str]().union(*[self.flow.get_targets(e, Access.READS) for e in processors])
+
+    def _find_senders(self, topics: Iterable[str], skipped: Iterable[str] = ()) -> dict[str, int]:
+        """Map the stages whose results are forwarded to ``topics`` to `UpstreamStage.lead_ms`."""
+        flow, found, seen = self.flow, dict[str, int](), {*skipped}
+        waiting = {(0, each) for each in topics}
+        while waiting:
+            lead_ms, topic = nearest = min(waiting)
+            waiting.remove(nearest)
+            if topic in seen:
+                continue
+            seen.add(topic)
+            lead_ms += flow.sources[topic].later_ms if topic in flow.sources else 0
+            senders = flow.get_processors(Access.SENDS, topic)
+            joins = [each for each in self.timings if topic in flow.tables[each].pairs]
+            for each in self.timings:
+                if (
+                    each in joins
+                    or CALLBACK + each in senders
+                    or topic in flow.tables[each].results
+                ):
+                    found[each] = min(lead_ms, found.get(each, lead_ms))
+            if not joins:
+                sources = flow.origins.get(topic) or self._get_read_topics(senders)
+                waiting.update((lead_ms, each) for each in sources)
+        return found
+
+    def sort_for_firing(self, names: tuple[str, ...]) -> list[str]:
+        """Move each table behind those whose results it needs, if both are due at once."""
+        ordered = self._firing_orders.setdefault(names, [])
+        waiting = [] if ordered else [*names]
+
+        def is_ready(name: str) -> bool:
+            callers = self._callers.get(name, set[str]()).intersection(waiting)
+            return all(map(self._has_punctual_timers, callers))
+
+        while waiting:
+            ordered.append(next(filter(is_ready, waiting)))
+            waiting.remove(ordered[-1])
+        return ordered
+
+    def _has_punctual_timers(self, name: str) -> bool:
+        """Return whether a stage's results belong after the windows that close with them."""
+        timing = self.timings[name]
+        return timing.is_timer and not timing.excess_ms and name not in self.holds
+
+    @cached_property
+    def merged_topics(self) -> Mapping[str, int]:
+        """Maps each topic of results that meets other input to the ``spare_ms`` of its stages.
+
+        Such a topic is idle between two results, but must not be left out of a watermark.
+        """
+        flow, found = self.flow, dict[str, int]()
+        sources = {**flow.origins} | {topic: each.topics for topic, each in flow.sources.items()}
+        for topic in [each for each in flow.sources if self._find_senders([each])]:
+            others = {**sources, topic: frozenset[str]()}
+            reached = [find_transitive_closure(flow.get_feeds(e), others) for e in self.timings]
+            if any(topic in each and each - sources.keys() for each in reached):
+                readers = [each for each in self.timings if topic in self._get_inputs(each)]
+                found[topic] = min([self.spare_ms[each] for each in readers], default=0)
+        return found

@@ -1,0 +1,154 @@
+"""Maintains a worker's `StageGraph`, also across deployments that change a grace period.
+
+After a grace period is shortened, stored sessions and timers keep their due times, results with
+the old delay are still in topics, and other workers may still run the old code. So the owner of
+each partition of a stage stores its `CloseDelay`, and all workers allow for the longest one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from onceflow.decisions.dataflow import Dataflow
+from onceflow.decisions.event_time.stage_graph import StageGraph
+from onceflow.decisions.event_time.watermark_holds import (
+    NO_HOLD,
+    CloseDelay,
+    StageTiming,
+    WatermarkHold,
+)
+from onceflow.engine.event_time.window_timing_settings import get_window_timing
+from onceflow.engine.metadata import kinds
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.ids import TaskId
+from onceflow.observe.log_events import LogEvent
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
+    from onceflow.engine.metadata.store import MetadataStore
+    from onceflow.engine.stores.state_source import StateSource
+    from onceflow.engine.stores.task import OpenTasks, Task
+    from onceflow.observe.diagnostics import DiagnosticReporter
+
+_BEFORE_END_MS: Final = 100
+"""As in Faust, a table's 10-second window that starts at 0 ends at 9.9."""
+
+_SAMPLED_ROWS_MAX: Final = 32
+
+_OVERDUE_MARGIN_MS: Final = 1_000
+"""How far past the watermark a timer that was set in the past may be due; see `timer_due_ms`."""
+
+
+class ChainedStages:
+    """Holds the `StageGraph` of the current epoch, as ``graph``."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        state: EventTimeStateView,
+        tasks: OpenTasks,
+        metadata: MetadataStore,
+    ) -> None:
+        self._context, self._state, self._tasks, self._metadata = context, state, tasks, metadata
+        self.graph = StageGraph(Dataflow((), {}, frozenset(), {}), {})
+        self._as_of: object = None
+
+    def get_hold(self, table: StateSource) -> WatermarkHold:
+        return self.graph.holds.get(table.name, NO_HOLD)
+
+    def update(self, flow: Dataflow) -> set[str]:
+        """Prepare ``graph`` for a new epoch, and return the tables whose holds have changed."""
+        before, context = self.graph, self._context
+        if flow is not before.flow:
+            self.graph = build_stage_graph(flow, self._state)
+            report_cycles(self.graph, self._state, context.diagnostics)
+        as_of = flow, self._metadata.snapshot, context.upgrade.policy, [*self._tasks.values()]
+        if self.graph.emitting and as_of != self._as_of:
+            self._as_of, timings = as_of, {**self.graph.timings}
+            for table in self._state.list_state_sources():
+                if table.name in self.graph.emitting:
+                    timings[table.name] = timings[table.name].with_stored_delays(
+                        _get_close_delay_ms(table), self._iter_close_delays(table)
+                    )
+            if timings != self.graph.timings:
+                self.graph = StageGraph(flow, timings)
+        if self.graph is before:
+            return set()
+        return {name for name, _ in self.graph.holds.items() ^ before.holds.items()}
+
+    def _iter_close_delays(self, table: StateSource) -> Iterator[CloseDelay]:
+        """Yield the delay of each partition, and store those of newly owned ones."""
+        name, count = table.name, table.partition_count
+        for number in range(count):
+            delay = self._metadata.get(kinds.CLOSE_DELAY, (name, number))
+            task = self._tasks.get(TaskId(count, number))
+            if task is not None and name in self._context.upgrade.policy.frozen_tables:
+                task.close_delays.pop(name, None)  # Its entries come from the other version.
+            elif task is not None and number in table.parts:
+                if name not in task.close_delays:
+                    task.close_delays[name] = own = _compute_close_delay(table, task, delay)
+                    if own != delay:
+                        self._metadata.put(kinds.CLOSE_DELAY, (name, number), own)
+                delay = task.close_delays[name]
+            if delay is not None:
+                yield delay
+
+
+def _compute_close_delay(table: StateSource, task: Task, stored: CloseDelay | None) -> CloseDelay:
+    """Return the delay of a table partition that the worker has taken over.
+
+    State from 0.5.0 or from a blue/green upgrade has no record of its delay, so the stored grace
+    period and the last entries of the timer index count as evidence too.
+    """
+    part, delay_ms = table.parts[task.id.number], _get_close_delay_ms(table)
+    now_ms = max([each.highest_ms for each in task.watermarks.inputs.values()], default=0)
+    last = dict(islice(part.iter_last_index_times(), _SAMPLED_ROWS_MAX))
+    excesses_ms = [at - wanted for at, wanted in last.items() if at > now_ms + _OVERDUE_MARGIN_MS]
+    found_ms = delay_ms + max([part.get_removed_grace_ms(), *excesses_ms])
+    stored = stored or CloseDelay(found_ms)
+    previous = stored._replace(current_ms=max(stored.current_ms, found_ms))
+    return previous.change_to(delay_ms, max([now_ms + 1, *last]))
+
+
+def _get_declared(table: StateSource) -> StateSource:
+    """Return the join of an outer join's timers, or else the table itself."""
+    join = table.unmatched_join if isinstance(table, StoredTable) else None
+    return table if join is None else join
+
+
+def _get_close_delay_ms(table: StateSource) -> int:
+    return get_window_timing(_get_declared(table)).lag_ms
+
+
+def build_stage_graph(flow: Dataflow, state: EventTimeStateView) -> StageGraph:
+    """Return the graph of the stages as they are declared."""
+    timings: dict[str, StageTiming] = {}
+    for table in [each for each in state.list_state_sources() if each.follows_clock]:
+        grace_ms, step_ms = _get_declared(table).callback_delay_ms, get_window_timing(table).step_ms
+        if not isinstance(table, StoredTable):
+            timings[table.name] = StageTiming(grace_ms, grace_ms, step_ms, before_end_ms=1)
+        elif table.kind.ttl_ms is None:
+            is_timer = table.callback == "on_due"
+            timings[table.name] = StageTiming(grace_ms, grace_ms, step_ms, _BEFORE_END_MS, is_timer)
+        elif table.closes_windows():  # An entry must not be overdue when it is written.
+            timings[table.name] = StageTiming(0, max(0, table.kind.ttl_ms - 1), is_timer=True)
+    return StageGraph(flow, timings)
+
+
+def report_cycles(
+    graph: StageGraph, state: EventTimeStateView, diagnostics: DiagnosticReporter
+) -> None:
+    declared = {e.name: _get_declared(e).name for e in state.list_state_sources()}
+    for cycle in graph.cycles:
+        names = sorted({declared[each] for each in cycle})
+        diagnostics.report(
+            LogEvent.EVENT_TIME_CYCLE,
+            table=names[0],
+            meaning=f"the results of {' and '.join(names)} can return to the table that emitted "
+            "them. A watermark cannot wait for itself, so results within this cycle can be late",
+            action="give the returning results a table of their own, and an agent of their own if "
+            "they pass through a topic. If they do not return, declare uses=",
+        )

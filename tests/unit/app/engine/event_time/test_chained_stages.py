@@ -1,0 +1,119 @@
+"""A stage waits for the results of earlier stages, and no longer than they need."""
+
+from __future__ import annotations
+
+import pytest
+
+import onceflow
+from onceflow.testing import TopologyDriver
+
+T0 = 1_766_232_000
+
+
+def make_app():
+    app = onceflow.App("stages", strict=True, web_enabled=False, topic_partitions=1)
+    return app, *(app.topic(each, key_type=str, value_type=int) for each in ("a", "b", "results"))
+
+
+def declare_totals(app, grace):
+    async def emit(key, count):
+        await app.send("out", key=key[0], value=count)
+
+    return app.Table("totals", default=int, on_window_close=emit).tumbling(120, grace=grace)
+
+
+def declare_minutes(app, topic, callback):
+    minutes = app.Table("minutes", default=int, on_window_close=callback).tumbling(60, grace=30)
+    add_up(app, topic, minutes)
+
+
+def add_up(app, topic, table):
+    @app.agent(topic, name=f"{topic}-{table.name}")
+    async def add(stream):
+        async for key, count in stream.items():
+            table[key] += count
+
+
+async def feed(driver, *times, topic="a"):
+    for at in times:
+        await driver.feed(topic, 1, key="k", timestamp=T0 + at)
+        await driver.settle()
+    return [int(each.value) for each in driver.outputs("out")]
+
+
+@pytest.mark.parametrize("is_declared_first", [True, False])
+@pytest.mark.parametrize(("grace", "closing"), [(0, 150), (10, 150), (30, 150), (40, 160)])
+async def test_grace_periods_overlap(tmp_path, is_declared_first, grace, closing):
+    app, a, *_ = make_app()
+
+    async def roll_up(key, count):
+        totals[key[0]] += count
+
+    if not is_declared_first:
+        declare_minutes(app, a, roll_up)
+    totals = declare_totals(app, grace)
+    if is_declared_first:
+        declare_minutes(app, a, roll_up)
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 10, 70, 149, 119, closing - 0.001) == []
+        assert await feed(driver, closing) == [3]
+        assert driver.diagnostics == driver.advice == []
+
+
+async def test_a_timer_waits_only_for_the_windows_that_end_before_it(tmp_path):
+    app, a, *_ = make_app()
+
+    async def alert(_, value):
+        await app.send("out", value=value)
+
+    async def set_timers(key, _):
+        start = key[1][0]
+        timers.set("soon", start + 100, 1)
+        timers.set("unless another window follows", start + 130, 2)
+
+    timers = app.Timers("timers", on_due=alert)
+    declare_minutes(app, a, set_timers)
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 10, 99) == []
+        assert await feed(driver, 100) == [1]
+        assert await feed(driver, 140, 159) == [1]
+
+
+async def test_a_window_waits_for_the_pairs_that_a_join_still_accepts(tmp_path):
+    app, a, b, _ = make_app()
+    totals = declare_totals(app, 0)
+
+    @app.agent(app.join(a, b, within=(0, 0), grace=30))
+    async def count(stream):
+        async for _ in stream:
+            totals["k"] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for at in (10, 140, 115, 150):
+            await feed(driver, at)
+            found = await feed(driver, at, topic="b")
+        assert (found, driver.diagnostics) == ([2], [])
+
+
+@pytest.mark.parametrize("link", ["table", "topic"])
+async def test_a_cycle_is_advice_before_the_first_record(tmp_path, link):
+    app, a, _, results = make_app()
+
+    async def forward(key, count):
+        second[key[0]] += count
+
+    async def write_back(key, count):
+        first[key[0]] += count
+
+    async def send_back(key, count):
+        await results.send(key=key[0], value=count)
+
+    back = write_back if link == "table" else send_back
+    first = app.Table("first", default=int, on_window_close=forward).tumbling(60, grace=0)
+    second = app.Table("second", default=int, on_window_close=back).tumbling(60, grace=0)
+    add_up(app, a, first)
+    add_up(app, results, first)
+    async with TopologyDriver(app, tmp_path) as driver:
+        [found] = [each for each in driver.advice if each.name == "event_time_cycle"]
+        assert "first and second" in found.message
+        assert driver.diagnostics == []
