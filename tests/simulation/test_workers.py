@@ -14,6 +14,7 @@ from simulation.workers.model import Agent, Error, Failure, Plan, Record, Source
 from simulation.workers.outage_design import FIRST_EXTENDED_SEED
 from simulation.workers.shrink import Shrinker
 from simulation.workers.sweep import (
+    CHAIN_TARGET,
     OUTAGE_TARGET,
     REFACTORING_TARGET,
     Outcome,
@@ -134,6 +135,14 @@ def test_a_restored_savepoint_continues_exactly_at_its_cut(seeds: int):
 )
 def test_a_kafka_sink_delivers_each_record_once_and_in_order(seeds: int):
     outcomes = run_requests({"seed": e, "scenario": "kafka_sink"} for e in range(seeds))
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+
+
+@pytest.mark.parametrize(
+    "seeds", [16, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
+def test_no_result_of_a_stage_is_late_for_the_next_stage(seeds: int):
+    outcomes = run_requests(({"seed": seed} for seed in range(seeds)), CHAIN_TARGET)
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 

@@ -18,14 +18,14 @@ from pathlib import Path
 
 import msgspec
 
-from simulation.workers import coverage, mutations
+from simulation.workers import chain_design, coverage, mutations, outage_design
 from simulation.workers.features import FEATURES, feature_of, feature_seeds
 from simulation.workers.line_coverage import LineCoverage
 from simulation.workers.mutations import generated
-from simulation.workers.outage_design import NAMES, select_seeds
 from simulation.workers.plan import describe, draw_plan
 from simulation.workers.shrink import SHRINK_S, Shrinker
 from simulation.workers.sweep import (
+    CHAIN_TARGET,
     OUTAGE_TARGET,
     REFACTORING_TARGET,
     Outcome,
@@ -54,10 +54,13 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--rescales", action="store_true", help="add partitions under load; see rescales.py")
     add("--savepoints", action="store_true", help="cut and restore; see savepoints.py")
     add("--kafka-sink", action="store_true", help="write to a second cluster; see kafka_sink.py")
-    names = {"nargs": "+", "default": [], "choices": sorted(NAMES), "metavar": "NAME"}
-    add("--with", dest="required", help="run only outage seeds with all of: %(choices)s", **names)
-    add("--without", help="run only outage seeds with none of these routes and features", **names)
-    add("--design", help="give the outage seeds this design, written as a failure prints it")
+    add("--chains", action="store_true", help="chain windows, timers and joins; see chains.py")
+    add("--control", action="store_true", help="declare chains in order, with long grace periods")
+    designs = chain_design if "--chains" in arguments else outage_design
+    names = {"nargs": "+", "default": [], "choices": sorted(designs.NAMES), "metavar": "NAME"}
+    add("--with", dest="required", help="run only outages or chains with: %(choices)s", **names)
+    add("--without", help="run only outages or chains with none of these features", **names)
+    add("--design", help="give outages or chains this design, written as a failure prints it")
     add("--coverage", action="store_true", help="measure the executed lines and branches")
     add("--mutants", type=int, help="try so many random faults on the last measured sweep's seeds")
     add("--mutant-s", type=float, default=60, help="the CPU time for each of them")
@@ -150,10 +153,11 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
 
 def sweep_property(options: argparse.Namespace, **engine) -> bool:
     """Run the seeds of a property with its own generator, and return whether all passed."""
-    seeds, totals = count(options.first), Counter()
-    if options.outages:
-        seeds = select_seeds(options.first, options.required, options.without)
-    request = {"is_verbose": options.log, "design": options.design}
+    seeds, totals, failed = count(options.first), Counter(), {}
+    if options.outages or options.chains:
+        designs = chain_design if options.chains else outage_design
+        seeds = designs.select_seeds(options.first, options.required, options.without)
+    request = {"is_verbose": options.log, "design": options.design, "is_control": options.control}
     request |= {"scenario": "key_order"} if options.key_order else {}
     request |= {"scenario": "rescales"} if options.rescales else {}
     request |= {"scenario": "savepoints"} if options.savepoints else {}
@@ -161,12 +165,16 @@ def sweep_property(options: argparse.Namespace, **engine) -> bool:
     requests = [request | {"seed": seed} for seed in islice(seeds, options.log or options.seeds)]
     for outcome in run_requests(requests, jobs=options.jobs, **engine):
         print_problems(outcome)
+        for kind in outcome.kinds:
+            failed.setdefault(kind, []).append(outcome.seed)
         totals.update(outcome.paths, seeds=1, failed=bool(outcome.problems), cpu_s=outcome.cpu_s)
         if totals["seeds"] % 50 == 0 or totals["seeds"] == len(requests):
             stops = {name: n for name, n in totals.items() if name.startswith("stopped with")}
             summary = f"{totals['seeds']} seeds, {totals['failed']:d} failed"
             print(f"{summary}, {totals['cpu_s']:.0f} CPU-s", stops or "", flush=True)
-    return not totals["failed"]
+    for kind, numbers in sorted(failed.items()):
+        print(f"{len(numbers)} failed with {kind}:", *sorted(numbers))
+    return not failed
 
 
 def measure(options: argparse.Namespace) -> bool:
@@ -181,9 +189,9 @@ def measure(options: argparse.Namespace) -> bool:
 
 def main(arguments: list[str]) -> int:
     options, engine = parse(arguments), {}
-    if options.refactorings or options.outages:
+    if options.refactorings or options.outages or options.chains:
         target = OUTAGE_TARGET if options.outages else REFACTORING_TARGET
-        return int(not sweep_property(options, target=target))
+        return int(not sweep_property(options, target=CHAIN_TARGET if options.chains else target))
     if options.coverage:
         return int(not measure(options))
     if options.mutants:

@@ -123,30 +123,6 @@ class Operator:
             with suppress(Unreachable, OutcomeUnknown):  # The operator repeats it after an outage.
                 return self._simulation.run_command(command)
 
-    def run_until_end(self) -> bool:
-        """Let the only worker close all windows and exit (``--until-end``); return if it did."""
-        [worker] = self._simulation.workers
-
-        async def finish(app: Any) -> None:
-            ending = get_runtime(app).bounded_run
-            ending.until = WorkerExitCondition.CLOSED
-            await ending.run_to_end()
-
-        self._simulation.wait_until(
-            lambda: is_up(worker) and worker.runtime.context.topology.subscribed_partitions, STOP_S
-        )
-        process, is_finished = worker.process, False
-        try:
-            worker.call(finish, 2 * STOP_S)
-        except WorkerUnavailable as error:  # After an exit, the next process continues.
-            if process is not None and process.is_alive:
-                self._simulation.report_problem("bounded run: never ended", str(error))
-        else:
-            self._simulation.scheduler.count_path("program.bounded_run")
-            is_finished = True
-        worker.stop()
-        return is_finished
-
     def add_commit(self, transaction: CommittedTransaction) -> None:
         """Note what an edit adds to a sum. Call this before the ledger has the transaction."""
         edit, ledger = self._ledger.plan.state_edit, self._ledger
@@ -236,3 +212,27 @@ class Operator:
         await asyncio.to_thread(
             apply_state_edit, app, change, await collect_app_state(app, ResetRequest(), [])
         )
+
+
+def run_until_end(simulation: Simulation, worker: SimulatedWorker) -> bool:
+    """Let the only worker close all windows and exit (``--until-end``); return if it did."""
+
+    async def finish(app: Any) -> None:
+        ending = get_runtime(app).bounded_run
+        ending.until = WorkerExitCondition.CLOSED
+        await ending.run_to_end()
+
+    simulation.wait_until(
+        lambda: is_up(worker) and worker.runtime.context.topology.subscribed_partitions, STOP_S
+    )
+    process, is_finished = worker.process, False
+    try:
+        worker.call(finish, 2 * STOP_S)
+    except WorkerUnavailable as error:  # After an exit, the next process continues.
+        if process is not None and process.is_alive:
+            simulation.report_problem("bounded run: never ended", str(error))
+    else:
+        simulation.scheduler.count_path("program.bounded_run")
+        is_finished = True
+    worker.stop()
+    return is_finished

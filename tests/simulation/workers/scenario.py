@@ -20,7 +20,7 @@ from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit, WorkerUnavailable
 from onceflow.sinks.outbox import BatchPolicy
 from simulation.workers import inputs, oracle, oracle_state, oracle_ttl
-from simulation.workers.actions import Operator, QueryClient
+from simulation.workers.actions import Operator, QueryClient, run_until_end
 from simulation.workers.capacities import override_capacities
 from simulation.workers.external_sends import ExternalSender, is_up
 from simulation.workers.features import features_of
@@ -175,7 +175,7 @@ class _Run:
         # The worker may still be down after the last fault.
         self._simulation.wait_until(lambda: all(map(is_up, self._simulation.workers)), PROGRESS_S)
         begin_s = self._simulation.scheduler.now
-        if is_finished := self._operator.run_until_end():
+        if is_finished := run_until_end(self._simulation, *self._simulation.workers):
             elapsed_s = self._ledger.last_commit_s - begin_s
             self._report(self._check_in_time(elapsed_s, "the last commit of the bounded run"))
         return is_finished

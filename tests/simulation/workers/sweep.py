@@ -10,6 +10,7 @@ from itertools import count
 from onceflow.simulation.runner import CrashedRunResult, run_in_subprocesses
 
 TARGET = "simulation.workers.run:run_request"
+CHAIN_TARGET = "simulation.workers.chains:run_request"
 OUTAGE_TARGET = "simulation.workers.outages:run_request"
 REFACTORING_TARGET = "simulation.workers.refactoring:run_request"
 
