@@ -28,6 +28,7 @@ class StageGraph:
         spare_ms: The part of each stage's tolerance that the results of other stages leave unused.
         writers: Maps stages to those whose callbacks reach them without a topic, also indirectly.
         emitting: The stages that another one waits for.
+        receiving: The stages that wait for another one.
         cycles: The stages of each cycle in which the order of results matters.
     """
 
@@ -54,6 +55,7 @@ class StageGraph:
         self._firing_orders: dict[tuple[str, ...], list[str]] = {}
         self.spare_ms: dict[str, int] = {}
         self.emitting: set[str] = set()
+        self.receiving: set[str] = set()
         for name in sorted(timings, key=lambda each: len(reached[each] | {each})):
             members = cycles[name] | {name}
             inputs = set[str]().union(*map(self._get_inputs, members))
@@ -69,6 +71,8 @@ class StageGraph:
         ]
         lags_ms = {each: each.get_lag_ms(own.step_ms) for each in stages}
         self.emitting.update(leads_ms)
+        if leads_ms:
+            self.receiving.add(name)
         self.spare_ms[name] = max(0, own.tolerance_ms - max([0, *lags_ms.values()]))
         if slower := tuple([each for each, lag_ms in lags_ms.items() if lag_ms > own.tolerance_ms]):
             self.holds[name] = WatermarkHold(slower, own.tolerance_ms)

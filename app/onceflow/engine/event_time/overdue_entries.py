@@ -23,12 +23,14 @@ from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittab
 from onceflow.engine.metadata import kinds
 from onceflow.environment import env
 from onceflow.errors import StaleAttempt
+from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.stores.cache_entry import TableCacheEntry
     from onceflow.engine.stores.table_base import StoredTable
     from onceflow.kafka.records import RecordRun
+    from onceflow.observe.diagnostics import DiagnosticReporter
 
 _REPEATED: Final = (
     "A timer or TTL entry with another key was due before a record. The transaction is repeated "
@@ -97,6 +99,18 @@ class OverdueEntryFinder:
             self.backup.store.put(kinds.OTHER_KEYS, self.table.name, 1)
             self.watch_keys()
             mark_attempt_uncommittable(cursor.gate, StaleAttempt(_REPEATED))
+
+
+def report_early_callback(table: StoredTable, diagnostics: DiagnosticReporter) -> None:
+    """Report an entry that a record has made overdue while an earlier stage could change it."""
+    diagnostics.report(
+        LogEvent.ORDER_NOT_GUARANTEED,
+        table=table.name,
+        cause="callback",
+        meaning=f"{table.callback} had to run before a newer record, so it could not wait for "
+        "older results of the windows, timers or joins that also change its table",
+        action="give it a grace= or ttl= that covers their grace period",
+    )
 
 
 def _list_record_keys(cursor: SubscriptionCursor, run: RecordRun, index: int) -> list[Any]:

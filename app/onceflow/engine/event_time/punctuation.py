@@ -23,10 +23,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.dataflow import Access
+from onceflow.decisions.dataflow import CALLBACK, Access
 from onceflow.decisions.event_time.watermark_holds import WatermarkHold
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.event_time.overdue_entries import OverdueEntryFinder
+from onceflow.engine.event_time.overdue_entries import OverdueEntryFinder, report_early_callback
 from onceflow.engine.event_time.overdue_windows import OverdueWindowFinder
 from onceflow.engine.event_time.per_record_watermarks import (
     UNKNOWN_MS,
@@ -543,6 +543,8 @@ class DueCallbackPunctuator:
         if due.queue is None or due.queue.get_due_ms(store_key) != due_ms:
             return
         env.reach("overdue_entry_fired")
+        if due.hold.to_input_ms(due_ms) > record_ms:
+            report_early_callback(due.table, self.context.diagnostics)
         for each in schedule.tables:  # A timer that is set in the past waits for the record.
             if each.overdue and isinstance(each.part, TimerOrSessionPartition):
                 each.part.watermark_ms, each.part.closing_ms = due_ms - (each is not due), record_ms
@@ -812,10 +814,15 @@ class DueCallbackPunctuator:
         cursors = self._list_ordered_cursors(table, queue.part.number)
         if not (cursors and has_timers_or_ttl(table)):
             return None
-        is_direct = self._is_direct(table) and table.name not in self.watermarks.stages.graph.holds
+        flow, stages = self.graph.flow, self.watermarks.stages.graph
+        is_direct = self._is_direct(table) and table.name not in stages.holds
         if is_direct and table.kind.ttl_ms is None:
             return None
-        uses_others = table.name in self.graph.flow.tables_using_others
+        uses_others = table.name in flow.tables_using_others
+        if table.name in stages.receiving:
+            # An early callback can miss results, and later stages wait for it anyway.
+            used = flow.get_targets(CALLBACK + table.name, Access.USES)
+            uses_others = not used <= stages.timings.keys()
         finder = OverdueEntryFinder(table, queue, cursors, self.backup, is_direct, uses_others)
         finder.watch_keys()
         return finder

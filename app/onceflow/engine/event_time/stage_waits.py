@@ -19,6 +19,7 @@ from onceflow.decisions.event_time.watermarks import (
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 
 if TYPE_CHECKING:
+    from onceflow.decisions.dataflow import Dataflow
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.event_time.chained_stages import ChainedStages
     from onceflow.engine.stores.state_source import StateSource
@@ -115,11 +116,18 @@ def find_topics_ahead_of_results(view: StageView, task: Task, pending: Watermark
             continue
         feeds = view.feeding_topics(table, task)
         input_ms = pending.table_watermark_ms(feeds)
-        # A reader may leave out an empty partition before this task does.
-        known_ms = [at.watermark_ms for p, at in pending.inputs.items() if p.topic in feeds]
-        seen_ms = max(input_ms or 0, min(filter(None, known_ms), default=0))
+        seen_ms = max(input_ms or 0, _get_visible_ms(view.stages.graph.flow, feeds, pending))
         seen_ms = view.stages.get_hold(table).to_table_ms(seen_ms)
         own_ms = derive_table_watermark_ms(view, table, task, input_ms) or 0
         if own_ms < seen_ms and _may_have_due_entries(table, task, seen_ms):
             found |= feeds
     return found
+
+
+def _get_visible_ms(flow: Dataflow, feeds: FeedingTopics, watermarks: WatermarkState) -> int:
+    """Return the watermark of a reader that leaves out empty partitions before their task does."""
+    inputs = {p.topic: at for p, at in watermarks.inputs.items() if p.topic in feeds}
+    unknown = [topic for topic, at in inputs.items() if not at.watermark_ms or at.sender_ms == 0]
+    if not flow.result_topics.isdisjoint(flow.find_upstream_topics(unknown)):
+        return 0  # That input may be such a reader itself.
+    return min([at.watermark_ms for at in inputs.values() if at.watermark_ms], default=0)

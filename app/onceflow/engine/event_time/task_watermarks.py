@@ -363,10 +363,14 @@ class TaskWatermarks(EpochListener):
         return watermark.delay_ms if watermark is not None and watermark.ages_ms else None
 
     def get_held_time_ms(self, partition: Partition) -> int | None:
-        """Return a partition's highest event time, if its watermark is held back below that."""
+        """Return a partition's highest event time, if its commit marker may be below that."""
         task = self._find_task(partition)
         at = None if task is None else (task.pending or task.watermarks).inputs.get(partition)
-        return at.base_ms if at and (at.base_ms or 0) > (at.watermark_ms or 0) else None
+        # A release repeats the last marker, although the senders may have caught up since.
+        is_sent = partition.topic in self.stages.graph.flow.sources
+        return (
+            at.base_ms if at and (is_sent or (at.base_ms or 0) > (at.watermark_ms or 0)) else None
+        )
 
     def iter_outdated_held_times(self, sent: KeysView[Partition]) -> Iterator[Partition]:
         """Yield the ``sent`` partitions whose `get_held_time_ms` must be backed up now.
@@ -835,7 +839,10 @@ class TaskWatermarks(EpochListener):
         if self.context.topology.has_event_time and await self.idle.take_upstream_poll():
             self._watch_quiet_partitions()
             await self.upstream.poll_sources(
-                self._input_watermarks_ms, clock.process_ms(), clock.age_ms
+                self._input_watermarks_ms,
+                clock.process_ms(),
+                clock.age_ms,
+                self.stages.graph.merged_topics,
             )
 
     def _watch_quiet_partitions(self) -> None:

@@ -11,7 +11,7 @@ out the polls that can bring no news.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Container, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -86,6 +86,7 @@ class UpstreamWatermarks:
         self.quiet = QuietPartitions(context)
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""
+        self._merged_topics: Container[str] = ()
         self._ends: Mapping[Partition, int] = {}
         self._markers: Mapping[Partition, CommittedOffset] = {}
         self._counts: Mapping[str, int] = {}
@@ -112,6 +113,7 @@ class UpstreamWatermarks:
         watermarks: Callable[[], Mapping[Partition, int | None]],
         now_ms: int,
         age_ms: Callable[[int], int],
+        merged_topics: Container[str] = (),
     ) -> None:
         """Fetch the upstream watermarks for the internal topics that this worker reads.
 
@@ -126,7 +128,9 @@ class UpstreamWatermarks:
             watermarks: returns the current watermark of each of this worker's input partitions.
             now_ms: the current processing time.
             age_ms: returns how far an event time lies behind the wall clock.
+            merged_topics: `StageGraph.merged_topics`, which get a watermark without a record.
         """
+        self._merged_topics = merged_topics
         filled = self._graph.origins.keys() | self._graph.find_internal_topic_sources().keys()
         if any(p.topic in filled for p in watermarks()) or self.quiet.list_wanted_partitions():
             async with self._poll_lock:
@@ -251,9 +255,9 @@ class UpstreamWatermarks:
     ) -> SourcePartitionSnapshot:
         """Return the offset and watermark of a source; ``is_result`` for a topic of results."""
         watermark_ms, topic = _marker_watermark_ms(at), partition.topic
-        may_be_idle = topic not in self._graph.origins or (
-            watermark_ms is None and self._never_had_source_records(topic)
-        )
+        may_be_idle = topic not in self._graph.origins
+        if watermark_ms is None and (not may_be_idle or topic in self._merged_topics):
+            may_be_idle = self._never_had_source_records(topic)
         is_read = (
             may_be_idle
             and at.offset is not None

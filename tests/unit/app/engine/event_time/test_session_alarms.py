@@ -15,7 +15,7 @@ VISIT = range(1000, 1101, 10)
 RESULT = [1000, 1110, 11]
 
 
-def make_app(grace=5, *, failures=0, is_chained=False):
+def make_app(grace=5, *, failures=0):
     app, calls = onceflow.App("site", topic_partitions=1), []
     ended = app.topic("ended", key_type=str, value_serializer="json")
 
@@ -32,14 +32,6 @@ def make_app(grace=5, *, failures=0, is_chained=False):
     async def follow(stream):
         async for user, at in stream.items():
             visits[user] += [at]
-
-    if is_chained:
-        totals = app.Table("totals", default=int).tumbling(100, grace=100)
-
-        @app.agent(ended)
-        async def add_up(stream):
-            async for _ in stream:
-                totals["all"] += 1
 
     return app
 
