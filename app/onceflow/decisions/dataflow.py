@@ -240,6 +240,25 @@ class Dataflow:
         return found
 
     @cached_property
+    def aggregate_leads_ms(self) -> Mapping[str, int]:
+        """Maps each aggregate to the part of its grace period that its readers do not cover."""
+        pairs = frozenset[str]().union(*[each.pairs for each in self.tables.values()])
+        onward = {e: self._get_reader_targets([e], Access.SENDS) - pairs for e in self._topics}
+        for topic in self.origins.keys() - pairs:
+            for source in self.origins[topic]:
+                onward.setdefault(source, set()).add(topic)
+        found: dict[str, int] = {}
+        for name, facts in self.tables.items():
+            topics = find_transitive_closure(facts.results, onward)
+            if readers := self._get_reader_targets(topics, Access.USES) & {*self._timed_tables}:
+                found[name] = max(0, facts.delay_ms - min(self.tables[e].delay_ms for e in readers))
+        return found
+
+    def _get_reader_targets(self, topics: Iterable[str], access: Access) -> set[str]:
+        readers = [e for topic in topics for e in self._processors[Access.READS, topic]]
+        return set[str]().union(*[self._targets[each, access] for each in readers])
+
+    @cached_property
     def _senders(self) -> Mapping[str, Mapping[str, int]]:
         """Maps each intermediate topic to its source topics, each with its longest delay."""
         found = defaultdict[str, dict[str, int]](dict)
@@ -248,9 +267,10 @@ class Dataflow:
                 CALLBACK + e for e, facts in self.tables.items() if topic in facts.results
             }
             for processor in self.get_possible_processors(Access.SENDS, topic) | aggregates:
-                table = self.tables.get(processor.removeprefix(CALLBACK), _PLAIN)
+                name = processor.removeprefix(CALLBACK)
+                delay_ms = self.aggregate_leads_ms.get(name, self.tables.get(name, _PLAIN).delay_ms)
                 for source in self.get_inputs(processor):
-                    found[topic][source] = max(table.delay_ms, found[topic].get(source, 0))
+                    found[topic][source] = max(delay_ms, found[topic].get(source, 0))
         return dict(found)
 
     @cached_property

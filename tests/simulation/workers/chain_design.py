@@ -26,7 +26,7 @@ FEATURES = {
     "rebalance": 0.15,
 }
 """The share of the seeds that have each feature."""
-NAMES = {*KINDS, *LINKS, *ENDINGS, *FEATURES, "idle_after", "time_order"}
+NAMES = {*KINDS, *LINKS, *ENDINGS, *FEATURES, "idle_after", "time_order", "rolling"}
 NAMES |= {"diamond", "shortened", "raised"}
 
 _GRACES_S = (0, 0, 1, 2, 5, 9)
@@ -143,7 +143,10 @@ def draw_design(seed: int) -> Design:
         stages.append(_draw_link(rng, stages, stage) if stages else stage)
     features |= {"time_order"} if rng.random() < 0.15 else set()
     declared = tuple(rng.sample(range(len(stages)), len(stages)))
-    return Design(tuple(stages), declared, rng.randint(1, 3), frozenset(features))
+    partitions = rng.randint(1, 3)
+    if has_restart and "two_workers" in features and ending != "idle" and rng.random() < 0.7:
+        features.add("rolling")  # For a while, the two workers have different grace periods.
+    return Design(tuple(stages), declared, partitions, frozenset(features))
 
 
 def _draw_link(rng: Random, upstream: list[Stage], stage: Stage) -> Stage:

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from simulation.workers.chain_design import JOINS, Design, Stage
+from simulation.workers.chain_design import AGGREGATES, JOINS, Design, Stage
 
 KEYS = ("k0", "k1", "k2", "k3")
 END_GAP_MS = 100
@@ -114,15 +114,19 @@ def _compute_delay_ms(stages: tuple[Stage, ...], graces_s: list[int]) -> int:
     """Return how far the results of the last stage may be behind the input's stream time.
 
     Grace periods run at the same time, so the longest counts. They add up only where the results
-    of a window, timer or outer join pass through a topic, whose watermark is that far behind.
+    of a callback or an outer join pass through a topic, whose watermark is that far behind. Behind
+    an aggregate, that holds only for the part that the next grace period does not cover.
     """
     delay_s = topic_lag_s = callback_lag_s = 0
-    for stage, grace_s in zip(stages, graces_s, strict=True):
+    for number, (stage, grace_s) in enumerate(zip(stages, graces_s, strict=True)):
         if stage.link != "direct":
             topic_lag_s = callback_lag_s
         if stage.kind not in ("sliding", "ttl"):
             delay_s = max(delay_s, topic_lag_s + grace_s)
-        if stage.kind not in ("sliding", "inner"):
+        if stage.kind in AGGREGATES:
+            later_s = [min(e.graces_s) * (e.kind != "ttl") for e in stages[number + 1 :]]
+            callback_lag_s += max(0, grace_s - min(later_s, default=0))
+        elif stage.kind not in ("sliding", "inner"):
             callback_lag_s = delay_s
         if stage.kind in JOINS:  # Its results always pass through a topic.
             topic_lag_s = callback_lag_s

@@ -95,7 +95,10 @@ class Run:
             simulation.add_worker(self.program.make_app)
         if design.has("shortened", "raised"):
             cut = self.rng.randrange(RECORDS // 4, RECORDS)
-            self.deploy(arrivals[:cut])
+            mixed = cut // 2 if design.has("rolling") else cut
+            self.deploy(arrivals[:mixed])
+            if mixed < cut:
+                self.restart_first_worker(arrivals[mixed:cut])
             self.stop_first_deployment(arrivals[cut - 1][0])
             arrivals = self.arrivals[cut:]
         self.deploy(arrivals, has_faults=True)
@@ -136,6 +139,15 @@ class Run:
 
     def get_partition(self, key: str) -> int:
         return partition_for(key.encode(), self.design.partitions)
+
+    def restart_first_worker(self, arrivals: list[Arrival]) -> None:
+        """Write input while only the first worker runs the new code."""
+        simulation = self.simulation
+        simulation.sleep(3)
+        self.shut_down(simulation.workers[:1])
+        self.program.deployment = 1
+        simulation.workers[0].start()
+        self.write_input(arrivals, pause_s=1)
 
     def stop_first_deployment(self, now_ms: int) -> None:
         simulation = self.simulation

@@ -22,20 +22,26 @@ class CloseDelay(NamedTuple):
 
     Fields:
         current_ms: The delay in the code of the partition's last owner.
+        lead_ms: In that code, the stage's value in `Dataflow.aggregate_leads_ms`, or 0.
         former_ms: A longer delay of earlier code, or 0.
         until_ms: The watermark at which the last result with the former delay has been emitted.
     """
 
     current_ms: int
+    lead_ms: int = 0
     former_ms: int = 0
     until_ms: int = 0
 
-    def change_to(self, delay_ms: int, until_ms: int) -> CloseDelay:
+    def change_to(self, declared: CloseDelay, until_ms: int) -> CloseDelay:
         """Return the record of an owner whose inherited entries are all due by ``until_ms``."""
-        if delay_ms >= self.current_ms:
-            return self._replace(current_ms=delay_ms)
-        former_ms = max(self.current_ms, self.former_ms)
-        return CloseDelay(delay_ms, former_ms, max(until_ms, self.until_ms))
+        # Watermarks that were committed with a shorter lead are that much too high.
+        added_ms = max(0, declared.lead_ms - self.lead_ms)
+        if declared.current_ms >= self.current_ms + added_ms:
+            return declared._replace(former_ms=self.former_ms, until_ms=self.until_ms)
+        return declared._replace(
+            former_ms=max(self.current_ms + added_ms, self.former_ms),
+            until_ms=max(until_ms + added_ms, self.until_ms),
+        )
 
 
 class StageTiming(NamedTuple):
@@ -58,13 +64,13 @@ class StageTiming(NamedTuple):
     excess_ms: int = 0
     excess_until_ms: int = 0
 
-    def with_stored_delays(self, delay_ms: int, stored: Iterable[CloseDelay]) -> StageTiming:
+    def with_stored_delays(self, declared: CloseDelay, stored: Iterable[CloseDelay]) -> StageTiming:
         """Return a copy that allows for the partitions that have, or had, a longer delay."""
         # An owner that still runs the other code may go on indefinitely.
-        delays = [each.change_to(delay_ms, WATERMARK_MS_MAX) for each in stored]
-        longer = [each for each in delays if each.former_ms > delay_ms]
+        delays = [each.change_to(declared, WATERMARK_MS_MAX) for each in stored]
+        longer = [each for each in delays if each.former_ms > declared.current_ms]
         return self._replace(
-            excess_ms=max([each.former_ms - delay_ms for each in longer], default=0),
+            excess_ms=max([each.former_ms - declared.current_ms for each in longer], default=0),
             excess_until_ms=max([each.until_ms for each in longer], default=0),
         )
 

@@ -597,11 +597,15 @@ class WatermarkState:
                 return known_ms
             if only.sender_ms is None and only.has_advanced_while_idle:
                 return max_ignoring_none(known_ms, only.watermark_ms)  # It decides in any case.
-        deciding = _select_deciding_inputs(own, now_ms, idle_timeout).values()
+        # Later stages follow the partitions, so a table must never be behind all of them.
+        deciding = _select_deciding_inputs(own, now_ms, idle_timeout).values() or [
+            each for each in own.values() if each.watermark_ms is not None
+        ]
         reached_ms = min_watermark([each.watermark_ms for each in deciding])
         for each in own.values():
             if each.sender_ms is not None:
-                reached_ms = min_watermark([reached_ms, each.sender_ms or None])
+                limit_ms = max_ignoring_none(each.watermark_ms, each.sender_ms or None)
+                reached_ms = min_watermark([reached_ms, limit_ms])
         return max_ignoring_none(known_ms, reached_ms)
 
     def find_deciding_partition(

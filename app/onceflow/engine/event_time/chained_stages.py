@@ -70,8 +70,10 @@ class ChainedStages:
             self._as_of, timings = as_of, {**self.graph.timings}
             for table in self._state.list_state_sources():
                 if table.name in self.graph.emitting:
+                    delay_ms = get_window_timing(_get_declared(table)).lag_ms
+                    declared = CloseDelay(delay_ms, flow.aggregate_leads_ms.get(table.name, 0))
                     timings[table.name] = timings[table.name].with_stored_delays(
-                        _get_close_delay_ms(table), self._iter_close_delays(table)
+                        declared, self._iter_close_delays(table, declared)
                     )
             if timings != self.graph.timings:
                 self.graph = StageGraph(flow, timings)
@@ -79,7 +81,7 @@ class ChainedStages:
             return set()
         return {name for name, _ in self.graph.holds.items() ^ before.holds.items()}
 
-    def _iter_close_delays(self, table: StateSource) -> Iterator[CloseDelay]:
+    def _iter_close_delays(self, table: StateSource, declared: CloseDelay) -> Iterator[CloseDelay]:
         """Yield the delay of each partition, and store those of newly owned ones."""
         name, count = table.name, table.partition_count
         for number in range(count):
@@ -88,39 +90,37 @@ class ChainedStages:
             if task is not None and name in self._context.upgrade.policy.frozen_tables:
                 task.close_delays.pop(name, None)  # Its entries come from the other version.
             elif task is not None and number in table.parts:
-                if name not in task.close_delays:
-                    task.close_delays[name] = own = _compute_close_delay(table, task, delay)
-                    if own != delay:
-                        self._metadata.put(kinds.CLOSE_DELAY, (name, number), own)
-                delay = task.close_delays[name]
+                known = task.close_delays.get(name)
+                if known is None or known.lead_ms != declared.lead_ms:
+                    known = _compute_close_delay(table, task, known or delay, declared)
+                    self._metadata.put(kinds.CLOSE_DELAY, (name, number), known)
+                delay = task.close_delays[name] = known
             if delay is not None:
                 yield delay
 
 
-def _compute_close_delay(table: StateSource, task: Task, stored: CloseDelay | None) -> CloseDelay:
+def _compute_close_delay(
+    table: StateSource, task: Task, stored: CloseDelay | None, declared: CloseDelay
+) -> CloseDelay:
     """Return the delay of a table partition that the worker has taken over.
 
     State from 0.5.0 or from a blue/green upgrade has no record of its delay, so the stored grace
     period and the last entries of the timer index count as evidence too.
     """
-    part, delay_ms = table.parts[task.id.number], _get_close_delay_ms(table)
+    part = table.parts[task.id.number]
     now_ms = max([each.highest_ms for each in task.watermarks.inputs.values()], default=0)
     last = dict(islice(part.iter_last_index_times(), _SAMPLED_ROWS_MAX))
     excesses_ms = [at - wanted for at, wanted in last.items() if at > now_ms + _OVERDUE_MARGIN_MS]
-    found_ms = delay_ms + max([part.get_removed_grace_ms(), *excesses_ms])
-    stored = stored or CloseDelay(found_ms)
+    found_ms = declared.current_ms + max([part.get_removed_grace_ms(), *excesses_ms])
+    stored = stored or declared
     previous = stored._replace(current_ms=max(stored.current_ms, found_ms))
-    return previous.change_to(delay_ms, max([now_ms + 1, *last]))
+    return previous.change_to(declared, max([now_ms + 1, *last]))
 
 
 def _get_declared(table: StateSource) -> StateSource:
     """Return the join of an outer join's timers, or else the table itself."""
     join = table.unmatched_join if isinstance(table, StoredTable) else None
     return table if join is None else join
-
-
-def _get_close_delay_ms(table: StateSource) -> int:
-    return get_window_timing(_get_declared(table)).lag_ms
 
 
 def build_stage_graph(flow: Dataflow, state: EventTimeStateView) -> StageGraph:

@@ -22,6 +22,7 @@ from onceflow.decisions.commit.offset_metadata_codec import MarkerWatermark, Off
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.event_time.end_of_input import DueTimeRange, WindowClosingTargetWatermark
 from onceflow.decisions.event_time.watermarks import (
+    HOLD_MS_MAX,
     FeedingTopics,
     InputWatermark,
     PartitionIdleTimeout,
@@ -376,13 +377,15 @@ class TaskWatermarks(EpochListener):
         """Yield the ``sent`` partitions whose `get_held_time_ms` must be backed up now.
 
         After a crash, a watermark that was held far back would pass for that of historical input.
+        The time of historical input must be exact, because no idle timeout makes up for a loss.
         """
         for task in self.tasks_with_pending_watermarks():
             for partition in (inputs := cast("WatermarkState", task.pending).inputs).keys() & sent:
                 at, before_ms = inputs[partition], task.watermarks.inputs[partition].highest_ms
-                has_risen = at.highest_ms // _HELD_STEP_MS > before_ms // _HELD_STEP_MS
-                if has_risen and at.highest_ms - (at.watermark_ms or 0) > _HELD_STEP_MS:
-                    yield partition
+                if held_ms := at.highest_ms - (at.watermark_ms or 0):
+                    step_ms = 1 if at.delay_ms > HOLD_MS_MAX else _HELD_STEP_MS
+                    if held_ms >= step_ms and at.highest_ms // step_ms > before_ms // step_ms:
+                        yield partition
 
     def get_highest_time_ms(self, partition: Partition) -> int:
         """Return the highest time that a partition had reached before this epoch, or 0."""

@@ -238,6 +238,9 @@ class TimerOrSessionPartition(TablePartition):
                 return
             last_ms = spans[0].last_ms
             index_time_ms = last_ms + self.close_delay_ms
+            if self.uses_alarms and self.closing_ms is not None and self.watermark_ms is not None:
+                # A callback may move sessions that a former grace period has kept to a new page.
+                index_time_ms = max(index_time_ms, self.watermark_ms + 1)
             if timed is not ABSENT:
                 if index_time_ms < self.alarms.times_ms.get(cell.store_key, index_time_ms):
                     self._delete_index_entry(cell, timed)

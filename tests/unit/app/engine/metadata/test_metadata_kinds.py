@@ -68,7 +68,7 @@ EXAMPLES = {
     "CHANGELOG_REPAIR": (P, ChangelogRepair("id", 5, 6)),
     "EDGE": (EDGE.key, EDGE),
     "HORIZON": ((WatermarkLink("my table", "a"), 3), 5),
-    "CLOSE_DELAY": (("t", 1), CloseDelay(2, 500, 9)),
+    "CLOSE_DELAY": (("t", 1), CloseDelay(2, 1, 500, 9)),
     "OTHER_KEYS": ("t", 1),
     "RESUMED_EMPTY": (P, 5),
     "INITIAL_LOAD": (P, 0),
