@@ -51,6 +51,8 @@ LEVELS_KEPT = {
         size_limit_not_inherited warm_up_timed_out standby_unavailable standby_misplaced
         join_postponed
         agent_replaced callback_never_called web_server_exposed value_not_assigned
+        windows_never_close topic_misspelt outage_not_awaited idempotency_key_shared
+        response_before_commit history_skipped
         entry_used_as_value overlapping_windows_assigned closed_window_read window_written_for_batch
         late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
         event_time_cycle

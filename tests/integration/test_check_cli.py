@@ -74,11 +74,12 @@ def test_advice_is_a_warning_for_a_strict_application(kafka, unique, capsys, mon
         async for key, order in stream.items():
             counts[key] += len(order)
 
+    app.topic(typo := orders.replace("orders", "ordres"))
     module.app = app
     monkeypatch.setitem(sys.modules, "advised", module)
     code, document, findings = check(capsys, "advised:app")
-    [advice] = findings["diagnostics", "warning"]
-    assert (code, advice["subject"]) == (0, "concurrency_ignored:count"), document
+    advice = {each["subject"] for each in findings["diagnostics", "warning"]}
+    assert (code, advice) == (0, {"concurrency_ignored:count", f"topic_misspelt:{typo}"}), document
 
 
 def test_the_test_transaction_leaves_nothing_behind(kafka, shop, capsys, tmp_path):

@@ -855,6 +855,18 @@ class LogEvent(StrEnum):
 
     Action: Add a grace period, as in ``tumbling(60, grace=10)``."""
 
+    WINDOWS_NEVER_CLOSE = "windows_never_close"
+    """warning: The windows of a table or aggregate have neither ``grace=`` nor ``expires=``. No
+    result is ever final, and the state grows without limit.
+
+    Action: Add ``grace=``. Set tables, global tables and ``key_index=True`` need ``expires=``."""
+
+    TOPIC_MISSPELT = "topic_misspelt"
+    """warning: A declared topic does not exist yet, and its name differs from that of another
+    topic only in case, in separators or by one mistyped letter.
+
+    Action: Correct the name. With ``topic_allow_declare=False``, workers create no topics."""
+
     WEB_SERVER_EXPOSED = "web_server_exposed"
     """warning: Faust's web server listens on all interfaces, which is its default. It has no
     authentication.
@@ -883,6 +895,28 @@ class LogEvent(StrEnum):
 
     Action: Give one ``group_by()`` another ``name=``, or delete the group of a retired application.
     """
+
+    OUTAGE_NOT_AWAITED = "outage_not_awaited"
+    """warning: An agent without ``transient=`` has dead-lettered or skipped five records, each
+    within two minutes of the last, after errors that are typical of an outage: failed connections,
+    timeouts, a database's ``OperationalError``, or the HTTP statuses 429, 502, 503 and 504.
+
+    Action: Add the ``transient=`` that the message names. For the ``sink=`` of a window or timer,
+    set ``on_error="wait"`` on the app."""
+
+    IDEMPOTENCY_KEY_SHARED = "idempotency_key_shared"
+    """warning: Two agents got the same idempotency key for a record of ``topic``. If both call
+    the same service, it ignores the second call. Workers sample this check.
+
+    Action: For one service, use ``idempotency_key(per_agent=True)``. For different services,
+    silence the advice."""
+
+    RESPONSE_BEFORE_COMMIT = "response_before_commit"
+    """warning: A web view responded before its record for ``topic`` was committed, so a crash can
+    lose a record that the client considers accepted. The check covers the exactly-once sends in
+    the request's own task, and not those of threads or further tasks.
+
+    Action: Use ``await (await topic.send(...))``, with a timeout."""
 
     VALUE_NOT_ASSIGNED = "value_not_assigned"
     """warning: A value was read from a table and changed in place, as in ``table[key].cents += 1``
@@ -1020,6 +1054,13 @@ class LogEvent(StrEnum):
 
     Action: Restore the name, or rename it in a blue/green upgrade with ``renamed=``. If the state
     is obsolete, delete its changelog topic."""
+
+    HISTORY_SKIPPED = "history_skipped"
+    """warning: An agent was added for a topic that the application already reads. It starts at the
+    committed offsets, and does not get the earlier records. This is not reported if the deployment
+    also removes an agent, which may be a rename.
+
+    Action: If the agent needs those records, run it in an application with another id."""
 
     STATE_REINTERPRETED = "state_reinterpreted"
     """warning: Stored state was written under another definition, such as another window size, key

@@ -408,7 +408,7 @@ class _DeduplicationSteps:
         """
         event, topics = _get_current_record(), self._get_topics()
         if self._may_bypass_check(event):  # It takes the same way, so as not to overtake others.
-            own_id = b'%b%b"' % (_TOMBSTONE_ID, event.idempotency_key().encode())
+            own_id = b'%b%b"' % (_TOMBSTONE_ID, event.take_call_id().encode())
             id_json = await self._encode_tombstone_id(value) or own_id
         else:
             id_json = await self._encode_id(self.get_id, value)

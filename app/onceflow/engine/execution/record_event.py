@@ -25,6 +25,7 @@ from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import WorkerContext, get_compatibility
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
+from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
 from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     StreamReader,
@@ -262,13 +263,23 @@ class RecordEvent(Event, Generic[V_co]):
         Args:
             per_agent: Appends the agent's name, so that two agents of one topic get different keys.
         """
+        return self._issue_key(self.take_call_id(), self.channel.get_owner(), per_agent=per_agent)
+
+    def take_call_id(self) -> str:
+        """Return the record's id with the next sequence number."""
         try:
             self.sequence += 1
         except AttributeError:
             self.sequence = 0
-        suffix = _format_agent_suffix(self.channel.cursor.owner) if per_agent else ""
         origin = find_origin(self.batch.run, self.index)
-        return f"{self._format_record_id(origin)}-{self.sequence}{suffix}"
+        return f"{self._format_record_id(origin)}-{self.sequence}"
+
+    def _issue_key(self, key: str, agent: str, *, per_agent: bool) -> str:
+        if per_agent:
+            return f"{key}-{quote(agent)}"  # An HTTP header must be ASCII.
+        sampler = get_component_registry(self.app)[IdempotencyKeySampler]
+        sampler.check_key(self.batch.partition.topic, agent, key)
+        return key
 
     def _format_record_id(self, origin: tuple[int, int]) -> str:
         context = get_component_registry(self.app)[WorkerContext]
@@ -285,10 +296,6 @@ class RecordEvent(Event, Generic[V_co]):
         self.live = False
         self.channel.cursor.acknowledge(self.batch, self.index)
         return True
-
-
-def _format_agent_suffix(agent: str) -> str:
-    return f"-{quote(agent)}"  # An HTTP header must be ASCII.
 
 
 class AheadEvent(RecordEvent):
@@ -337,8 +344,7 @@ class AheadEvent(RecordEvent):
         Args:
             per_agent: Appends the agent's name, so that two agents of one topic get different keys.
         """
-        suffix = _format_agent_suffix(self.agent) if per_agent else ""
-        return f"{super().idempotency_key()}-ahead{suffix}"
+        return self._issue_key(f"{self.take_call_id()}-ahead", self.agent, per_agent=per_agent)
 
     def idempotency_keys(self, *, per_agent: bool = False) -> list[str]:
         """Return an idempotency key for each record that the `ahead=` function has received.
@@ -349,8 +355,8 @@ class AheadEvent(RecordEvent):
         Args:
             per_agent: Appends the agent's name, so that two agents of one topic get different keys.
         """
-        suffix = _format_agent_suffix(self.agent) if per_agent else ""
-        return [f"{self._format_record_id(each)}-0-ahead{suffix}" for each in self.origins]
+        keys = [f"{self._format_record_id(each)}-0-ahead" for each in self.origins]
+        return [self._issue_key(each, self.agent, per_agent=per_agent) for each in keys]
 
 
 class TimestampExtractorEvent(AheadEvent):

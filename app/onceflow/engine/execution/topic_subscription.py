@@ -184,6 +184,10 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
             gate.add(self._cursor)
         return self._cursor
 
+    def get_owner(self) -> str:
+        """Return the name of the agent that reads this subscription, or "" if no agent does."""
+        return self._owner if self._cursor is None else self._cursor.owner
+
     def set_owner(self, agent: str) -> None:
         """Name the agent that reads this subscription. Records may arrive before it starts to."""
         self._owner = agent

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
@@ -30,6 +30,7 @@ from onceflow.decisions.error_policy import STOP_ADVICE
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
+from onceflow.engine.failures.outage_advice import OutageAdvisor, suggest_transient
 from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation
@@ -115,7 +116,15 @@ The limit exists because writing a log line takes longer than processing a recor
 to the log lines for dead-lettered and skipped records.
 """
 
-_KILLED = ErrorText(*("the process died while processing it",) * 2)
+
+class _LastError(NamedTuple):
+    """An agent's last error for a record, and the result of `suggest_transient` for it."""
+
+    text: ErrorText
+    transient: str = ""
+
+
+_KILLED = _LastError(ErrorText(*("the process died while processing it",) * 2))
 
 
 def count_leading_same_recipients(run: RecordRun) -> int:
@@ -358,8 +367,7 @@ class DeadLetterWriter(EpochListener):
     The writer dead-letters the record, skips it, or stops the worker.
 
     Fields:
-        errors: maps (partition, offset, agent) to the text of the agent's last error for that
-            record.
+        errors: maps (partition, offset, agent) to the agent's last error for that record.
         written: the records that were dead-lettered in the current transaction, each with its
             error.
     """
@@ -372,7 +380,8 @@ class DeadLetterWriter(EpochListener):
     tracing: RecordTracerHolder
 
     def __post_init__(self) -> None:
-        self.errors: dict[tuple[Partition, int, str], ErrorText] = {}
+        self.errors: dict[tuple[Partition, int, str], _LastError] = {}
+        self._outages = OutageAdvisor(self.context)
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self.on_given_up: Callable[[str, Partition, int], None] = lambda *_: None
         """Is told the agent, partition and offset of each record whose retries are exhausted."""
@@ -382,14 +391,22 @@ class DeadLetterWriter(EpochListener):
         """For each agent, how many records were dead-lettered or skipped in this transaction."""
 
     def store_error(
-        self, partition: Partition, offset: int, agent: str, error: BaseException
+        self,
+        partition: Partition,
+        offset: int,
+        agent: str,
+        error: BaseException,
+        *,
+        is_retriable: bool = True,
     ) -> ErrorText:
         """Format an agent's error on the record at ``offset``, and return the text.
 
         The text is also stored. If the record is dead-lettered later, its dead letter reports
         this error.
         """
-        text = self.errors[partition, offset, agent] = format_error(error, redact_text)
+        text = format_error(error, redact_text)
+        transient = suggest_transient(error) if is_retriable else ""
+        self.errors[partition, offset, agent] = _LastError(text, transient)
         return text
 
     def report_failure(self, suspected: SuspectedFailureRecords, error: BaseException) -> ErrorText:
@@ -402,7 +419,7 @@ class DeadLetterWriter(EpochListener):
             self.tracing.traces.record_error(suspected, error)
         key, text = (culprits.partition, culprits.offset, agent), format_error(error, redact_text)
         if culprits.records == 1 or key not in self.errors:
-            self.errors[key] = text
+            self.errors[key] = _LastError(text, suggest_transient(error))
         if _count_failure_and_should_log(self._failed, agent):
             log.error(
                 LogEvent.RECORD_FAILED,
@@ -430,7 +447,9 @@ class DeadLetterWriter(EpochListener):
         errors = {
             each: self.errors.get((partition, offset, each), _KILLED) for each in (agent, *others)
         }
-        error = _merge_errors(errors)
+        error = _merge_errors({name: each.text for name, each in errors.items()})
+        for name, each in errors.items():
+            self._outages.count_record(name, each.transient)
         self.on_given_up(agent, partition, offset)
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         if action is OnRetriesExhausted.SKIP:
@@ -462,6 +481,7 @@ class DeadLetterWriter(EpochListener):
         """Forget the dead letters and failure counts of the transaction that has ended."""
         del ended
         self.written.clear()
+        self._outages.discard_uncommitted()
         self._ended.clear()
         self._failed.clear()
 
@@ -480,6 +500,7 @@ class DeadLetterWriter(EpochListener):
             self.context.status_board.record_dead_letter(
                 *at.partition, at.offset, agent, error, wall_ms() / 1000
             )
+        self._outages.report_committed()
         self.on_abort(ended)
 
     def _send_dead_letter(

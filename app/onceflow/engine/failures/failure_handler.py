@@ -212,7 +212,9 @@ class FailureHandler(EpochListener):
         if self.stores.has_damaged_store:  # A codec or a timestamp extractor may read a table.
             return
         offset = batch.run.offsets[index]
-        text = self.dead_letters.store_error(batch.partition, offset, agent, error)
+        text = self.dead_letters.store_error(
+            batch.partition, offset, agent, error, is_retriable=False
+        )
         failure = RecordFailure(
             batch.partition,
             Offset(offset),

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+_MISSING_ACK = "a record from a noack() stream was not acknowledged"
+
+
+def is_missing_ack_error(error: BaseException) -> bool:
+    return any(isinstance(each, str) and each.startswith(_MISSING_ACK) for each in error.args)
+
 
 def build_missing_ack_error(timeout_s: float) -> Exception:
     return TimeoutError(
-        "a record from a noack() stream was not acknowledged within "
-        f"record_timeout_s={timeout_s} after a commit became due. "
+        f"{_MISSING_ACK} within record_timeout_s={timeout_s} after a commit became due. "
         "The transaction is aborted and its records will be reprocessed. Call event.ack() for "
         "each record without waiting for later records, which arrive only after the commit."
     )

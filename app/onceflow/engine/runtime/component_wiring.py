@@ -51,6 +51,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import FailedCallback
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
 from onceflow.engine.execution.gate_hooks import GateHooks
 from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
 from onceflow.engine.failures.exit_records import ExitRecorder
@@ -142,6 +143,7 @@ class EngineComponents:
         self.components = ComponentRegistry()
         self.components.register(
             self.context,
+            IdempotencyKeySampler(self.context.diagnostics),
             self.state_registry.aggregates,
             self.state_registry.table_joins,
             self.topic_registry,

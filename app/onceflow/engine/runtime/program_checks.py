@@ -14,6 +14,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_manifest, infer_manifest
 from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
 from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.upgrade.manifest import build_table_definitions, map_value_fields
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -44,6 +45,23 @@ def check_declarations(components: EngineComponents) -> None:
                 meaning="on_window_close is never called, because no window of the table closes",
                 action="give the table windows with a grace period, as in tumbling(60, grace=10)",
             )
+        elif table.windows is not None and table.kind.time_source is None:
+            _report_unclosed_windows(context.diagnostics, table.name)
+    for source in components.state_registry.list_state_sources():
+        if isinstance(source, WindowedAggregate):
+            spec = source.spec
+            if spec.grace_ms is None and spec.expires_ms is None:
+                _report_unclosed_windows(context.diagnostics, source.name)
+
+
+def _report_unclosed_windows(diagnostics: DiagnosticReporter, name: str) -> None:
+    diagnostics.report(
+        LogEvent.WINDOWS_NEVER_CLOSE,
+        table=name,
+        meaning="the windows have neither grace= nor expires=, so no result is ever final, and "
+        "the state grows without limit",
+        action="give the windows grace= to close them, or expires= to only delete old windows",
+    )
 
 
 async def check_stored_state(components: EngineComponents) -> None:

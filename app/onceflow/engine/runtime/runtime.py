@@ -47,6 +47,7 @@ from onceflow.engine.runtime.stall_detection import WorkerStallMonitor
 from onceflow.engine.runtime.status_collector import StatusCollector
 from onceflow.engine.runtime.stop_at_end_of_input import BoundedRunDriver
 from onceflow.engine.runtime.table_lookup import look_up_key
+from onceflow.engine.runtime.topic_advice import report_topic_advice
 from onceflow.engine.runtime.topology_description import (
     find_blocked_input_topics,
     warn_of_orphaned_records,
@@ -231,6 +232,7 @@ class EngineRuntime(EngineComponents):
         await self.growth.check_declared_inputs()
         await check_pending_records(self)
         await check_stored_state(self)
+        await report_topic_advice(self)
         self.context.diagnostics.raise_if_strict()
         self._subscribe_to_role_changes()
         await self.intake.schemas.start()

@@ -10,6 +10,7 @@ from onceflow.engine.runtime.program_checks import (
     check_pending_records,
     check_stored_state,
 )
+from onceflow.engine.runtime.topic_advice import report_topic_advice
 from onceflow.engine.runtime.topology_description import predict_order
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
@@ -29,6 +30,7 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
     runtime.clients.admin.timeout_s = timeout_s
     try:
         await check_stored_state(runtime)
+        await report_topic_advice(runtime)
         try:
             await check_pending_records(runtime)
         except ConfigError as error:
