@@ -13,7 +13,7 @@ EXPECTED = {
     "window size": (["state_reinterpreted"], [2], [None]),
     "window size after a reset": ([], [], [None] * 3),
     "grace period": ([], [], [None] * 2),
-    "aggregated field": (["state_reinterpreted"], [2], []),
+    "aggregated field": (["windows_never_close", "state_reinterpreted"], [2], []),
     **{
         f"rollback, {each}": KEPT
         for each in (

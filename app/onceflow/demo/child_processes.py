@@ -253,6 +253,7 @@ _MISPLACE = "from onceflow.demo.fault_injection import misplace; misplace()"
 _ONCEFLOW = [sys.executable, "-c", f"{_PRELOAD}; {_MAIN}"]
 _WORKER_SETTINGS = {
     "ONCEFLOW_LOG_FORMAT": "json",
+    "ONCEFLOW_IGNORE_DIAGNOSTICS": "windows_never_close:hourly",  # The input is finite.
     # The broker shares its cores with the workers, so they send it fewer requests. A commit still
     # sends its records immediately, and a fetch still returns as soon as a record arrives.
     "ONCEFLOW_KAFKA__LINGER_MS": "500",
