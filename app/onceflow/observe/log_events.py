@@ -269,11 +269,11 @@ class LogEvent(StrEnum):
     Action: Check that partition's consumer lag and its producer. If it is only quiet, give the
     topic an idle timeout (``idle_after=``)."""
     LATE_AFTER_SILENCE = "late_after_silence"
-    """warning: Records arrived late because their partition had been treated as idle, so the
-    watermark advanced and closed their windows. ``onceflow_late_records_total`` counts further late
-    records.
+    """warning: Records arrived late because the watermark advanced and closed their windows while
+    their producer paused or was behind the others. ``onceflow_late_records_total`` counts further
+    late records.
 
-    Action: Give the topic a longer idle timeout (``idle_after=``), or the table a longer grace
+    Action: Give the ``topics`` a longer idle timeout (``idle_after=``), or the table a longer grace
     period (``grace=``)."""
 
     RECORDS_REORDERED = "records_reordered"
@@ -959,7 +959,26 @@ class LogEvent(StrEnum):
     """warning: Records arrived after the grace period of a table, aggregate or join that has no
     ``late=``, so results lack them. ``onceflow_late_records_total`` counts them.
 
-    Action: Pass ``late=`` to keep them in a topic, or lengthen ``grace=``."""
+    Action: Pass ``late=`` to keep them in a topic, or lengthen ``grace=``. If the log has
+    ``late_after_silence``, set ``idle_after=`` on the topics that it names."""
+
+    CALLBACK_BEFORE_RECORD = "callback_before_record"
+    """warning: A timer fired, or ``on_expire`` ran, before an older record that uses its key, so
+    the record could not prevent the call. Workers check a sample of the keys.
+
+    Action: Lengthen ``grace=`` of the timers, or ``ttl=``, by the delay between your producers."""
+
+    EXPIRY_UNDID_WRITE = "expiry_undid_write"
+    """warning: A key was written again before ``on_expire`` ran for its old entry. The callback
+    then replaced the new value, or deleted the key from a table.
+
+    Action: In ``on_expire``, change the key only ``if key not in table``."""
+
+    IDLE_TIMEOUT_MISSING = "idle_timeout_missing"
+    """warning: Of two topics that ``send()`` connects, only one has ``idle_after=``. That time has
+    passed, but windows or timers still wait for the estimated idle timeout of the other, ``topic``.
+
+    Action: Set ``idle_after=`` on both topics."""
 
     LOOKUP_WITHOUT_WAIT = "lookup_without_wait"
     """warning: An agent reads a versioned table without waiting for it, so a record can overtake

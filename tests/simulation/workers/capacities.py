@@ -26,6 +26,7 @@ _COUNTS = {
     "engine.commit.replay_checkpointer": "_MOVES_MAX",
     "engine.delivery.outbox_dead_letters": "OUTBOX_UNTOLD_MAX",
     "engine.delivery.outbox_applier": "OUTBOX_POLL_RECORDS",
+    "engine.event_time.callback_order_warnings": "_KEYS_MAX",
     "engine.event_time.punctuation": "_CONCURRENT_EVERY",
     "engine.event_time.session_alarms": "ALARM_BYTES_MAX",
     "engine.event_time.timer_queues": "_SCAN_KEYS",

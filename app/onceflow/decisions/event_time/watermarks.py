@@ -288,6 +288,7 @@ class InputWatermark(Struct, frozen=True):
     _ended_idleness_ms: tuple[int, int] | None = None
     """The start and the end of the last idle period, until the next record is processed."""
     _last_idle_since_ms: int | None = None
+    _record_ms: int = 0
 
     @classmethod
     def from_takeover(
@@ -332,6 +333,11 @@ class InputWatermark(Struct, frozen=True):
     def highest_ms(self) -> int:
         """The highest time that the partition has reached, even if it is capped; 0 if none."""
         return max(self.watermark_ms or 0, self.base_ms or 0)
+
+    @property
+    def latest_record_ms(self) -> int:
+        """The highest time of a record, or of the restored watermark; 0 if there is none."""
+        return self._record_ms or self.base_ms or 0
 
     @property
     def has_advanced_while_idle(self) -> bool:
@@ -464,6 +470,7 @@ class InputWatermark(Struct, frozen=True):
             is_per_partition=idle_timeout.is_per_partition,
             _ended_idleness_ms=ended_ms if progress.latest_ms is None else None,
             _last_idle_since_ms=now_ms if progress.is_caught_up else since_ms,
+            _record_ms=max(self.latest_record_ms, progress.latest_ms or 0),
         )
 
     def _cap_watermark_at_limit(self, reached_ms: int | None, progress: Progress) -> int | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, TypeVar
@@ -224,20 +223,26 @@ class WorkerContext:
         """The topic objects of callbacks' synthetic records, by table name and topic name."""
         self.tables_with_late_records: set[str] = set()
         """The tables for which a record of the current epoch was late."""
-        self._late = Counter[str]()
+        self._late: dict[tuple[str, Partition], tuple[int, int]] = {}
 
-    def count_late_records(self, store: str, records: int) -> None:
+    def count_late_records(
+        self, store: str, records: int, source: Partition | None, limit_ms: int
+    ) -> None:
         """Increase the count of late records of one table or aggregate.
 
         ``store`` is the name of the table or aggregate, and ``records`` is the number to add.
+        ``source`` is their input partition, or None for the writes of a callback. ``limit_ms`` is
+        a watermark at which the newest of them would have been on time.
         """
         self.metrics.update(metric_definitions.LATE_RECORDS, records, store)
-        self._late[store] += records
+        if source is not None:
+            count, known_ms = self._late.get((store, source), (0, limit_ms))
+            self._late[store, source] = count + records, max(known_ms, limit_ms)
         self.tables_with_late_records.add(store)
 
-    def pop_late_record_counts(self) -> Counter[str]:
-        """Return each table's or aggregate's count of late records, and reset the counts."""
-        late, self._late = self._late, Counter()
+    def pop_late_record_counts(self) -> dict[tuple[str, Partition], tuple[int, int]]:
+        """Return and reset the count and the highest ``limit_ms``, by table and input partition."""
+        late, self._late = self._late, {}
         return late
 
     def get_order_limits_ms(self) -> tuple[int, int]:

@@ -200,7 +200,8 @@ class OpenEpoch:
                     table=name,
                     meaning="records arrived after the grace period, and results lack them; "
                     "onceflow_late_records_total counts them",
-                    action="pass late= to keep them in a topic, or lengthen grace=",
+                    action="pass late= to keep them in a topic, or lengthen grace=; if the log "
+                    "has late_after_silence, set idle_after= on the topics that it names",
                 )
 
     def apply(self, held: frozenset[Partition]) -> int:

@@ -24,6 +24,7 @@ from onceflow.decisions.event_time.window_closing_rules import (
     split_open_and_missed_windows,
 )
 from onceflow.decisions.joins.stream_join import JoinInterval
+from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowSet,
@@ -273,7 +274,9 @@ def divert_late_record(
         return
     admit_send_or_write(table.gate, event, LATE_RECORD, table.name)
     part.late_records.add(where)
-    table.context.count_late_records(table.name, 1)
+    source = None if isinstance(event.batch, CallbackBatch) else event.batch.partition
+    limit_ms = event.batch.run.event_times[event.index] + part.close_grace_ms
+    table.context.count_late_records(table.name, 1, source, limit_ms)
     if table.late is not None:
         forwarded = get_inherited_send_args(event)
         headers = [*(forwarded["headers"] or ()), *build_late_headers(table.name, missed)]

@@ -1,70 +1,86 @@
-"""Warns when records are late only because their partition had been idle.
+"""Warns when records are late only because the watermark went ahead without their partition.
 
-An idle partition does not hold back the watermark. So windows may close while the
-partition is idle, and its next records then arrive too late. Neither the late-records
-metric nor the topic for late records shows this cause, so this module logs it.
+That happens after an idle timeout, or when a record closes a window (`overdue_windows`). Such a
+record is within the grace period of its own partition, so ``idle_after=`` would have saved it.
+
+A record of a topic that the application writes does not name its source partition. The evidence is
+then a source that has just delivered records, and was no further than the late record before.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Final
 
+from onceflow.ids import Partition, TaskId
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.watermarks import FeedingTopics, WatermarkState
     from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
+    from onceflow.engine.event_time.quiet_partitions import QuietPartitions
+    from onceflow.engine.stores.task import OpenTasks
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
 
+_EVIDENCE_MS: Final = 5_000
+"""How far apart a late record and the poll that shows its source's commit may be."""
+
 
 class LateRecordWarner:
-    """Warns once per table if records are late after an input partition was idle.
+    """Warns once per table, and names the topics that need ``idle_after=``."""
 
-    While a partition is idle, the watermark can advance without it and close windows. When
-    the partition's records arrive after all, they may be late for those windows.
-    """
-
-    def __init__(self, context: WorkerContext, state: EventTimeStateView) -> None:
-        self._context = context
-        self._state = state
-        self._warned: set[str] = set()
-
-    def warn_if_late_due_to_idleness(
-        self, watermarks: Iterable[WatermarkState], feeds: Callable[[Any], FeedingTopics]
+    def __init__(
+        self, context: WorkerContext, graph: DataflowGraph, tasks: OpenTasks, quiet: QuietPartitions
     ) -> None:
-        """Warn, once per table, about late records that an idle partition may have caused.
+        self._context = context
+        self._graph = graph
+        self._tasks = tasks
+        self._quiet = quiet
+        self._warned: set[str] = set()
+        self._unexplained: dict[tuple[str, Partition], tuple[int, int, int]] = {}
+        """The recent entries of `WorkerContext.pop_late_record_counts`, each with its time."""
 
-        While an input partition is idle, the watermark advances without it and closes
-        windows. Records that arrive on the partition afterwards may then be late.
+    def warn_if_late_due_to_idleness(self, now_ms: int) -> None:
+        """Check the late records of the epoch, before its watermarks are computed."""
+        for (table, partition), (count, limit_ms) in self._context.pop_late_record_counts().items():
+            self._unexplained[table, partition] = count, limit_ms, now_ms
+            if self._was_left_behind(partition, limit_ms):
+                self._warn(table, count, {partition.topic})
+        for (table, partition), (count, limit_ms, at_ms) in [*self._unexplained.items()]:
+            if table in self._warned or now_ms - at_ms > _EVIDENCE_MS:
+                del self._unexplained[table, partition]
+            elif sources := self._find_sources(partition.topic):
+                delayed = self._quiet.find_delayed_topics(limit_ms, at_ms - _EVIDENCE_MS)
+                self._warn(table, count, sources & delayed)
 
-        ``feeds`` returns a table's input topics. The call also resets the counts of late
-        records.
-        """
-        late = self._context.pop_late_record_counts()
-        for source in self._state.list_state_sources() if late else ():
-            if source.name not in late or source.name in self._warned:
-                continue
-            topics = feeds(source)
-            idle_topics = {
-                partition.topic
-                for watermark_state in watermarks
-                for partition, at in watermark_state.inputs.items()
-                if partition.topic in topics and at.has_advanced_while_idle
-            }
-            if idle_topics:
-                self._warned.add(source.name)
-                log.warning(
-                    LogEvent.LATE_AFTER_SILENCE,
-                    table=source.name,
-                    records=late[source.name],
-                    topics=sorted(idle_topics),
-                    meaning="these records are late because the watermark advanced and closed "
-                    "their windows while the partition was idle; further late records are counted "
-                    "in onceflow_late_records_total",
-                    action="increase the topic's idle timeout, as in app.topic(..., "
-                    "idle_after=600), or the table's grace=",
-                )
+    def _find_sources(self, topic: str) -> set[str]:
+        return self._graph.flow.find_upstream_topics({topic}) - {topic, *self._graph.origins}
+
+    def _was_left_behind(self, partition: Partition, limit_ms: int) -> bool:
+        """Return whether a watermark had passed ``limit_ms``, but no record of the partition."""
+        count = self._context.topology.partition_counts[partition.topic]
+        task = self._tasks.get(TaskId(count, partition.number))
+        if task is None or partition.topic in self._graph.origins:
+            return False
+        at, reached = task.watermarks.inputs.get(partition), task.watermarks.table_watermarks
+        return at is not None and any(
+            partition.topic in feeds and at.latest_record_ms <= limit_ms < reached_ms
+            for feeds, reached_ms in reached.items()
+        )
+
+    def _warn(self, table: str, count: int, topics: set[str]) -> None:
+        if not topics or table in self._warned:
+            return
+        self._warned.add(table)
+        log.warning(
+            LogEvent.LATE_AFTER_SILENCE,
+            table=table,
+            records=count,
+            topics=sorted(topics),
+            meaning="these records are late because the watermark advanced and closed their "
+            "windows while their producer paused or was behind the others; further late records "
+            "are counted in onceflow_late_records_total",
+            action=f"set idle_after= on {', '.join(sorted(topics))} to more than the longest pause "
+            "of a producer, or lengthen the table's grace=",
+        )

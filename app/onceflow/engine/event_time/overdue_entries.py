@@ -58,9 +58,10 @@ class OverdueEntryFinder:
     def watch_keys(self) -> None:
         """Have the table report its accesses, unless it is known to be used with other keys."""
         store, name = self.backup.store, self.table.name
+        part: Any = self.queue.part
         if store.get(kinds.OTHER_KEYS, name) or store.has_put(kinds.OTHER_KEYS, name):
             self.fires_all = True
-        part: Any = self.queue.part
+            part.fired.has_other_keys = True
         part.on_access = None if self.fires_all else self._on_access
 
     def _get_due_limit_ms(self, record_ms: int) -> int:

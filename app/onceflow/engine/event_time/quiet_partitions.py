@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,25 @@ from onceflow.ids import Partition
 if TYPE_CHECKING:
     from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, OffsetBackupRecord
     from onceflow.decisions.event_time.watermarks import InputWatermark
+
+
+@dataclass(slots=True)
+class _PolledPartition:
+    """What the polls have shown of a partition's commits.
+
+    Fields:
+        changed_ms: When the offset or the watermark last changed.
+        base_ms: The watermark as of the last records.
+        moved_ms: When the offset last moved.
+        resumed: When it last moved after a pause, and ``base_ms`` during that pause.
+    """
+
+    offset: int
+    watermark_ms: int
+    changed_ms: int
+    base_ms: int
+    moved_ms: float = float("-inf")
+    resumed: tuple[float, int] = (float("-inf"), 0)
 
 
 class QuietPartitions:
@@ -29,6 +49,8 @@ class QuietPartitions:
         """The estimators by partition and start of its idle period."""
         self._offsets: dict[Partition, tuple[int, int]] = {}
         """The last backed-up offset of each partition, and the time of its first backup."""
+        self._polled: dict[Partition, _PolledPartition] = {}
+        self._polled_ms = 0
 
     def restore(self, backups: Mapping[Partition, OffsetBackupRecord]) -> None:
         """Take over the times from the offset backup, also for partitions of other workers."""
@@ -87,6 +109,7 @@ class QuietPartitions:
 
     def add_poll(self, markers: Mapping[Partition, CommittedOffset], now_ms: int) -> None:
         """Update the estimates. Call this about once a second."""
+        self._track_commits(markers, now_ms)
         topics: dict[str, dict[int, SiblingSnapshot]] = {}
         for each in markers.keys() & self.list_wanted_partitions():
             marker, own = markers[each].marker, self._inputs.get(each)
@@ -97,6 +120,35 @@ class QuietPartitions:
             )
         for estimator, topic in {e: p.topic for (p, _), e in self._estimators.items()}.items():
             estimator.add_poll(topics.get(topic, {}), now_ms, wall_ms())
+
+    def _track_commits(self, markers: Mapping[Partition, CommittedOffset], now_ms: int) -> None:
+        before, self._polled = self._polled, {}
+        for each, commit in markers.items():
+            offset, marker = commit.offset or 0, commit.marker
+            at_ms = marker.clock.clock_ms if marker and marker.clock else 0
+            known = before.get(each) or _PolledPartition(offset, at_ms, now_ms, at_ms)
+            if (offset, at_ms) != (known.offset, known.watermark_ms):
+                known.changed_ms, known.watermark_ms = now_ms, at_ms
+            if offset != known.offset:
+                if known.moved_ms < self._polled_ms:
+                    known.resumed = now_ms, known.base_ms
+                known.offset, known.base_ms, known.moved_ms = offset, at_ms, now_ms
+            self._polled[each] = known
+        self._polled_ms = now_ms
+
+    def find_delayed_topics(self, limit_ms: int, since_ms: int) -> set[str]:
+        """Return the topics in which a partition not past ``limit_ms`` has recently had records."""
+        return {
+            each.topic
+            for each, known in self._polled.items()
+            for moved_ms, base_ms in (known.resumed, (known.moved_ms, known.base_ms))
+            if moved_ms >= since_ms and base_ms <= limit_ms
+        }
+
+    def get_unchanged_ms(self, partition: Partition) -> int:
+        """Return for how long the polls have shown the same offset and watermark."""
+        known = self._polled.get(partition)
+        return 0 if known is None else self._polled_ms - known.changed_ms
 
     def get_topic_watermark_ms(
         self, partition: Partition, at: InputWatermark, unconfirmed_ms: int

@@ -136,9 +136,9 @@ class TaskWatermarks(EpochListener):
         self._graph = graph
         self.upstream = upstream
         self.idle = IdleMode(context, self, backup, inbox)
-        self._late_warner = LateRecordWarner(context, state)
+        self._late_warner = LateRecordWarner(context, graph, tasks, upstream.quiet)
         self.stages = ChainedStages(context, state, tasks, backup.store)
-        self._lag_warner = WatermarkLagWarner(context)
+        self._lag_warner = WatermarkLagWarner(context, graph, upstream.quiet)
         self._is_pending = self._is_due = False
         self._held: dict[TaskId, set[str]] = {}
         self._fed_tables = FedTableCache(state, graph, self.stages, self.feeding_topics)
@@ -462,9 +462,7 @@ class TaskWatermarks(EpochListener):
         now_ms = clock.process_ms()
         limit_ms = clock.wall_ms() + self.context.settings.clock_ahead_ms
         timed = self.tasks_with_watermarks()
-        self._late_warner.warn_if_late_due_to_idleness(
-            [task.watermarks for task in timed], self._graph.get_topics_that_update_table
-        )
+        self._late_warner.warn_if_late_due_to_idleness(now_ms)
         self._is_pending = True
         self._fed_tables.clear()
         get_timeout, merges = cache(self._get_idle_timeout), self._graph.order.merges
@@ -895,7 +893,7 @@ class TaskWatermarks(EpochListener):
                     due = part.due_time_range(limit_ms) if at_ms is None else None
                     overdue_ms = clock.age_ms(due.first_ms) if due else 0
                     yield WaitingTable(
-                        table.name, at_ms and clock.age_ms(at_ms), holder, overdue_ms
+                        table.name, at_ms and clock.age_ms(at_ms), holder, overdue_ms, own, known
                     )
 
     def iter_watermark_statuses(self) -> Iterator[WatermarkStatus]:

@@ -26,10 +26,14 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
+from onceflow.engine.event_time.callback_order_warnings import FiredEntries
 from onceflow.engine.event_time.grace_window_table import is_part_of_batch
 from onceflow.engine.event_time.window_and_timer_callbacks import (
+    NO_TIMESTAMP,
     CallbackBatch,
     WindowOrTimerCallbackArgs,
+    get_input_time_ms,
+    get_record_time_ms,
 )
 from onceflow.engine.execution.engine_faults import report_engine_fault
 from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
@@ -66,9 +70,6 @@ log = EventLogger(__name__)
 _WARNING_INTERVAL_S = 600
 """The shortest time between two warnings about the event time of one table partition."""
 
-_NO_TIMESTAMP = -1
-"""The timestamp that Kafka reports for a record without one."""
-
 _INT_END = 2**63
 """An integer whose absolute value is below this limit can be formatted directly.
 
@@ -86,6 +87,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 
     Fields:
         ttl_ms: the lifetime of an entry after its last write.
+        fired: the entries for which ``on_expire`` has run.
         watermark_ms: the table's watermark; None if it is unknown.
         unindexed: the table entries that this transaction created, which are not in the
             index yet.
@@ -107,6 +109,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         "_read_alive",
         "_warned_s",
         "_watermarks",
+        "fired",
         "handled_range",
         "postponed",
         "purged_keys",
@@ -127,6 +130,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         super().__init__(codec, number, store)
         self.expiry = ExpiryScanner(store, ttl_index_name(codec.name))
         self.ttl_ms = ttl_ms
+        self.fired = FiredEntries(watermarks.context.diagnostics, codec.name, "ttl=")
         self.watermark_ms: int | None = None
         self.unindexed: list[TableCacheEntry] = []
         self.purged_keys: list[bytes] = []
@@ -186,10 +190,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             watermark_ms = max_ignoring_none(watermark_ms, self.floors.find_for_event(record))
         if watermark_ms is not None and watermark_ms > now_ms:
             now_ms = watermark_ms
-        record_ms = _get_event_time_ms(record)
-        if record_ms == _NO_TIMESTAMP or (record_ms > self._limit_ms and self._is_ahead(record_ms)):
-            return None if now_ms == _NO_TIMESTAMP else now_ms
-        return record_ms if now_ms == _NO_TIMESTAMP or record_ms > now_ms else now_ms
+        record_ms = get_record_time_ms(record)
+        if record_ms == NO_TIMESTAMP or (record_ms > self._limit_ms and self._is_ahead(record_ms)):
+            return None if now_ms == NO_TIMESTAMP else now_ms
+        return record_ms if now_ms == NO_TIMESTAMP or record_ms > now_ms else now_ms
 
     def _is_ahead(self, time_ms: int) -> bool:
         """Return whether a timestamp is too far in the future to count, as for the watermark."""
@@ -248,8 +252,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         if batch.__class__ is not CallbackBatch and batch is not self._batch:
             self._batch, self._batch_times_ms = batch, get_watermark_times(batch.run)
         self._channel = record.channel
-        record_ms = _get_event_time_ms(record)
-        if record_ms != _NO_TIMESTAMP:
+        record_ms = get_record_time_ms(record)
+        if record_ms != NO_TIMESTAMP:
             return record_ms
         now_ms = self.get_reader_time_ms()
         return self._watermarks.context.mode.clock.wall_ms() if now_ms is None else now_ms
@@ -324,7 +328,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             record.__class__ is RecordEvent
             and record.batch is self._batch
             and record.channel is self._channel
-            and (time_ms := self._batch_times_ms[record.index]) != _NO_TIMESTAMP
+            and (time_ms := self._batch_times_ms[record.index]) != NO_TIMESTAMP
         ):
             time_ms = self._get_write_time_ms(record)
         now_ms = self.get_reader_time_ms()
@@ -362,6 +366,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         try:
             if not (previous_time := extract_write_time(before)):
                 self.unindexed.append(cell)
+                if cell.store_key in self.fired.times_ms:
+                    self.fired.check_access(cell.store_key, get_input_time_ms())
             elif previous_time > write_time:
                 write_time = previous_time
             if self.saved is not None:
@@ -495,25 +501,31 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
     keeps the old value for the callback, which then runs in the same transaction.
     """
 
-    __slots__ = ("on_access", "overwritten")
+    __slots__ = ("on_access", "overwritten", "was_read")
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.overwritten: deque[WindowOrTimerCallbackArgs] = deque()
         self.on_access: Callable[[Any, TableCacheEntry], None] | None = None
         """Is told of each key that is used during the epoch; see `overdue_entries`."""
+        self.was_read = False
+        """Whether any entry was read since `check_delayed_expiry` reset this flag."""
 
     def get_value(self, key: Any) -> Any:
         """Return the value of ``key``, or ABSENT if it is missing or has expired."""
         if self.on_access is not None:
             self.on_access(key, self.cell_to_read(key))
+        self.was_read = True
         return super().get_value(key)
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
         """Return the cache entry for a write of ``key``. An expired entry is deleted first."""
         if self.on_access is not None:
             self.on_access(key, self.cell_to_read(key))
-        return super().cell_to_write(key)
+        cell = super().cell_to_write(key)
+        if cell.store_key in self.fired.times_ms:
+            self.fired.check_access(cell.store_key, get_input_time_ms())
+        return cell
 
     def _evict_expired(self, cell: TableCacheEntry) -> None:
         env.reach("expired_entry_overwritten")
@@ -538,7 +550,13 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
             expired_ms,
         )
         self.delete(cell)
+        if not self._is_wall_clock:
+            self.fired.add(cell.store_key, expired_ms)
         return arguments
+
+    def on_abort(self) -> None:
+        super().on_abort()
+        self.fired.times_ms.clear()
 
     def seal(self) -> PartitionRowChanges:
         """Return the changes to commit, as `TtlPartition.seal` does.
@@ -559,14 +577,3 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
         super().clear_epoch_state()
         self.overwritten.clear()
         self.on_access = None
-
-
-def _get_event_time_ms(record: RecordEvent) -> int:
-    """Return a record's event time, or `_NO_TIMESTAMP` if it has none.
-
-    A tombstone has no event time if its topic takes event times from the record values.
-    """
-    run, index = record.batch.run, record.index
-    if run.values[index] is None and run.event_times is not run.kafka_timestamps:
-        return run.event_times[index] if record.batch.__class__ is CallbackBatch else _NO_TIMESTAMP
-    return run.event_times[index]

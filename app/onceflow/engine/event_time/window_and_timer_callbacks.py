@@ -25,12 +25,14 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from msgspec import Struct
 
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.event_time.callback_order_warnings import check_delayed_expiry
 from onceflow.engine.execution.callback_requests import finish_requests
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
     RecordEvent,
     current_event_ref,
+    current_record,
 )
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.stream_reader import InFlightBatch
@@ -63,6 +65,9 @@ if TYPE_CHECKING:
 
 
 log = EventLogger(__name__)
+
+NO_TIMESTAMP = -1
+"""The timestamp that Kafka reports for a record without one."""
 
 _FINISHED = object()
 
@@ -133,6 +138,26 @@ class CallbackBatch(InFlightBatch):
         return (
             f"{self.table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"
         )
+
+
+def get_record_time_ms(record: RecordEvent) -> int:
+    """Return a record's event time, or `NO_TIMESTAMP` if it has none.
+
+    A tombstone has no event time if its topic takes event times from the record values.
+    """
+    run, index = record.batch.run, record.index
+    if run.values[index] is None and run.event_times is not run.kafka_timestamps:
+        return run.event_times[index] if record.batch.__class__ is CallbackBatch else NO_TIMESTAMP
+    return run.event_times[index]
+
+
+def get_input_time_ms() -> int | None:
+    """Return the current input record's event time; None in a callback, or if it has none."""
+    record = current_record()
+    if record is None or isinstance(record.batch, CallbackBatch):
+        return None
+    at_ms = get_record_time_ms(record)
+    return None if at_ms == NO_TIMESTAMP else at_ms
 
 
 class FailedCallbackTracker(EpochListener):
@@ -352,7 +377,9 @@ class WindowAndTimerCallbackRunner:
                 arguments = part.overwritten.popleft()
                 self.context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, table.name)
                 call = arguments, arguments.timestamp_ms, arguments.timestamp_ms
-                await self.run_callbacks(table, part, [call], expires_overwritten=False)
+                tables = self.state.list_tables()
+                with check_delayed_expiry(table, part.number, arguments.text, tables):
+                    await self.run_callbacks(table, part, [call], expires_overwritten=False)
 
     async def _skip_if_failed(
         self, table: StoredTable, part: TablePartition, arguments: WindowOrTimerCallbackArgs

@@ -175,6 +175,7 @@ class TablePartition(ExpiringPartition):
     stored data. Every table entry must therefore be indexed, or that check could find no index.
     """
     overwritten: deque[Any]
+    was_read: bool
     """The pending ``on_expire`` calls, each given by its arguments.
 
     A call is added when a write replaces an expired entry. Only tables with an ``on_expire``

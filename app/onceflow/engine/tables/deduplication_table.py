@@ -169,7 +169,7 @@ class DeduplicationTable(Table[bytes, int]):
             expiry_ms = at_ms + interval.within_ms + interval.grace_ms
             is_late = now_ms - at_ms > interval.grace_ms
             if is_late:
-                self._count_late_record(event, now_ms - at_ms)
+                self._count_late_record(event, now_ms - at_ms, at_ms + interval.grace_ms)
             # Without a topic for late records, a late record is passed on to the agent too.
             if not is_late or (self.late is None and expiry_ms > now_ms):
                 self.part_for_write()
@@ -184,9 +184,9 @@ class DeduplicationTable(Table[bytes, int]):
             raise
         return Verdict.LATE if is_late else Verdict.FIRST
 
-    def _count_late_record(self, event: RecordEvent, lag_ms: int) -> None:
+    def _count_late_record(self, event: RecordEvent, lag_ms: int, limit_ms: int) -> None:
         admit_send_or_write(self.gate, event, LATE_RECORD, self.name)
-        self.context.count_late_records(self.name, 1)
+        self.context.count_late_records(self.name, 1, event.batch.partition, limit_ms)
         if env.monotonic() - self._warned_s >= _WARNING_INTERVAL_S:
             self._warned_s = env.monotonic()
             log.warning(

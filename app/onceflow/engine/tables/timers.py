@@ -14,21 +14,26 @@ from faust.types import AppT
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, timer_due_ms
 from onceflow.engine.api_types import Clock, Duration, Instant, K, V, V_co
+from onceflow.engine.event_time.callback_order_warnings import FiredEntries
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
     timed_table_kind,
 )
-from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.window_and_timer_callbacks import (
+    WindowOrTimerCallbackArgs,
+    get_input_time_ms,
+)
 from onceflow.engine.event_time.windowed_table import to_unix_seconds
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_base import parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK
+from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK, ExpiryTimeSource
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
+from onceflow.observe.diagnostics import DiagnosticReporter
 
 _TIMESTAMP_S_MAX = 253_402_300_800.0
 """The year 10000 in Unix seconds. A larger timestamp is probably in milliseconds."""
@@ -49,26 +54,48 @@ class Timer(NamedTuple, Generic[V_co]):
 class TimerPartition(TimerOrSessionPartition):
     """One partition of the table that stores per-key timers."""
 
-    __slots__ = ("_grace_ms", "on_access", "reach_ms")
+    __slots__ = ("_grace_ms", "_is_sampled", "fired", "on_access", "reach_ms")
 
     index_entry_value = b"timer"
     write_hint = "Use set() and cancel() to change timers."
 
     def __init__(
-        self, grace_ms: int, ahead_ms: int, codec: TimerOrSessionCodec, number: int, store: Any
+        self,
+        grace_ms: int,
+        ahead_ms: int,
+        codec: TimerOrSessionCodec,
+        number: int,
+        store: Any,
+        *,
+        diagnostics: DiagnosticReporter,
+        is_sampled: bool,
     ) -> None:
         super().__init__(codec, number, store)
         self._grace_ms = grace_ms
         self.reach_ms = ahead_ms + grace_ms
         self.on_access: Callable[[Any, TableCacheEntry], None] | None = None
         """Is told of each key that is used during the epoch; see `overdue_entries`."""
+        self.fired = FiredEntries(diagnostics, codec.name, "grace=")
+        self._is_sampled = is_sampled
 
     def get_timer_or_session_cell(self, key: Any) -> TableCacheEntry:
         """Return the cache entry for setting or cancelling a key's timer."""
         cell = TablePartition.cell_to_write(self, key)
         if self.on_access is not None:
             self.on_access(key, cell)
+        if cell.store_key in self.fired.times_ms:
+            self.fired.check_access(cell.store_key, get_input_time_ms())
         return cell
+
+    def pop_first_timer_or_session(self, cell: TableCacheEntry) -> TimerOrSession:
+        timer = TimerOrSessionPartition.pop_first_timer_or_session(self, cell)
+        if self._is_sampled:
+            self.fired.add(cell.store_key, timer.first_ms)
+        return timer
+
+    def on_abort(self) -> None:
+        super().on_abort()
+        self.fired.times_ms.clear()
 
     def get_value(self, key: Any) -> Any:
         """Return a key's timer, or ABSENT."""
@@ -160,7 +187,15 @@ class Timers(Table[K, Timer[V]]):
                 "records were processed. Use 0, or the maximum delay of out-of-order records."
             )
         kind = _UnmatchedTimerPartition if ahead_ms else TimerPartition
-        part = partial(kind, self._grace_ms, ahead_ms)
+        # A join reports its late records itself.
+        is_sampled = time_source is ExpiryTimeSource.TASK and not ahead_ms
+        part = partial(
+            kind,
+            self._grace_ms,
+            ahead_ms,
+            diagnostics=self.context.diagnostics,
+            is_sampled=is_sampled,
+        )
         self.set_kind(timed_table_kind(part, time_source=time_source))
 
     @property

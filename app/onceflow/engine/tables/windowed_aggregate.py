@@ -64,7 +64,7 @@ from onceflow.errors import (
     SerializationError,
     TopologyError,
 )
-from onceflow.ids import TaskId
+from onceflow.ids import Partition, TaskId
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.task_store import TaskStore
 
@@ -311,7 +311,9 @@ class WindowedAggregate(LookupMixin):
         part: FixedWindowPartition | SessionAggregatePartition,
     ) -> None:
         """Count late records and send them unchanged to the late topic."""
-        self._context.count_late_records(self.name, len(late))
+        source = Partition(batch.topic, batch.partition)
+        limit_ms = max(batch.timestamps[index] for index in late) + part.close_grace_ms
+        self._context.count_late_records(self.name, len(late), source, limit_ms)
         if self.late is None:
             return
         send = self._sender.send
