@@ -15,6 +15,7 @@ from corpus.generated.outside import RETRY_AFTER_S
 from corpus.generated.runner import RUN_S_MAX
 from corpus.generated.traffic import RECOVERY_S
 from corpus.results import Row
+from onceflow.observe.diagnostics import WRONG_RESULTS
 
 TOLERANCE_S = 3
 """How much later a result may appear: an idle worker's commit interval. A hold-up is longer."""
@@ -144,14 +145,20 @@ def _find_delay(expected, found, missing_s):
     return min(late, key=lambda each: each.due_s)._replace(count=len(late)) if late else None
 
 
-def find_diagnostic_differences(expected, found):
-    """Describe the changes of ``driver.diagnostics``, except for those that have become advice."""
+def find_diagnostic_differences(expected, found, has_cause=lambda selector: False):
+    """Describe the changes of ``driver.diagnostics``, and new advice that has no cause.
+
+    A diagnostic may become advice. A cause excuses no new diagnostic that is only a suspicion.
+    """
+    confirmed = {*filter(has_cause, found.diagnostics | found.advice)}
+    wrong_results = {each for each in confirmed if each.partition(":")[0] in WRONG_RESULTS}
     changes = {
-        "new": found.diagnostics - expected.diagnostics,
-        "missing": expected.diagnostics - found.diagnostics - found.advice,
+        "diagnostics:new": found.diagnostics - expected.diagnostics - wrong_results,
+        "diagnostics:missing": expected.diagnostics - found.diagnostics - found.advice,
+        "advice:new": found.advice - expected.advice - expected.diagnostics - confirmed,
     }
     return {
-        f"diagnostics:{change} {each.partition(':')[0]}": each
+        f"{change} {each.partition(':')[0]}": each
         for change, selectors in changes.items()
         for each in selectors
         if not (expected.error or found.error)

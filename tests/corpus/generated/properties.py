@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from corpus.catalogue import RELEASES
+from corpus.generated.causes import has_cause
 from corpus.generated.comparison import find_diagnostic_differences, find_differences
 from corpus.generated.design import Design, draw_design
 from corpus.generated.intended import explain_change, explain_dependence
@@ -75,7 +76,7 @@ def compare_release(runs, seed, release=RELEASES[-1], candidate=TREE):
 
     def compare(expected, found):
         results = find_differences(expected, found, lambda name, _: _is_lasting(design, name))
-        return results | find_diagnostic_differences(expected, found)
+        return results | find_diagnostic_differences(expected, found, partial(has_cause, design))
 
     verdict, run_release = Verdict(seed, design), partial(runs.outcome, design, Version(release))
     explain = partial(explain_change, release, design)

@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from corpus.catalogue import RELEASES
+from corpus.generated.causes import has_cause
 from corpus.generated.comparison import find_diagnostic_differences, find_differences
-from corpus.generated.design import FEATURES, FIRST_RELEASE, SINCE, draw_design
+from corpus.generated.design import FEATURES, FIRST_RELEASE, SINCE, Design, Part, draw_design
 from corpus.generated.outcome import Outcome
 from corpus.generated.properties import Verdict
 from corpus.generated.source import write_source
@@ -80,10 +81,31 @@ def test_a_run_may_get_further_than_an_incomplete_one_but_must_have_its_results(
 
 def test_a_diagnostic_may_only_become_advice():
     quiet, warned, advised = Outcome(), Outcome(diagnostics={"a:t"}), Outcome(advice={"a:t"})
-    assert not find_diagnostic_differences(quiet, advised)
     assert not find_diagnostic_differences(warned, advised)
     assert [*find_diagnostic_differences(quiet, warned)] == ["diagnostics:new a"]
     assert [*find_diagnostic_differences(warned, quiet)] == ["diagnostics:missing a"]
+
+
+@pytest.mark.parametrize(
+    ("found", "names"),
+    [
+        (Outcome(advice={"a:true"}), []),
+        (Outcome(advice={"a:true", "a:false"}), ["advice:new a"]),
+        (Outcome(diagnostics={"field_dropped:true"}), []),
+        (Outcome(diagnostics={"field_dropped:false"}), ["diagnostics:new field_dropped"]),
+        (Outcome(diagnostics={"table_key_split:true"}), ["diagnostics:new table_key_split"]),
+    ],
+)
+def test_only_advice_and_wrong_results_with_a_cause_may_be_new(found, names):
+    assert [*find_diagnostic_differences(Outcome(), found, lambda each: "true" in each)] == names
+    assert not find_diagnostic_differences(found, found)
+
+
+def test_a_cause_counts_only_for_its_own_name_and_part():
+    design = Design((Part("orders", route="send", timeout="timer"), Part("mails")), None, 2, "wait")
+    assert has_cause(design, "order_not_guaranteed:orders-relayed")
+    assert not has_cause(design, "order_not_guaranteed:mails-input")
+    assert not has_cause(design, "calls_conflict:orders-timeout")
 
 
 def no_reason(*_):
