@@ -14,7 +14,7 @@ from onceflow.observe.diagnostics import (
     WRONG_RESULTS,
 )
 
-OBSERVED = {"late_records_dropped", "field_dropped", "records_left_behind"}
+OBSERVED = {"late_records_dropped", "field_dropped", "records_left_behind", "update_lost"}
 """Add a name only if no correct result can cause it."""
 
 PLACES_IN_0_3_0 = {

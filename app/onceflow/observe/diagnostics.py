@@ -33,9 +33,14 @@ log = EventLogger(__name__)
 DIAGNOSTICS: Final = tuple(dropwhile(lambda each: each is not LogEvent.AGENT_REPLACED, LogEvent))
 
 WRONG_RESULTS: Final = frozenset(
-    {LogEvent.LATE_RECORDS_DROPPED, LogEvent.FIELD_DROPPED, LogEvent.RECORDS_LEFT_BEHIND}
+    {
+        LogEvent.LATE_RECORDS_DROPPED,
+        LogEvent.FIELD_DROPPED,
+        LogEvent.RECORDS_LEFT_BEHIND,
+        LogEvent.UPDATE_LOST,
+    }
 )
-"""The diagnostics that are reported only after a record or a stored field has been left out."""
+"""The diagnostics that are reported only after a record, an update or a stored field was lost."""
 
 RELEASED_SUSPICIONS: Final = frozenset(
     {
@@ -78,7 +83,7 @@ NEVER_ERRORS: Final = ADVICE | {
 }
 """The diagnostics that remain warnings in strict mode, as a correct program can cause them."""
 
-_SUBJECT_KEYS: Final = ("table", "topic", "agent")
+_SUBJECT_KEYS: Final = ("table", "topic", "agent", "sink")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +92,7 @@ class Diagnostic:
 
     Attributes:
         name: The stable name, such as `"value_not_assigned"`.
-        subject: The name of the affected table, topic or agent; empty if there is none.
+        subject: The name of the affected table, topic, agent or sink; empty if there is none.
         code: The file and line in the application, or None if the mistake has no line.
         message: What is wrong.
         fix: What to do.
@@ -159,8 +164,9 @@ class DiagnosticReporter:
     ) -> None:
         """Log and count a diagnostic, if it is wanted.
 
-        The subject is the ``table``, ``topic`` or ``agent`` in ``keys``. The other keys appear only
-        in the log, so they may hold data of records. ``code`` defaults to the table's declaration.
+        The subject is the ``table``, ``topic``, ``agent`` or ``sink`` in ``keys``. The other keys
+        appear only in the log, so they may hold data of records. ``code`` defaults to
+        the table's declaration.
         """
         subject = next((str(keys[each]) for each in _SUBJECT_KEYS if each in keys), "")
         if not self.is_wanted(name, subject):

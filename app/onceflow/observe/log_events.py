@@ -927,6 +927,20 @@ class LogEvent(StrEnum):
     Action: Assign the changed value: ``table[key] = value``. For a change that is not meant to be
     stored, work on ``copy.deepcopy(value)``."""
 
+    UPDATE_LOST = "update_lost"
+    """warning: A record read an entry of ``table``, and another record changed it during an
+    ``await``. The first record then added to the old value, or changed a field of it, and wrote it
+    back. The other record's update is lost.
+
+    Action: Read the entry after the last ``await`` before the write. If the call needs the entry
+    of a plain table, give the agent ``in_order="key"`` and a ``concurrency`` above 1."""
+
+    ENTRY_OVERWRITTEN = "entry_overwritten"
+    """warning: A record read an entry of ``table``, another record changed it during an ``await``,
+    and the first record overwrote or deleted it. The code does not show whether that is intended.
+
+    Action: As for ``update_lost``. If either value is right, as in a cache, silence the advice."""
+
     ENTRY_USED_AS_VALUE = "entry_used_as_value"
     """warning: ``table[key]`` of a windowed or versioned table was used like a value: in ``if``,
     ``len()``, ``in``, a loop or an assignment. It stands for the values of the key at all times, so
@@ -1026,6 +1040,13 @@ class LogEvent(StrEnum):
     Action: Repartition the stream by the table's key with ``group_by()``, or use an input topic
     with one partition. Also rename the table, because the existing partial values are not
     merged."""
+
+    SINK_KEY_SPLIT = "sink_key_split"
+    """warning: Several partitions write the same key of ``sink``. There is no order between
+    partitions, so an older row can replace a newer one, and workers wait for each other's locks.
+
+    Action: Repartition the input by the sink's key with ``app.group_by()``, and give the agent
+    ``order="time"``. If the order of a key's rows does not matter, silence the advice."""
 
     TABLE_KEY_ELSEWHERE = "table_key_elsewhere"
     """warning: An agent looked up a key and missed the entry, which is in another partition of the

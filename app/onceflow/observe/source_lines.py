@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
+import linecache
 import sysconfig
 from typing import Final, NamedTuple
 
@@ -19,6 +21,23 @@ class SourceLine(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.file}:{self.number}"
+
+    def is_in(self, node: ast.stmt | ast.expr) -> bool:
+        return node.lineno <= self.number <= (node.end_lineno or 0)
+
+
+def list_function_nodes(line: SourceLine) -> list[ast.AST]:
+    """Return the syntax nodes of the innermost function around ``line``, if its source is known."""
+    try:
+        module = ast.parse("".join(linecache.getlines(line.file)))
+    except SyntaxError:
+        return []  # The file has changed since it was imported.
+    functions = [
+        each
+        for each in ast.walk(module)
+        if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef) and line.is_in(each)
+    ]
+    return [*ast.walk(functions[-1])] if functions else []
 
 
 def find_calling_line() -> SourceLine | None:

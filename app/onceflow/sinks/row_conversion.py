@@ -188,6 +188,26 @@ class RowConvertingSink:
         self._compatibility = compatibility
 
 
+class KeyedSink:
+    """A sink in which a row can replace an earlier row with the same key."""
+
+    _key: tuple[str, ...] = ()
+
+    def _iter_keys(self, rows: Sequence[object]) -> Iterator[bytes]:
+        for row in to_rows_or_deletions(rows) if self._key else ():
+            if isinstance(row, Delete):
+                values = extract_key_values(row, self._key, "")
+            else:
+                values = [row[name] for name in self._key]
+            yield msgspec.json.encode(values, enc_hook=_to_json_or_str)
+
+
+def iter_row_keys(sink: Any, rows: Sequence[object]) -> Iterator[bytes]:
+    """Yield the keys of a `KeyedSink`'s rows, unless the application encodes them itself."""
+    if sink.encode.__module__.startswith("onceflow."):
+        yield from sink._iter_keys(rows)  # noqa: SLF001 - a sink's other methods are public
+
+
 def apply_kept_row_form(value: object, compatibility: Compatibility) -> object:
     """Replace pydantic objects with their declared fields, if the application keeps such rows."""
     if value.__class__ is dict or KeptBehavior.ROWS_OF_DECLARED_FIELDS not in compatibility.kept:

@@ -34,6 +34,7 @@ from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
     Delete,
     JsonText,
+    KeyedSink,
     ModelRow,
     OptionalFields,
     Row,
@@ -58,7 +59,7 @@ class RefreshNeededError(SerializationError):
     """A value may fit after the next `SqlTableSink.refresh_columns`, so its record has to wait."""
 
 
-class SqlTableSink(RowConvertingSink, ABC):
+class SqlTableSink(RowConvertingSink, KeyedSink, ABC):
     """A sink that checks yielded rows against a description of its table."""
 
     _is_unchecked = False

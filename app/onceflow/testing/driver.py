@@ -628,6 +628,20 @@ def _replace_sinks_with_topics(app: Any) -> None:
                 agent.add_sink(_create_record_forwarder(app, sink, name))
             else:
                 agent.add_sink(app.topic(name, value_serializer=rows))
+        if sinks:
+            _watch_keys(agent, sinks)
+
+
+def _watch_keys(agent: Any, replaced: Sequence[Any]) -> None:
+    """Check the keys of an agent's rows as if they still went to the ``replaced`` sinks."""
+    send, dispatcher = agent.send_to_faust_sinks, get_runtime(agent.app).sink_rows
+
+    async def send_and_watch(value: object, reader: Any = None) -> None:
+        await send(value, reader)
+        for sink in replaced:
+            dispatcher.watch_keys(sink, value, reader)
+
+    agent.send_to_faust_sinks = send_and_watch
 
 
 def _create_record_forwarder(app: Any, sink: Kafka, name: str) -> Callable[[object], object]:

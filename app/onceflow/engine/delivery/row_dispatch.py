@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NoReturn, TypeAlias, cast
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
 from onceflow.engine.delivery.column_loads import ColumnLoader
+from onceflow.engine.delivery.split_sink_keys import SplitSinkKeyDetector
 from onceflow.engine.delivery.two_phase_participants import (
     ColumnKnowledge,
     TwoPhaseSinkSet,
@@ -68,6 +69,7 @@ class RowDispatcher(EpochListener):
         self._turn = asyncio.Lock()
         self._waiting = 0
         self._loaders: dict[str, ColumnLoader] = {}
+        self._split_keys: dict[str, SplitSinkKeyDetector] = {}
 
     def try_add(
         self, sinks: Sequence[_Sink], value: object, reader: StreamReader
@@ -131,6 +133,15 @@ class RowDispatcher(EpochListener):
             self._participants.rows.add(sink, value, reader, columns)
         else:
             self._outboxes.send_rows(sink, value, reader, columns)
+        self.watch_keys(sink, value, reader)
+
+    def watch_keys(self, sink: _Sink, value: object, reader: StreamReader | None = None) -> None:
+        """Check a sample of a sink's values for keys that several partitions write."""
+        if (keys := self._split_keys.get(sink.name)) is None:
+            keys = self._split_keys[sink.name] = SplitSinkKeyDetector(sink, self._intake.context)
+        keys.values_to_skip -= 1
+        if keys.values_to_skip < 0:
+            keys.add(value, reader)
 
     def _try_confirm(self, loader: ColumnLoader, reader: StreamReader, *, skips: bool) -> bool:
         """Return whether a load that began before a value was yielded confirms its rejection."""
@@ -216,6 +227,8 @@ class RowDispatcher(EpochListener):
         return True
 
     def on_commit(self, ended: EpochEnded) -> None:
+        for keys in self._split_keys.values():
+            keys.on_commit()
         self.on_abort(ended)
         for loader in self._loaders.values():
             loader.release_holds()
@@ -223,3 +236,5 @@ class RowDispatcher(EpochListener):
     def on_abort(self, ended: EpochEnded) -> None:
         del ended
         self.provisional.clear()
+        for keys in self._split_keys.values():
+            keys.on_abort()

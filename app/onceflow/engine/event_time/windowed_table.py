@@ -43,6 +43,7 @@ from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.stores.window_type import WindowRowFormat
 from onceflow.errors import DeserializationError
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -409,7 +410,10 @@ class WindowSet(FaustWindowSet[Any, V]):
     def _read(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         wrapper.last_reader = self.event
-        return wrapper.table.copies.watch(self.key, self._get_value_at_time(timestamp))
+        table, value = wrapper.table, self._get_value_at_time(timestamp)
+        if table.updates.is_watching:  # The value may be a default.
+            table.updates.on_read(_locate(wrapper, self.key, timestamp), value, is_missing=True)
+        return table.copies.watch(self.key, value)
 
     def _get_value_at_time(self, timestamp: float) -> Any:
         table = self.table
@@ -429,6 +433,24 @@ class WindowSet(FaustWindowSet[Any, V]):
         return table.__missing__(place) if value is ABSENT else value
 
 
+def _locate(wrapper: Any, key: object, timestamp: float) -> tuple[object, object]:
+    """Return a key with its window, or with ``timestamp`` if the table has sessions."""
+    is_fixed = isinstance(wrapper, WindowWrapper)
+    return key, wrapper.find_latest_window(timestamp) if is_fixed else timestamp
+
+
+def _check_overwrite(wrapper: Any, key: object, value: object) -> None:
+    table = wrapper.table
+    # An assignment to sliding windows replaces only the value at the record's own time.
+    if table.updates.has_reads() and table.kind.window_type.row_format is not WindowRowFormat.BLOCK:
+        at_s, is_fixed = wrapper.get_timestamp(), isinstance(wrapper, WindowWrapper)
+
+        def find(place: object) -> object:
+            return table.found(place) if is_fixed else wrapper.at(key, at_s)
+
+        table.updates.check_overwrite(_locate(wrapper, key, at_s), value, find)
+
+
 def admit_assignment(wrapper: Any, key: object, value: object, *, overlaps: bool) -> bool:
     """Check ``wrapper[key] = value`` for mistakes, and return whether there is a value to write.
 
@@ -441,6 +463,8 @@ def admit_assignment(wrapper: Any, key: object, value: object, *, overlaps: bool
         return False
     if table.copies.watched:
         table.copies.on_write(key, value)
+    if table.updates.is_watching:
+        _check_overwrite(wrapper, key, value)
     if overlaps and wrapper.last_reader is not None and wrapper.last_reader is current_record():
         window_diagnostics.check_assignment_after_read(table, value)
     return True

@@ -98,6 +98,7 @@ class RecordEvent(Event, Generic[V_co]):
         when the agent asks for the next record.
         ``has_effects`` is set by `admit_send_or_write`; see `has_no_sends_or_writes` and
         `RecordUndoLog`. ``missed_lookups`` is kept only if the application has merged inputs.
+        ``table_reads`` has what the `LostUpdateDetector` of each table remembers of the record.
     """
 
     __slots__ = (
@@ -117,6 +118,7 @@ class RecordEvent(Event, Generic[V_co]):
     index: int
     live: bool | None
     missed_lookups: list[MissedLookup] | None = None
+    table_reads: dict[str, Any] | None = None
     value: V_co
 
     def __init__(

@@ -10,7 +10,6 @@ an account. So a read is not reported if its function has an assignment for it i
 from __future__ import annotations
 
 import ast
-import linecache
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeVar
@@ -19,7 +18,7 @@ from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.source_lines import SourceLine, find_calling_line
+from onceflow.observe.source_lines import SourceLine, find_calling_line, list_function_nodes
 from onceflow.serialization.tables.value_snapshots import SCALARS, take_snapshot
 
 T = TypeVar("T")
@@ -84,7 +83,7 @@ class ChangedCopyWatcher:
         copy = _Copy(
             value, _try_snapshot(value), find_calling_line(), diagnostics.unfinished_records
         )
-        self.watched.setdefault(reference, {}).setdefault(_to_hashable(key), []).append(copy)
+        self.watched.setdefault(reference, {}).setdefault(to_hashable(key), []).append(copy)
 
     def on_write(self, key: object, value: object = None) -> None:
         """Stop watching the current record's copies of a key that it assigns or deletes."""
@@ -92,7 +91,7 @@ class ChangedCopyWatcher:
         if reference is None or (by_key := self.watched.get(reference)) is None:
             self.check(keep=_is_in_progress)
             return
-        copies = by_key.pop(_to_hashable(key), [])
+        copies = by_key.pop(to_hashable(key), [])
         if any(each.value is value for each in copies):  # as in table[key] = table[key]
             self._report_changed([each for each in copies if each.value is not value])
 
@@ -134,7 +133,7 @@ def _try_snapshot(value: object) -> object:
         return None
 
 
-def _to_hashable(key: object) -> object:
+def to_hashable(key: object) -> object:
     try:
         hash(key)
     except TypeError:
@@ -145,21 +144,8 @@ def _to_hashable(key: object) -> object:
 @cache
 def _is_assigned_later(line: SourceLine) -> bool:
     """Return whether ``line`` reads into a variable that its function later assigns to a table."""
-    try:
-        module = ast.parse("".join(linecache.getlines(line.file)))
-    except SyntaxError:
-        return False  # The file has changed since it was imported.
-
-    def has_line(node: ast.stmt | ast.expr) -> bool:
-        return node.lineno <= line.number <= (node.end_lineno or 0)
-
-    functions = [
-        each
-        for each in ast.walk(module)
-        if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef) and has_line(each)
-    ]
-    nodes = [*ast.walk(functions[-1])] if functions else []
-    expressions = [each for each in nodes if isinstance(each, ast.expr) and has_line(each)]
+    nodes = list_function_nodes(line)
+    expressions = [each for each in nodes if isinstance(each, ast.expr) and line.is_in(each)]
     variables = {
         each.id
         for each in expressions

@@ -54,6 +54,7 @@ from onceflow.engine.stores.key_mismatch_warnings import (
     warn_if_key_type_changed,
     warn_if_keys_in_wrong_partition,
 )
+from onceflow.engine.stores.lost_updates import LostUpdateDetector
 from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
@@ -264,6 +265,7 @@ class StoredTable(TableMapping[K, V]):
         diagnostics = self.context.diagnostics
         diagnostics.record_declaration(self.name)
         self.copies = ChangedCopyWatcher(self.name, self.context)
+        self.updates = LostUpdateDetector(self.name, self.context, self.gate)
         self.unknown_fields = UnknownFieldKeeper(
             self.name, diagnostics, partial(get_current_ref, None)
         )
@@ -444,6 +446,8 @@ class StoredTable(TableMapping[K, V]):
             ):
                 record.has_effects = True
                 part: Any = self.parts.get(batch.number)
+                if self.updates.is_watching:
+                    self.updates.on_write(part)
                 return part
         return self._admit_write(record)
 
@@ -477,6 +481,8 @@ class StoredTable(TableMapping[K, V]):
         # The partition is missing only if it was revoked, and then the write is rejected.
         part: Any = self.parts.get(batch.number)
         admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_rollback_point)
+        if self.updates.is_watching:
+            self.updates.on_write(part)
         return part
 
     def check_copartitioned(self, topic: str) -> int:
@@ -581,6 +587,7 @@ class StoredTable(TableMapping[K, V]):
         # Fast path that skips `found`, for a cached entry.
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
+        found = ABSENT
         if record.__class__ is RecordEvent and key.__class__ is str:
             part = self.parts.get(record.batch.number)
             if (
@@ -590,11 +597,18 @@ class StoredTable(TableMapping[K, V]):
                 and self.name in record.channel.used_tables
             ):
                 if cell.fresh:
-                    return cell.value
+                    found = cell.value
+                    if self.updates.is_watching:
+                        self.updates.on_read(key, found, is_missing=False)
+                    return found
                 if cell.row is not None and get_ident() == self.gate.loop.thread_id:
-                    return self.copies.watch(key, part.decode_cell(cell))
-        value = self.found(key)
-        return self.copies.watch(key, self.__missing__(key) if value is ABSENT else value)
+                    found = part.decode_cell(cell)
+        if found is ABSENT:
+            found = self.found(key)
+        value = self.__missing__(key) if found is ABSENT else found
+        if self.updates.is_watching:
+            self.updates.on_read(key, value, is_missing=found is ABSENT)
+        return self.copies.watch(key, value)
 
     def _relative_event(self, event: Any = None) -> float:
         if event is None:
@@ -633,6 +647,11 @@ class StoredTable(TableMapping[K, V]):
         part.oversized = None if self.materialized_topics else self.gate.oversized
         part.result_size_checks = self.result_size_checks
         self.copies.is_enabled = not self.materialized_topics and self.callback != "on_due"
+        if not self.parts:
+            self.updates.on_first_partition(
+                is_written=not self.materialized_topics,
+                may_expire=self.kind.time_source is not None,
+            )
         self.parts[number] = part
         self._unchecked_partitions.add(number)
         return part
@@ -723,6 +742,7 @@ class StoredTable(TableMapping[K, V]):
         Also report the diagnostics that the transaction's reads and writes show.
         """
         self.copies.check()
+        self.updates.on_seal()
         if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
             self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
@@ -766,6 +786,7 @@ class StoredTable(TableMapping[K, V]):
     def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
         self.copies.watched.clear()
+        self.updates.on_abort()
         self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_abort()

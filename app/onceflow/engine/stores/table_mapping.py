@@ -18,6 +18,7 @@ from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
+from onceflow.engine.stores.lost_updates import LostUpdateDetector
 from onceflow.engine.stores.table_partition import TablePartition
 
 _MISSED_LOOKUPS_MAX: Final = 64
@@ -29,6 +30,7 @@ class TableMapping(FaustTable[K, V]):
 
     parts: dict[int, TablePartition]
     copies: ChangedCopyWatcher
+    updates: LostUpdateDetector
     gate: RecordDeliveryGate
 
     @abstractmethod
@@ -75,11 +77,9 @@ class TableMapping(FaustTable[K, V]):
         cell = part.cell_to_read(key)
         return cell.value is ABSENT or (expired_row is not None and cell.row == expired_row)
 
-    def __getitem__(self, key: K) -> V:
-        value = self.found(key)
-        return self.copies.watch(key, self.__missing__(key) if value is ABSENT else value)
-
     def __setitem__(self, key: K, value: V) -> None:
+        if self.updates.is_watching:
+            self.updates.check_overwrite(key, value, self.found)
         try:
             part = self.part_for_write()
         except WrongThreadError as wrong:
@@ -91,10 +91,15 @@ class TableMapping(FaustTable[K, V]):
         part.write(cell or part.cell_to_write(key), value)
 
     def __delitem__(self, key: K) -> None:
+        if self.updates.is_watching:
+            self.updates.check_overwrite(key, ABSENT, self.found)
         self._remove(key)
 
     def __contains__(self, key: object) -> bool:
-        return self.found(key) is not ABSENT
+        is_missing = self.found(key) is ABSENT
+        if is_missing and self.updates.is_watching:
+            self.updates.on_read(key, None, is_missing=True)
+        return not is_missing
 
     def committed(self, key: Any) -> Any:
         """Return the committed value of ``key`` in this worker's partitions, or ABSENT."""
@@ -110,6 +115,7 @@ class TableMapping(FaustTable[K, V]):
             yield from part.iter_pairs(part.iter_committed_rows())
 
     def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
+        self.updates.forget()
         try:
             self.part_for_read()
         except WrongThreadError as wrong:
@@ -130,14 +136,17 @@ class TableMapping(FaustTable[K, V]):
             default: The result for a missing key. If it is omitted, the result is the table's own
                 default, or None if the table has none.
         """
-        value = self.found(key)
-        if value is not ABSENT:
-            return self.copies.watch(key, value)
-        if default is not ABSENT:
-            return default
-        if self.default is None or self._is_default_ignored:
-            return None
-        return self.copies.watch(key, self.default())
+        found = self.found(key)
+        value: Any = None
+        if found is not ABSENT:
+            value = self.copies.watch(key, found)
+        elif default is not ABSENT:
+            value = default
+        elif self.default is not None and not self._is_default_ignored:
+            value = self.copies.watch(key, self.default())
+        if self.updates.is_watching:
+            self.updates.on_read(key, value, is_missing=found is ABSENT)
+        return value
 
     @property
     def _is_default_ignored(self) -> bool:
@@ -158,6 +167,8 @@ class TableMapping(FaustTable[K, V]):
         part = self.part_for_write()
         cell = part.cell_to_write(key)
         self.copies.on_write(key)
+        if self.updates.is_watching:
+            self.updates.forget(key)
         value = cell.value if cell.fresh else part.decode_cell(cell)
         if value is ABSENT:
             self.note_missed_lookup(key)
@@ -177,6 +188,8 @@ class TableMapping(FaustTable[K, V]):
         if key in self:
             return self[key]
         self[key] = cast("V", default)
+        if self.updates.is_watching:
+            self.updates.on_read(key, default, is_missing=False)
         return self.copies.watch(key, default)
 
     def update(self, *args: Any, **kwargs: Any) -> None:
@@ -194,6 +207,7 @@ class TableMapping(FaustTable[K, V]):
     def clear(self) -> None:
         """Delete all keys in the partition of the current record."""
         part = self.part_for_write()
+        self.updates.forget()
         for key, _ in list(part.items()):
             self.copies.on_write(key)
             part.delete(part.cell_to_write(key))

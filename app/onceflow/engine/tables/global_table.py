@@ -190,6 +190,8 @@ class ReplicatedTable(Table[K, V]):
 
     @callable_from_any_thread
     def __setitem__(self, key: Any, value: Any) -> None:
+        if self.updates.is_watching:
+            self.updates.check_overwrite(key, value, self.found)
         part = self.part_for_write()
         cell = part.cell_to_write(key)
         if not self._has_warned_conflict and cell.fresh and cell.value is ABSENT:

@@ -237,6 +237,8 @@ class Timers(Table[K, Timer[V]]):
                 f"Timers {self.name}: {at!r} is not a valid time. The timer was not set. Pass a "
                 "Unix timestamp in seconds, or a datetime."
             )
+        if self.updates.is_watching:
+            self.updates.check_overwrite(key, Timer(at_s, value), self.found)
         part = cast("TimerPartition", self.part_for_write())
         cell = part.get_timer_or_session_cell(key)
         timer = self._build_stored_timer(part, round(at_s * 1000), value)
