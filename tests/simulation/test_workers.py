@@ -146,6 +146,28 @@ def test_no_result_of_a_stage_is_late_for_the_next_stage(seeds: int):
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 
+CHAIN_REGRESSIONS = {
+    27: "input hopping_aggregate(1 grace=60) | send+input hopping(2 grace=0) | group_by "
+    "hopping(2 grace=0), declared=120, partitions=1, disorder, rebalance, sentinels",
+    37: "input tumbling(5 grace=9) | group_by outer(1 grace=0) | group_by inner(2 grace=0), "
+    "declared=210, partitions=2, disorder, idle, idle_after, kill, rebalance, two_workers, "
+    "whole_seconds",
+    455: "input outer(2 grace=0) | send outer(2 grace=1) | direct+input tumbling(3 grace=1), "
+    "declared=012, partitions=2, disorder, kill, late_topic, sentinels",
+    2848: "input tumbling_aggregate(1 grace=5) | send timers(2 grace=1->0) | send "
+    "tumbling_aggregate(1 grace=0), declared=201, partitions=3, disorder, idle, idle_after, kill, "
+    "late_topic",
+    3019: "input hopping(2 grace=0) | direct session(2 grace=60->0), declared=01, partitions=1, "
+    "bounded, disorder, late_topic, rolling, small_capacities, two_workers",
+}
+"""Designs that reach rare paths, by the seed of their input."""
+
+
+def test_chains_on_rare_paths():
+    requests = ({"seed": seed, "design": each} for seed, each in CHAIN_REGRESSIONS.items())
+    assert [each.problems for each in run_requests(requests, CHAIN_TARGET) if each.problems] == []
+
+
 def test_an_outage_changes_results_in_arrival_order():
     [outcome] = run_requests([{"seed": 9, "order": "arrival"}], OUTAGE_TARGET)
     assert "wrong result" in str(outcome.problems)

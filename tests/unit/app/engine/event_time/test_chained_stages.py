@@ -27,8 +27,8 @@ def declare_minutes(app, topic, callback):
     add_up(app, topic, minutes)
 
 
-def add_up(app, topic, table):
-    @app.agent(topic, name=f"{topic}-{table.name}")
+def add_up(app, topic, table, **options):
+    @app.agent(topic, name=f"{topic}-{table.name}", **options)
     async def add(stream):
         async for key, count in stream.items():
             table[key] += count
@@ -117,3 +117,52 @@ async def test_a_cycle_is_advice_before_the_first_record(tmp_path, link):
         [found] = [each for each in driver.advice if each.name == "event_time_cycle"]
         assert "first and second" in found.message
         assert driver.diagnostics == []
+
+
+@pytest.mark.parametrize("link", ["table", "topic"])
+async def test_a_busy_input_does_not_overtake_the_results_of_an_idle_one(tmp_path, link):
+    app = onceflow.App("stages", topic_partitions=1)
+    a, b, results = (
+        app.topic(each, key_type=str, value_type=int, idle_after=2)
+        for each in ("a", "b", "results")
+    )
+
+    async def write(key, count):
+        totals[key[0]] += count
+
+    async def send(key, count):
+        await results.send(key=key[0], value=count)
+
+    declare_minutes(app, a, write if link == "table" else send)
+    totals = declare_totals(app, 30)
+    add_up(app, b, totals, order="arrival")
+    if link == "topic":
+        add_up(app, results, totals)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, 100)
+        for at in range(115, 200, 5):  # b stays 15 s ahead of the idle watermark of a.
+            found = await feed(driver, at, topic="b")
+            await driver.advance(5)
+        assert (found, driver.diagnostics) == ([2], [])
+
+
+async def test_a_record_cannot_cancel_a_timer_that_only_a_hold_delays(tmp_path):
+    app, a, *_ = make_app()
+
+    async def remind(key, _):
+        await app.send("out", key=key, value=1)
+
+    async def cancel(*_):
+        timers.cancel("other")
+
+    timers = app.Timers("timers", on_due=remind)
+    declare_minutes(app, a, cancel)
+
+    @app.agent(a)
+    async def restart_timer(stream):
+        async for event in stream.events():
+            timers.set(event.key, event.timestamp + 10)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 55, 70) == [1]
+        assert [each.selector for each in driver.advice] == ["order_not_guaranteed:timers"]
