@@ -172,9 +172,9 @@ async def close_{table}_rollup(key, tags):
 
 {table} = app.Table("{name}", default=list, on_window_close=close_{table}, late="late-{table}")
 {table} = {table}.session({gap}, grace={grace}, merge=operator.add)
-{table}_timers = app.Timers("{table}_timers", on_due=fire_{table}, grace={grace})
+{table}_timers = app.Timers("{table}_timers", on_due=fire_{table}, grace=0)
 {table}_rollup = app.Table("{table}_rollup", default=list, on_window_close=close_{table}_rollup)
-{table}_rollup = {table}_rollup.tumbling({size}, grace={grace})""",
+{table}_rollup = {table}_rollup.tumbling({size}, grace=0)""",
     Step.AGGREGATE: _AGGREGATE.replace("WINDOWS", "Windows({size}"),
     Step.HOPPING_AGGREGATE: _AGGREGATE.replace("WINDOWS", "Windows({size}, {hop}"),
     Step.SESSION_AGGREGATE: _AGGREGATE.replace("WINDOWS", "Sessions({gap}"),

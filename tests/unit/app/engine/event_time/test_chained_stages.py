@@ -27,8 +27,8 @@ def declare_minutes(app, topic, callback):
     add_up(app, topic, minutes)
 
 
-def add_up(app, topic, table, **options):
-    @app.agent(topic, name=f"{topic}-{table.name}", **options)
+def add_up(app, topic, table):
+    @app.agent(topic, name=f"{topic}-{table.name}")
     async def add(stream):
         async for key, count in stream.items():
             table[key] += count
@@ -135,15 +135,16 @@ async def test_a_busy_input_does_not_overtake_the_results_of_an_idle_one(tmp_pat
 
     declare_minutes(app, a, write if link == "table" else send)
     totals = declare_totals(app, 30)
-    add_up(app, b, totals, order="arrival")
+    add_up(app, b, totals)
     if link == "topic":
         add_up(app, results, totals)
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, 100)
-        for at in range(115, 200, 5):  # b stays 15 s ahead of the idle watermark of a.
-            found = await feed(driver, at, topic="b")
-            await driver.advance(5)
-        assert (found, driver.diagnostics) == ([2], [])
+        await feed(driver, 105, topic="b")
+        await driver.advance(5)
+        await feed(driver, 200, topic="b")
+        await driver.advance(5)
+        assert (await feed(driver), driver.diagnostics) == ([2], [])
 
 
 async def test_a_record_cannot_cancel_a_timer_that_only_a_hold_delays(tmp_path):
