@@ -1008,6 +1008,21 @@ class LogEvent(StrEnum):
     Action: Give the returning results a table and an agent of their own. If they do not return,
     declare ``uses=``."""
 
+    LOOKUP_SAW_FUTURE = "lookup_saw_future"
+    """warning: A lookup in a table that follows a topic saw a change that is newer than its record,
+    although the key had an earlier value. This happens after the table's initial load, for a record
+    that arrives late, and in a backlog that is not merged with the table.
+
+    Action: If you want the latest value, silence the diagnostic. Otherwise use a temporal join: a
+    new table with ``history=``, ``after=[table]`` on the agent, and ``table[key].value()``."""
+
+    GLOBAL_LOOKUP_STALE = "global_lookup_stale"
+    """warning: A lookup in a global table that follows a topic missed a change that is older than
+    its record.
+
+    Action: Give the agent ``after=[table]``, so that each record waits for the changes that are in
+    the topic. If a stale value is acceptable, silence the diagnostic."""
+
     ORDER_NOT_GUARANTEED = "order_not_guaranteed"
     """warning: Timers, lookups or ``order="time"`` depend on the order of ``topic``, which is not
     restored after an outage. ``cause`` says why.
@@ -1054,6 +1069,14 @@ class LogEvent(StrEnum):
 
     Action: Co-partition the stream with the table. The ``action`` field says how.
     """
+
+    PARTITION_COUNTS_DIFFER = "partition_counts_differ"
+    """warning: An agent uses a table whose partition count is not that of the agent's topic, so
+    its lookups can miss entries. This is reported at startup and by ``onceflow check`` if the
+    agent's code shows it, and otherwise at the first lookup.
+
+    Action: Repartition the stream with ``group_by()`` to the table's count, or use a
+    ``GlobalTable``."""
 
     TABLE_ROWS_ELSEWHERE = "table_rows_elsewhere"
     """warning: An agent iterated over a table, or took its length, and got only the entries in the

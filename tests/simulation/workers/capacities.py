@@ -43,6 +43,7 @@ _COUNTS = {
     "engine.output.sender": "_SINGLE_SENDS_MAX",
     "engine.stores.global_table_replica": "REPLICA_ROWS_CACHED_MAX",
     "engine.stores.lost_updates": "_READS_MAX",
+    "engine.stores.lookup_timing": "WATCHED_KEYS_MAX _GLOBAL_CHECKS_MAX",
     "engine.stores.table_partition": "_PREFETCH_MIN _PREFETCH_MAX CACHED_CELLS_MAX",
     "engine.stores.window_expiry": "_RANGE_ROWS_MIN EXPIRED_ROWS_PER_EPOCH",
     "engine.tables.set_table": "_LARGE_SET_MEMBERS",

@@ -36,6 +36,7 @@ from onceflow.engine.execution.record_event import (
     RecordEvent,
     current_record,
     get_inherited_send_args,
+    is_part_of_batch,
 )
 from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.execution.stream_reader import InFlightBatch
@@ -287,18 +288,6 @@ def divert_late_record(
             timestamp=forwarded["timestamp"],
             headers=headers,
         )
-
-
-def is_part_of_batch(event: RecordEvent) -> bool:
-    """Return whether the agent received this record in a batch, as from ``take()``.
-
-    The records of a batch have different timestamps. An operation that needs the timestamp of
-    "the current record" is then ambiguous.
-    """
-    channel = event.channel
-    return channel.is_read and any(
-        each.delivered_range is not None for each in channel.cursor.readers
-    )
 
 
 def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> None:

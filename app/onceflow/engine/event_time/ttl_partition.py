@@ -27,7 +27,6 @@ from weakref import WeakKeyDictionary
 
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.engine.event_time.callback_order_warnings import FiredEntries
-from onceflow.engine.event_time.grace_window_table import is_part_of_batch
 from onceflow.engine.event_time.window_and_timer_callbacks import (
     NO_TIMESTAMP,
     CallbackBatch,
@@ -36,7 +35,12 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
     get_record_time_ms,
 )
 from onceflow.engine.execution.engine_faults import report_engine_fault
-from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
+from onceflow.engine.execution.record_event import (
+    RecordEvent,
+    current_record,
+    get_current_ref,
+    is_part_of_batch,
+)
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry

@@ -476,6 +476,18 @@ def filter_inherited_headers(headers: Iterable[Any] | None) -> list[Any]:
     return [each for each in headers or () if each[0] not in _NOT_INHERITED]
 
 
+def is_part_of_batch(event: RecordEvent) -> bool:
+    """Return whether the agent received this record in a batch, as from ``take()``.
+
+    The records of a batch have different timestamps. An operation that needs the timestamp of
+    "the current record" is then ambiguous.
+    """
+    channel = event.channel
+    return channel.is_read and any(
+        each.delivered_range is not None for each in channel.cursor.readers
+    )
+
+
 def identify_failure_suspects(
     record: RecordEvent, *readers: StreamReader
 ) -> SuspectedFailureRecords:

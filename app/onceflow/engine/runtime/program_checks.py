@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from onceflow.decisions.dataflow import AGENT
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_manifest, infer_manifest
 from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
+from onceflow.engine.runtime.topology_description import get_group_by_topics
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.topology.code_hints import find_names
 from onceflow.engine.upgrade.manifest import build_table_definitions, map_value_fields
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -62,6 +66,40 @@ def _report_unclosed_windows(diagnostics: DiagnosticReporter, name: str) -> None
         "the state grows without limit",
         action="give the windows grace= to close them, or expires= to only delete old windows",
     )
+
+
+def check_partition_counts(components: EngineComponents) -> None:
+    """Report the agents that name a table with another partition count than their input.
+
+    The topics must have been described. What the code does not show for certain, such as a table
+    that may only be queried with ``lookup()``, is left to `StoredTable.on_first_read`.
+    """
+    graph = components.graph
+    tables = {e.name: e for e in components.state_registry.list_tables() if not e.is_global}
+    agents: Mapping[str, Any] = components.app.agents
+    for name, agent in agents.items():
+        if AGENT + name not in graph.expected.declarations:
+            continue
+        named = {each.name for each in graph.get_agent_topics_and_tables(agent).tables}
+        declared = None if agent.ahead else graph.expected.declarations[AGENT + name]
+        used = tables.keys() & named.union(declared or ())
+        counts = _predict_input_counts(components, agent) if used else {}
+        for table in [tables[each] for each in sorted(used) if counts]:
+            own = table.partition_count
+            if own not in counts.values() and not find_names(agent.fun) & {"lookup", "stream"}:
+                table.misrouted_reads.warn_partition_counts(table.name, own, *min(counts.items()))
+
+
+def _predict_input_counts(components: EngineComponents, agent: Any) -> dict[str, int]:
+    """Return the counts of the topics whose records reach an agent's loop, if they are known."""
+    creator, code = components.topic_creator, agent.referenced_objects
+    topics: dict[str, int | None] = dict.fromkeys(get_topic_names(agent.channel))
+    if components.graph.may_repartition(agent.name):
+        is_unknown = code.has_unknown_groups or code.may_feed_others
+        topics = {} if is_unknown else get_group_by_topics(components, agent)
+    if components.inbox.is_running and topics.keys() - creator.partition_counts.keys():
+        return {}  # The worker checks again when it subscribes to them.
+    return {name: count or creator.predict_partition_count(name) for name, count in topics.items()}
 
 
 async def check_stored_state(components: EngineComponents) -> None:

@@ -34,6 +34,7 @@ from onceflow.engine.runtime.key_order_rollout import (
 from onceflow.engine.runtime.lifespan import LifespanRunner
 from onceflow.engine.runtime.program_checks import (
     check_declarations,
+    check_partition_counts,
     check_pending_records,
     check_stored_state,
 )
@@ -548,6 +549,7 @@ class EngineRuntime(EngineComponents):
             self.context.metrics.update(metric_definitions.RECORD_FAILURES, 0, name)
             self.context.metrics.update(metric_definitions.DEAD_LETTERS, 0, name)
         self.intake.waits.check_copartitioning(self.context.topology.partition_counts)
+        check_partition_counts(self)
         outboxes = await self.outbox_sinks.create_topics()
         await self.offset_backup.declare_topic()
         await self.topic_watcher.pin_topic_ids(names, outboxes)

@@ -13,6 +13,7 @@ from onceflow.engine.stores.equal_key_lookup import (
     has_same_quote_count,
     iter_equal_keys,
 )
+from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
 from onceflow.serialization.tables.key_equality import (
     KeyEncodingCount,
     check_key_lossless,
@@ -95,7 +96,12 @@ class TableCodec(Protocol):
 
 
 def find_equal_store_key(
-    codec: TableCodec, key: Any, head: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
+    codec: TableCodec,
+    key: Any,
+    head: bytes,
+    seek: Seek,
+    mark_at: Callable[[bytes], bytes | None],
+    warnings: AmbiguousKeyWarnings,
 ) -> bytes | None:
     """Find a stored key that equals ``key`` in Python, and return its store key, or None.
 
@@ -107,18 +113,26 @@ def find_equal_store_key(
         head: the prefix of the store keys to search, such as the bounds of a window.
         seek: returns the first store key in a range.
         mark_at: returns the type hint stored under a store key; None if there is no such key.
+        warnings: is told if the stored key may be a string, which would not be equal.
     """
     inner = key[0] if codec.windowed else key
     for found in iter_equal_keys(inner, head, seek):
         mark = mark_at(found)
         if mark is None:
             continue
-        is_same_type = mark in {b"", codec.key_type_hint(key)}
+        hint = codec.key_type_hint(key)
         own = encode_full_key_json(inner) if check_key_lossless(inner) else encode_key_json(inner)
-        if is_same_type and has_same_quote_count(found[len(head) :], own):
+        if mark in {b"", hint} and has_same_quote_count(text := found[len(head) :], own):
+            # Faust stores no hints, so an entry without one may have this key's type after all.
+            if mark != hint and _list_strings(text) != _list_strings(own):
+                warnings.warn_untyped_entry(inner, text)
             return found
         with suppress(KeyDecodeError):
             stored = codec.decode_key(found, mark)
             if (stored[0] if codec.windowed else stored) == inner:
                 return found
     return None
+
+
+def _list_strings(text: bytes) -> list[bytes]:
+    return sorted(text.split(b'"')[1::2])

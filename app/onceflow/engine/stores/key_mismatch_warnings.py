@@ -4,6 +4,7 @@
   separate, partial value (`MultiPartitionKeyDetector`).
 - An agent looks up a key that is stored in another partition, and does not find it
   (`MisroutedReadDetector`).
+- An agent's topic and a table have different partition counts (`MisroutedReadDetector`).
 - An agent iterates over a table and sees only one partition (`MisroutedReadDetector`).
 - A topic's producer uses a different partitioner than Java and onceflow do. Related records then
   end up in different partitions (`warn_if_keys_in_wrong_partition`).
@@ -214,6 +215,18 @@ class MisroutedReadDetector:
         """
         self._seen: dict[int, int] = {}
         """The number of cache entries that each partition had at the last check."""
+
+    def warn_partition_counts(self, table: str, own: int, topic: str, count: int) -> None:
+        """Warn that the records of ``topic`` use a table that has ``own`` partitions."""
+        self._diagnostics.report(
+            LogEvent.PARTITION_COUNTS_DIFFER,
+            table=table,
+            code=self.read_line,
+            meaning=f"the table's partition count is {own}, but that of {topic}, whose records use "
+            f"it, is {count}. Lookups miss the entries that are in other partitions",
+            action=f"repartition the stream with group_by(..., partitions={own}) on the key that "
+            "is looked up, or use app.GlobalTable. See 'onceflow docs repartitioning'",
+        )
 
     def warn_partial_scan(self, part: TablePartition, count: int) -> None:
         """Warn once that iterating over this table in an agent covers only one partition.

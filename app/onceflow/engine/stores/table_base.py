@@ -54,6 +54,7 @@ from onceflow.engine.stores.key_mismatch_warnings import (
     warn_if_key_type_changed,
     warn_if_keys_in_wrong_partition,
 )
+from onceflow.engine.stores.lookup_timing import LookupTimingDetector
 from onceflow.engine.stores.lost_updates import LostUpdateDetector
 from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
@@ -205,6 +206,7 @@ class StoredTable(TableMapping[K, V]):
         follower: the name of the agent that materializes the table. No other agent may write the
             table.
         get_source_codecs: returns the codecs of the materialized topics.
+        lookup_timing: checks the lookups of a materialized table, unless it is versioned.
         apply_changes: writes a batch of records from a materialized topic into a partition.
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
         has_indirect_value_type: whether ``value_type`` is that of a followed topic, or of the
@@ -227,6 +229,7 @@ class StoredTable(TableMapping[K, V]):
     materialized_topics: frozenset[str] = frozenset()
     get_source_codecs: Callable[[], TopicCodecs]
     apply_changes: Callable[[Any, RecordBatch], None]
+    lookup_timing: LookupTimingDetector | None = None
     materialized_key_type: Any = None
     has_indirect_value_type: bool = False
     is_foreign_key_target = False
@@ -560,6 +563,10 @@ class StoredTable(TableMapping[K, V]):
         """Note that the agent or callback of ``record`` reads this table."""
         self.gate.hooks.on_first_access(record, Access.USES, self.name)
         self.misrouted_reads.read_line = find_calling_line()
+        topic, own = record.batch.partition.topic, self.partition_count
+        count = self.context.topology.partition_counts.get(topic, own)
+        if count != own and not self.is_global and record.channel.is_read:
+            self.misrouted_reads.warn_partition_counts(self.name, own, topic, count)
 
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
@@ -580,8 +587,17 @@ class StoredTable(TableMapping[K, V]):
                     value = cell.value if cell.fresh else part.decode_cell(cell)
                 if value is ABSENT and self.gate.has_merges:
                     self.note_missed_lookup(key)
+                if (
+                    part.check_below_ms
+                    and record.batch.run.event_times[record.index] < part.check_below_ms
+                ):
+                    self._check_lookup_time(part, key)
                 return value
         return super().found(key)
+
+    def _check_lookup_time(self, part: TablePartition, key: Any) -> None:
+        if self.lookup_timing is not None:
+            self.lookup_timing.on_lookup(part.codec, key)
 
     def __getitem__(self, key: K) -> V:
         # Fast path that skips `found`, for a cached entry.
@@ -595,6 +611,10 @@ class StoredTable(TableMapping[K, V]):
                 and (cell := part.cells.get(key)) is not None
                 and cell.value is not ABSENT
                 and self.name in record.channel.used_tables
+                and not (
+                    part.check_below_ms
+                    and record.batch.run.event_times[record.index] < part.check_below_ms
+                )
             ):
                 if cell.fresh:
                     found = cell.value
@@ -659,6 +679,8 @@ class StoredTable(TableMapping[K, V]):
     def close_part(self, number: int) -> None:
         """Remove a partition from the table's open partitions on this worker."""
         self.parts.pop(number, None)
+        if self.lookup_timing is not None:
+            self.lookup_timing.forget_partition(number)
 
     @property
     def expires(self) -> float:
@@ -774,6 +796,8 @@ class StoredTable(TableMapping[K, V]):
         self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_commit()
+        if self.lookup_timing is not None:
+            self.lookup_timing.on_commit()
 
     def settle(self) -> None:
         """Call `on_commit`, which earlier releases offer under this name."""
@@ -790,3 +814,5 @@ class StoredTable(TableMapping[K, V]):
         self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_abort()
+        if self.lookup_timing is not None:
+            self.lookup_timing.on_abort()

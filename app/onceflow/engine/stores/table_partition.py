@@ -142,6 +142,7 @@ class TablePartition(ExpiringPartition):
         stream_time: the largest event time written so far, in seconds; -inf before the first
             write.
         settled_time: the value of ``stream_time`` at the last commit.
+        check_below_ms: the lookups of older records go to the `LookupTimingDetector`.
         expiry: finds expired windows.
         expired: the keys of the expired windows that the current transaction deletes.
         head_bytes: the length of the prefix that precedes the table key in a store key.
@@ -197,6 +198,7 @@ class TablePartition(ExpiringPartition):
         "by_store_key",
         "cells",
         "changed_bytes",
+        "check_below_ms",
         "closed",
         "codec",
         "dirty",
@@ -247,6 +249,7 @@ class TablePartition(ExpiringPartition):
         self.expired = ExpiredRows()
         self.grace: Any = None
         self.floors = None
+        self.check_below_ms = 0
         self.closed: WindowCloseTimeStore | None = None
         self.size_limit = RecordSizeLimit(codec.name, {})
         self.oversized: OversizedEntries | None = None
@@ -409,10 +412,8 @@ class TablePartition(ExpiringPartition):
             codec.variety(key[0] if codec.windowed else key)
         ):
             return store_key
-        return (
-            find_equal_store_key(codec, key, store_key[: self.head_bytes], seek, mark_at)
-            or store_key
-        )
+        head = store_key[: self.head_bytes]
+        return find_equal_store_key(codec, key, head, seek, mark_at, self.key_warnings) or store_key
 
     def _current_type_hint(self, store_key: bytes) -> bytes | None:
         cell = self.by_store_key.get(store_key)

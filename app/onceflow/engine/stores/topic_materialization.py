@@ -185,6 +185,8 @@ def write_latest_values(
         except RecordTooLarge as error:
             source = batch.topic, batch.partition
             raise error.attribute_to(source, index, batch.offsets[index]) from None
+    if table.lookup_timing is not None:
+        table.lookup_timing.on_changes(part, batch, codecs.decode_key)
 
 
 def decode_change_key(table: StoredTable, key: bytes | None, codecs: TopicCodecs) -> Any:

@@ -39,6 +39,7 @@ from onceflow.engine.tables.table import Table
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import find_calling_line
 from onceflow.serialization.stored_value import extract_type_hint
+from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
 from onceflow.serialization.tables.key_equality import KeyEncodingCount
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import BOUNDS_BYTES
@@ -72,11 +73,13 @@ class ReplicatedTable(Table[K, V]):
         # `_warn_if_key_in_other_partition` logs such keys.
         self.split_keys = None
         self._own_codec: Any = None
+        self._key_warnings = AmbiguousKeyWarnings(table=self.name)
         self._has_warned_conflict = False
 
     @property
     def replica_spec(self) -> ReplicaSpec:
-        return ReplicaSpec(self.name, self.changelog_topic_name, self.partition_count, self.layout)
+        topic, count = self.changelog_topic_name, self.partition_count
+        return ReplicaSpec(self.name, topic, count, self.layout, self.lookup_timing)
 
     @property
     def replica(self) -> GlobalTableReplica | None:
@@ -110,6 +113,8 @@ class ReplicatedTable(Table[K, V]):
                 value = self._find_in_local_partitions(part, key)
         if value is ABSENT and (value := self._find_in_replica(key)) is ABSENT:
             self.note_missed_lookup(key)
+        if self.lookup_timing is not None and self.lookup_timing.checks_left:
+            self.lookup_timing.on_lookup(self.shared_codec, key)
         return value
 
     def _find_in_local_partitions(self, part: TablePartition, key: Any) -> Any:
@@ -156,9 +161,8 @@ class ReplicatedTable(Table[K, V]):
             return None if row is None else extract_type_hint(row)
 
         head = store_key[:BOUNDS_BYTES] if codec.windowed else b""
-        return find_equal_store_key(
-            codec, key, head, partial(replica.first_key, skipped=self.parts), get_type_hint
-        )
+        seek = partial(replica.first_key, skipped=self.parts)
+        return find_equal_store_key(codec, key, head, seek, get_type_hint, self._key_warnings)
 
     def _iter_items(self) -> Iterator[tuple[Any, Any]]:
         codec = self.shared_codec

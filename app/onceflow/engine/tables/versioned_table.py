@@ -34,7 +34,7 @@ from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.clients.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
-from onceflow.engine.event_time.grace_window_table import GraceWindowPartition, is_part_of_batch
+from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.event_time.window_diagnostics import report_entry_used_as_value
 from onceflow.engine.event_time.windowed_table import (
@@ -43,7 +43,7 @@ from onceflow.engine.event_time.windowed_table import (
     to_unix_seconds,
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
-from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.execution.record_event import RecordEvent, current_record, is_part_of_batch
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs

@@ -7,6 +7,7 @@ from onceflow.engine.intake.disorder_warning import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import (
     check_declarations,
+    check_partition_counts,
     check_pending_records,
     check_stored_state,
 )
@@ -25,6 +26,7 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
         order, state = predict_order(runtime), runtime.state_registry
         report_order_gaps(order, diagnostics)
         report_cycles(build_stage_graph(order.flow, state), state, diagnostics)
+        check_partition_counts(runtime)
     except OnceflowError as error:
         return [overall.from_error(error)]
     runtime.clients.admin.timeout_s = timeout_s

@@ -29,6 +29,15 @@ class AmbiguousKeyWarnings:
             "Otherwise use separate tables, or add the type to the key",
         )
 
+    def warn_untyped_entry(self, key: Any, stored: bytes) -> None:
+        self._warn(
+            key,
+            f"the key uses the entry of {stored.decode(errors='replace'):.200}, which was stored "
+            "as text or by Faust",
+            "if both mean the same, declare key_type= on the table. Otherwise use separate "
+            "tables, or add the type to the key",
+        )
+
     def warn_read_back_changed(self, key: Any, returned: Any) -> None:
         self._warn(
             key,

@@ -198,11 +198,49 @@ async def results_of(app, step, keys, directory, *, forgets):
 
 @pytest.mark.parametrize("forgets", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_equal_keys_share_an_entry(kind, forgets, tmp_path):
+async def test_equal_keys_share_an_entry(kind, forgets, tmp_path, caplog):
     app, pairs = onceflow.App("shop", topic_partitions=1), EQUAL + ACROSS_TYPES * (kind != "set")
     keys = [key for pair in zip(*pairs, strict=True) for key in pair]
     counts = await results_of(app, counter(app, kind)[1], keys, tmp_path, forgets=forgets)
     assert counts == [1] * len(pairs) + [2] * len(pairs)
+    assert "stored as text" not in caplog.text
+
+
+@pytest.mark.parametrize("forgets", [False, True])
+@pytest.mark.parametrize("kind", KINDS[:-1])
+@pytest.mark.parametrize(
+    ("keys", "is_reported"),
+    [
+        (["1.50", Decimal("1.5")], True),
+        ([("a", IN_INDIA.isoformat()), ("a", NOON)], True),
+        ([Decimal("1.50"), Decimal("1.5")], False),
+    ],
+)
+async def test_key_that_finds_the_entry_of_another_text_is_reported(
+    keys, is_reported, kind, forgets, tmp_path, caplog
+):
+    app = onceflow.App("shop", topic_partitions=1)
+    assert await results_of(app, counter(app, kind)[1], keys, tmp_path, forgets=forgets) == [1, 2]
+    assert caplog.text.count("ambiguous_key ") == is_reported
+
+
+@pytest.mark.parametrize(
+    ("key_type", "keys", "expected"),
+    [
+        (Decimal, ["1.50", Decimal("1.5")], [1, 2]),
+        (None, [("text", "1.50"), ("amount", Decimal("1.5"))], [1, 1]),
+    ],
+)
+async def test_remedies_for_mixed_key_types(key_type, keys, expected, tmp_path, caplog):
+    app = onceflow.App("shop", topic_partitions=1)
+    table = app.Table("seen", default=int, key_type=key_type)
+
+    def count(key, _):
+        table[key] += 1
+        return table[key]
+
+    assert await results_of(app, count, keys, tmp_path, forgets=True) == expected
+    assert "ambiguous_key " not in caplog.text
 
 
 async def test_equal_members_are_one_member(tmp_path):
