@@ -59,7 +59,8 @@ def test_log_events_in_documents_exist():
 
 def test_every_log_event_is_logged_somewhere():
     logged = {name for m in production() for name in re.findall(r"LogEvent\.([A-Z_]+)", m.text)}
-    expect_none({event.name for event in LogEvent} - logged)
+    retired = {"GRACE_SHORTENED"}  # Programs may have it in ignore_diagnostics.
+    expect_none({event.name for event in LogEvent} - logged - retired)
 
 
 def test_variables_in_documents_are_read():

@@ -35,7 +35,14 @@ def _has_two_callers_of_a_topic(design, part, topic):
     return is_direct and part.neighbour == "input" and topic == f"{part.name}-input"
 
 
+def _loads_changes_before_older_records(design, part, table):
+    """Return whether a table without history gets its later changes before a record is read."""
+    is_delayed = part.traffic == "burst" and (part.route is not None or part.call == "key order")
+    return part.reference == "plain" and (part.traffic == "backlog" or is_delayed)
+
+
 CAUSES = {
+    "lookup_saw_future": _loads_changes_before_older_records,
     "idempotency_key_shared": _has_two_callers_of_a_topic,
     "outage_not_awaited": _gives_up_records_in_an_outage,
     "concurrency_ignored": _asks_for_impossible_concurrency,
