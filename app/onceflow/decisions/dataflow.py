@@ -84,7 +84,7 @@ class TableFacts(NamedTuple):
     Fields:
         fed_by: Its input topics, if the engine alone writes it.
         delay_ms: The event time between the timestamp of a callback and its call.
-        results: The topics to which an aggregate emits.
+        results: The topics to which an aggregate emits, or the table joins of a writable table.
         pairs: The topics to which the buffer or the timers of a stream-stream join emit.
         emits_when_due: Whether a due entry has a callback or a final result.
         has_history: Whether it is a versioned table.
@@ -219,6 +219,10 @@ class Dataflow:
         """Return the topics whose records reach a table; all topics if none is known."""
         is_used = self._processors[Access.USES, table] or self.tables.get(table, _PLAIN).fed_by
         return (self._known_feeds.get(table) if is_used else None) or self._topics
+
+    def get_known_feeds(self, table: str) -> frozenset[str]:
+        """Return `get_feeds` without its fallback."""
+        return self._known_feeds[table]
 
     def get_inputs(self, processor: str) -> frozenset[str]:
         """Return the topics that drive a processor. Any topic may fill an in-memory channel."""

@@ -14,7 +14,16 @@ from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.inputs import partition_of
 from simulation.workers.ledger import Delivery, Ledger, ids_in
 from simulation.workers.library import SENTINEL
-from simulation.workers.model import JOIN_SOURCES, LOOKUPS, Agent, Plan, Record, Source, Step
+from simulation.workers.model import (
+    JOIN_SOURCES,
+    LOOKUPS,
+    Agent,
+    Plan,
+    Record,
+    Restart,
+    Source,
+    Step,
+)
 from simulation.workers.oracle import Processed, compare, tag_of
 from simulation.workers.oracle_time import check_lateness
 from simulation.workers.program import join_name
@@ -135,6 +144,32 @@ def check_table_join_commit(
             is_right = ids in (*matches, [left.id] * (join.how == "left"))
         if not (is_right or key.startswith(SENTINEL)):
             yield GuaranteeViolation("table join: wrong update", f"{key}: {ids}, not {expected}")
+        elif not key.startswith(SENTINEL) and _has_always_joined(ledger.plan):
+            times_ms = _possible_times_ms(so_far, key, [ledger.records[each] for each in ids])
+            if record.timestamp_ms not in times_ms:
+                detail = f"{key}: {ids} at {record.timestamp_ms}, not at {sorted(times_ms)}"
+                yield GuaranteeViolation("table join: wrong timestamp", detail)
+
+
+def _has_always_joined(plan: Plan) -> bool:
+    """Return whether no entry is older than the join, which would not know its time."""
+    return plan.restart not in (Restart.ADD_JOIN, Restart.ADD_TABLES)
+
+
+def _possible_times_ms(plan: Plan, key: str, sides: list[Record]) -> set[int]:
+    """Return the later time of a pair's records. A deletion stands in for a missing side."""
+    if len(sides) == 2:
+        return {max(each.time_ms for each in sides)}
+    join = plan.table_join
+    lefts = [each for each in plan.records if (each.topic, each.key) == (join.left, key)]
+    matched = {each.group for each in lefts} if join.has_foreign_key else {key}
+    changes = lefts + [e for e in plan.records if e.topic == "right" and e.key in matched]
+    deletions = [each for each in changes if each.is_tombstone]
+    if sides:
+        causes = [each for each in deletions if each.topic != sides[0].topic] + sides
+    else:  # A tombstone is not older than the pair that it retracts.
+        causes, sides = deletions + lefts * join.has_foreign_key, changes
+    return {max(cause.time_ms, side.time_ms) for cause in causes for side in sides}
 
 
 def _join_tables(plan: Plan) -> dict[str, list[str | None]]:

@@ -109,12 +109,22 @@ class StageGraph:
                     each in joins
                     or CALLBACK + each in senders
                     or topic in flow.tables[each].results
+                    or self._feeds_table_join(each, topic)
                 ):
                     found[each] = min(lead_ms, found.get(each, lead_ms))
             if not joins:
                 sources = flow.origins.get(topic) or self._get_read_topics(senders)
                 waiting.update((lead_ms, each) for each in sources)
         return found
+
+    def _feeds_table_join(self, name: str, topic: str) -> bool:
+        """Return whether a stage's callback may write a table whose join emits to ``topic``.
+
+        A stage behind the join is assumed only to read that table.
+        """
+        used = self.flow.get_targets(CALLBACK + name, Access.USES).difference(self.timings)
+        is_joined = any(topic in self.flow.tables[each].results for each in used)
+        return is_joined and topic not in self.flow.find_upstream_topics(self.flow.get_feeds(name))
 
     def sort_for_firing(self, names: tuple[str, ...]) -> list[str]:
         """Move each table behind those whose results it needs, if both are due at once."""

@@ -12,6 +12,15 @@ from onceflow.engine.stores.state_source import StateSource
 
 if TYPE_CHECKING:
     from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.ids import Partition
+
+
+class UnsentResponses(Protocol):
+    """The responses of a foreign-key join that one partition leaves to later transactions."""
+
+    def limit_watermark_ms(self, watermark_ms: int) -> int:
+        """Lower a new watermark of the partition's subscriptions to the oldest such response."""
+        ...
 
 
 class EventTimeStateView(Protocol):
@@ -23,6 +32,10 @@ class EventTimeStateView(Protocol):
     @property
     def aggregates(self) -> Sequence[StateSource]:
         """The application's windowed aggregates, as declared with ``app.windowed_aggregate()``."""
+        ...
+
+    def find_unsent_responses(self, partition: Partition) -> UnsentResponses | None:
+        """Return what a partition of a foreign-key join's subscriptions has yet to send."""
         ...
 
     def list_tables(self) -> list[StoredTable]:

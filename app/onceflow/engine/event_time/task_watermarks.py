@@ -27,6 +27,7 @@ from onceflow.decisions.event_time.watermarks import (
     InputWatermark,
     PartitionIdleTimeout,
     Progress,
+    UpstreamWatermarkProgress,
     WatermarkState,
     max_ignoring_none,
     min_watermark,
@@ -647,7 +648,12 @@ class TaskWatermarks(EpochListener):
             position, limit_ms
         )
         if partition.topic in self._graph.origins:
-            return self.upstream.compute_event_time_progress(partition, position, clock.age_ms)
+            found = self.upstream.compute_event_time_progress(partition, position, clock.age_ms)
+            unsent = self._state.find_unsent_responses(partition)
+            if unsent is None or found.upstream is None or found.upstream.watermark_ms is None:
+                return found
+            held_ms = unsent.limit_watermark_ms(found.upstream.watermark_ms)
+            return found._replace(upstream=UpstreamWatermarkProgress(held_ms))
         if future_count:
             self.context.metrics.update(
                 metric_definitions.RECORDS_AHEAD, future_count, partition.topic
@@ -763,7 +769,11 @@ class TaskWatermarks(EpochListener):
             partition: MarkerWatermark(
                 at.watermark_ms,
                 has_due_left=task.has_due_left_behind([partition.topic])
-                or (task.id in self._held and partition.topic in self._held[task.id]),
+                or (task.id in self._held and partition.topic in self._held[task.id])
+                or (
+                    partition.topic in self._graph.joins
+                    and self._state.find_unsent_responses(partition) is not None
+                ),
             )
             for task in self.tasks.values()
             if task.pending is not None

@@ -203,6 +203,8 @@ class UpstreamWatermarks:
                     p: self._build_source_snapshot(p, markers[p], ends[p], is_result=is_result)
                     for p in partitions
                 }
+                if topic in self._graph.joins:
+                    self._skip_finished_join_steps(topic, snapshots)
                 known = self._sources.get(topic) or SourceWatermarks.initial()
                 polled = known.with_poll_result(snapshots, now_ms, age_ms, idle_timeout)
                 for source in self.backlogged_topics & {each.topic for each in partitions}:
@@ -214,6 +216,25 @@ class UpstreamWatermarks:
             known = self._sources.get(partition.topic)
             if known is not None:
                 pending[partition].add(ends[partition], known)
+
+    def _skip_finished_join_steps(
+        self, topic: str, snapshots: dict[Partition, SourcePartitionSnapshot]
+    ) -> None:
+        """Remove a foreign-key join's own topics from the sources, if none of them has work.
+
+        They would only delay the watermark, and keep the topic from becoming idle.
+        """
+        steps = {
+            p: self._markers[p] for p in snapshots if p.topic in self._graph.joins[topic].steps
+        }
+        if all(
+            _marker_watermark_ms(at) is not None  # Otherwise it cannot show unsent responses.
+            and not _marker_has_unsent_results(at)
+            and self.poller.skip_markers(each, at.offset or 0) >= self._ends[each]
+            for each, at in steps.items()
+        ):
+            for each in steps:
+                del snapshots[each]
 
     def _find_backlogs(
         self, markers: Mapping[Partition, CommittedOffset], ends: Mapping[Partition, int]
@@ -242,10 +263,8 @@ class UpstreamWatermarks:
         The list is empty until the partition counts of all these topics are known.
         """
         counts = self._context.topology.partition_counts
-        names = (
-            self._graph.origins.get(topic)
-            or self._graph.find_internal_topic_sources()[topic].topics
-        )
+        if (names := self._graph.origins.get(topic)) is None:
+            names = self._graph.find_internal_topic_sources()[topic].topics
         if not names <= counts.keys():
             return []
         return [Partition(name, number) for name in names for number in range(counts[name])]

@@ -16,7 +16,10 @@ therefore needs no new subscription.
 
 The right side stores the *subscribers* of each entry. If a changed entry has many subscribers, one
 transaction notifies only some of them. The remaining work is stored too, so later transactions can
-continue it on any worker.
+continue it on any worker. Until then, it holds back the watermark of the subscriptions.
+
+A subscription's timestamp is the time of its left entry. A response has that of the right entry, or
+that of the subscription if the right entry has none.
 
 `join_tables` implements ``table.join(other)``, for primary-key joins as well as foreign-key joins.
 """
@@ -34,11 +37,16 @@ from faust import Record
 from faust.types import CollectionT
 from faust.types.models import FieldDescriptorT
 
+from onceflow.decisions.joins.result_time import (
+    NO_TIME,
+    EntryTime,
+    build_match_time,
+    compute_result_time_ms,
+)
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import (
     STALE,
     ForeignKeySubscription,
-    JoinedPair,
     KeyRange,
     SubscriptionResponseStatus,
     SubscriptionState,
@@ -51,6 +59,7 @@ from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.intake.topic_registry import TopicRegistry
+from onceflow.engine.joins.entry_times import StoredEntryTimes
 from onceflow.engine.joins.table_join import (
     PLAIN_KEYS,
     BackfillingPartition,
@@ -58,12 +67,15 @@ from onceflow.engine.joins.table_join import (
     JoinStatePartition,
     PrimaryKeyJoin,
     TableJoin,
+    TimedRecord,
+    TimedResult,
     check_copartitioned,
     check_tables_joinable,
 )
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.topic_materialization import build_misplaced_key_error
@@ -122,7 +134,7 @@ later transactions send them.
 """
 
 
-class ForeignKeyLeftTablePartition(TablePartition):
+class ForeignKeyLeftTablePartition(JoinedTablePartition):
     """A partition of the left table of a foreign-key join.
 
     Whenever a value is written, the partition extracts and remembers that value's foreign key.
@@ -153,6 +165,7 @@ class ForeignKeyLeftTablePartition(TablePartition):
 
     def clear_epoch_state(self) -> None:
         """Forget the foreign keys that `write` extracted in the transaction that just ended."""
+        super().clear_epoch_state()
         for subscriptions in self.subscriptions.values():
             subscriptions.clear()
 
@@ -171,13 +184,14 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
             verified.
     """
 
-    __slots__ = ("is_behind", "is_checked", "resume_key")
+    __slots__ = ("_limit_ms", "_limit_uses", "is_behind", "is_checked", "resume_key")
 
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store, None)
         self.is_behind = next(store.scan_keys(codec.name, *PENDING_RANGE), None) is not None
         self.resume_key = PENDING_RANGE[0]
         self.is_checked = False
+        self._limit_ms = self._limit_uses = 0
 
     @property
     def is_dirty(self) -> bool:
@@ -187,6 +201,24 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         earlier change to the right table.
         """
         return self.is_behind or super().is_dirty
+
+    def limit_watermark_ms(self, watermark_ms: int) -> int:
+        """Lower a new watermark to the time of the oldest change with unsent notifications.
+
+        Later changes are not older than ``watermark_ms``, so the result stays valid. It is reused
+        for as many transactions as these notifications need at least.
+        """
+        if not self._limit_uses:
+            pending = self.store.scan_keys(self.codec.name, *PENDING_RANGE)
+            self._limit_ms = watermark_ms
+            while keys := [
+                *map(unpack_pending_notification_key, islice(pending, _PENDING_KEYS_MAX))
+            ]:
+                times_ms = StoredEntryTimes(self, keys).list_right_times_ms()
+                self._limit_ms = min([self._limit_ms, *times_ms])
+                self._limit_uses += 1
+        self._limit_uses = max(0, self._limit_uses - 1)
+        return max(0, min(watermark_ms, self._limit_ms))
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
         """Advance the backfill, and return the next subscribers to notify.
@@ -252,11 +284,13 @@ class _SubscriptionResponseBatch:
     """
 
     def __init__(self, number: int) -> None:
-        self.by_partition: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
+        self.by_partition: dict[int, dict[bytes, TimedRecord]] = defaultdict(dict)
         self.size_bytes = 0
         self._number = number
 
-    def add(self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None) -> None:
+    def add(
+        self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None, at_ms: int
+    ) -> None:
         """Add a response to a subscription: the right-table value for one left-table entry.
 
         Args:
@@ -264,6 +298,7 @@ class _SubscriptionResponseBatch:
             version: The version of that entry's subscription. It is the offset of the record
                 that caused the subscription, or 0 if no record did, as in a backfill.
             right: The encoded value in the right table, or None if the key is missing there.
+            at_ms: The timestamp of the response.
         """
         subscription = ForeignKeySubscription(subscriber.wanted, self._number, int(version))
         status = (
@@ -271,16 +306,15 @@ class _SubscriptionResponseBatch:
             if right is None
             else SubscriptionResponseStatus.FOUND
         )
-        self.by_partition[subscriber.number][subscriber.key] = pack_subscription_state(
-            SubscriptionState(subscription, status, right)
-        )
+        response = pack_subscription_state(SubscriptionState(subscription, status, right))
+        self.by_partition[subscriber.number][subscriber.key] = subscriber.key, response, at_ms
         self.size_bytes += _RESPONSE_OVERHEAD_BYTES + len(right or b"")
 
     def notify_subscribers(
         self,
         subscribers: ForeignKeySubscriberPartition,
         key_ranges: tuple[KeyRange, ...],
-        right: bytes | None,
+        right: EntryTime,
     ) -> tuple[KeyRange, ...]:
         """Add responses to this batch that notify subscribers of a changed right-table entry.
 
@@ -296,12 +330,12 @@ class _SubscriptionResponseBatch:
                     return ((row_key, stop), *key_ranges[place:])
                 cell = subscribers.by_store_key.get(row_key)
                 if cell is None or not cell.dirty:
-                    self.add(unpack_subscriber(row_key), version, right)
+                    self.add(unpack_subscriber(row_key), version, right.row, right.now_ms)
         return ()
 
 
 def _find_changed_subscribed_keys(
-    right: TablePartition, subscribers: ForeignKeySubscriberPartition
+    right: JoinedTablePartition, subscribers: ForeignKeySubscriberPartition
 ) -> list[bytes]:
     """Return the right-table keys that changed in this transaction and have subscribers.
 
@@ -309,11 +343,23 @@ def _find_changed_subscribed_keys(
     the subscribers as of the last commit count. The caller responds to newer subscribers
     separately.
     """
-    if subscribers.store.first_key(subscribers.codec.name) is None:
-        return []
-    keys = [cell.store_key for cell in right.dirty]
-    rows = zip(keys, right.read_changes(keys), strict=True)
-    return [key for key, row in rows if row.now != row.before and subscribers.has_subscribers(key)]
+    stored = (
+        subscribers.store.scan_keys(subscribers.codec.name, *SUBSCRIBER_RANGE)
+        if right.change_times_ms
+        else ()
+    )
+    return [*filter(subscribers.has_subscribers, right.change_times_ms)] if any(stored) else []
+
+
+def _read_right_entries(
+    right: JoinedTablePartition, times: StoredEntryTimes, keys: list[bytes]
+) -> dict[bytes, EntryTime]:
+    return {
+        key: EntryTime(
+            times.get_times_ms(key, None, before)[1], right.change_times_ms.get(key), now
+        )
+        for key, (before, now) in zip(keys, right.read_changes(keys), strict=True)
+    }
 
 
 def _decode_subscription_states(
@@ -391,14 +437,17 @@ class ForeignKeyJoin(TableJoin):
                 part = subscribers.part_for_write()
                 for row_key, version in zip(batch.keys, batch.values, strict=True):
                     part.put(row_key, version)
+                part.message_times_ms.update(zip(batch.keys, batch.timestamps, strict=True))
 
         async def store_responses(stream: Any) -> None:
             async for batch in stream.batches():
                 part = state.part_for_write()
                 known = part.read_changes(batch.keys)
-                for key, row, status in zip(batch.keys, known, batch.values, strict=True):
+                responses = zip(batch.keys, known, batch.values, batch.timestamps, strict=True)
+                for key, row, status, at_ms in responses:
                     if row.now is not None and is_same_subscription(row.now, status):
                         part.put(key, status)
+                        part.message_times_ms[key] = at_ms
 
         for topic, purpose, agent in (
             (self.subscription_topic, "questions", store_subscriptions),
@@ -542,17 +591,18 @@ class ForeignKeyJoin(TableJoin):
         """Send the subscriptions, responses and results for this transaction's table changes."""
         for number in self.left.parts.keys() & self.state.parts.keys():
             task = TaskId(self.left.partition_count, number)
-            await self._emit_left_changes(out, number, self.result_timestamp_ms(watermarks, task))
+            await self._emit_left_changes(
+                out, number, self.compute_default_time_ms(watermarks, task)
+            )
         for number in self.right.parts.keys() & self.subscribers.parts.keys():
             task = TaskId(self.right.partition_count, number)
             responses = self._collect_responses(number)
             for to, records in responses.by_partition.items():
-                await out.send(
-                    self.response_topic, to, records, self.result_timestamp_ms(watermarks, task)
-                )
+                default_ms = self.compute_default_time_ms(watermarks, task)
+                await out.send(self.response_topic, to, [*records.values()], default_ms)
 
     async def _emit_left_changes(
-        self, out: JoinResultProducer, number: int, at_ms: int | None
+        self, out: JoinResultProducer, number: int, default_ms: int
     ) -> None:
         """Send the records that result from the changes in one partition of the left table.
 
@@ -564,8 +614,8 @@ class ForeignKeyJoin(TableJoin):
         changed = {cell.store_key for cell in (*left.dirty, *state.dirty)}
         touched, unsure = state.find_affected_keys(changed, [left])
         keys, written = list(touched), left.subscriptions[self]
-        results: dict[bytes, JoinedPair | None] = {}
-        subscriptions: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
+        results, times = list[TimedResult](), StoredEntryTimes(state, keys)
+        subscriptions = defaultdict[int, list[TimedRecord]](list)
         for key, row, state_change in zip(
             keys, left.read_changes(keys), state.read_changes(keys), strict=True
         ):
@@ -587,20 +637,26 @@ class ForeignKeyJoin(TableJoin):
             )
             if after.state != now:
                 state.put(key, after.state and pack_subscription_state(after.state))
-            if after.cancelled is not None:
-                subscriber = ForeignKeySubscriber(after.cancelled.key, number, key)
-                subscriptions[after.cancelled.partition_number][pack_subscriber(subscriber)] = None
+            left_ms, right_ms = times.get_times_ms(key, row.before, before and before.right)
+            left_time = EntryTime(left_ms, left.change_times_ms.get(key), row.now)
+            right_time = build_match_time(
+                left_time, right_ms, state.message_times_ms.get(key), before, after.state
+            )
+            times.put(key, left_time, right_time)
+            if (old := after.cancelled) is not None:
+                subscriber = pack_subscriber(ForeignKeySubscriber(old.key, number, key))
+                subscriptions[old.partition_number].append((subscriber, None, left_time.now_ms))
             if after.is_new and subscription is not None:
-                subscriber = ForeignKeySubscriber(subscription.key, number, key)
-                subscriptions[subscription.partition_number][pack_subscriber(subscriber)] = (
-                    b"%d" % subscription.version
-                )
+                subscriber = pack_subscriber(ForeignKeySubscriber(subscription.key, number, key))
+                record = subscriber, b"%d" % subscription.version, left_time.now_ms
+                subscriptions[subscription.partition_number].append(record)
             if after.is_sent:
-                state.add_result(results, after.pair, key, row, unsure)
+                at_ms = compute_result_time_ms(self.kind, left_time, right_time)
+                state.add_result(results, (key, after.pair, at_ms), row, unsure)
         for to, records in subscriptions.items():
-            await out.send(self.subscription_topic, to, records, at_ms)
+            await out.send(self.subscription_topic, to, records, default_ms)
         if results:
-            await self.send_joined_pairs(out, number, results, at_ms)
+            await self.send_joined_pairs(out, number, results, default_ms)
 
     def _collect_responses(self, number: int) -> _SubscriptionResponseBatch:
         """Return the responses that partition ``number`` of the right table must send now.
@@ -611,7 +667,7 @@ class ForeignKeyJoin(TableJoin):
         One transaction sends only a limited amount of responses about changes. The subscribers
         that are left over are stored, and are notified in later transactions.
         """
-        right = self.right.parts[number]
+        right = cast("JoinedTablePartition", self.right.parts[number])
         subscribers = cast("ForeignKeySubscriberPartition", self.subscribers.parts[number])
         is_first = not subscribers.is_checked
         if is_first:
@@ -620,10 +676,7 @@ class ForeignKeyJoin(TableJoin):
         responses = _SubscriptionResponseBatch(number)
         subscribing = [(cell.store_key, cell.row) for cell in subscribers.dirty if cell.row]
         subscribing += subscribers.next_backfill_subscribers()
-        new = [(unpack_subscriber(row_key), version) for row_key, version in subscribing]
-        rows = right.read_changes([subscriber.wanted for subscriber, _ in new])
-        for (subscriber, version), row in zip(new, rows, strict=True):
-            responses.add(subscriber, version, row.now)
+        new = [(unpack_subscriber(row_key), row_key, version) for row_key, version in subscribing]
         pending = subscribers.read_pending_subscriber_ranges()
         before, unfinished = dict(pending), 0
         for right_key in _find_changed_subscribed_keys(right, subscribers):
@@ -633,8 +686,20 @@ class ForeignKeyJoin(TableJoin):
             pending[right_key] = plan_subscriber_ranges_to_notify(
                 before[right_key], subscriber_key_range(right_key)
             )
-        for right_key, row in zip(pending, right.read_changes(list(pending)), strict=True):
-            remaining = responses.notify_subscribers(subscribers, pending[right_key], row.now)
+        updated = dict.fromkeys([*right.change_times_ms, *pending])
+        keys = [*updated | {subscriber.wanted: None for subscriber, _, _ in new}]
+        times = StoredEntryTimes(subscribers, keys)
+        entries = _read_right_entries(right, times, keys)
+        for subscriber, row_key, version in new:
+            entry = entries[subscriber.wanted]
+            asked_ms = subscribers.message_times_ms.get(row_key, NO_TIME)
+            at_ms = asked_ms if entry.now_ms == NO_TIME else entry.now_ms
+            responses.add(subscriber, version, entry.row, at_ms)
+        for right_key, key_ranges in pending.items():
+            entry = entries[right_key]
+            remaining = responses.notify_subscribers(subscribers, key_ranges, entry)
+            if remaining:  # Even a deletion keeps its time until all subscribers know of it.
+                entries[right_key] = entry._replace(row=entry.row or b"")
             if remaining != before[right_key]:
                 subscribers.put(
                     pack_pending_notification_key(right_key),
@@ -643,6 +708,8 @@ class ForeignKeyJoin(TableJoin):
             if remaining and not unfinished:
                 subscribers.resume_key = pack_pending_notification_key(right_key) + b"\x00"
             unfinished += bool(remaining)
+        for right_key in updated:
+            times.put(right_key, None, entries[right_key])
         if is_first or subscribers.is_behind or unfinished:
             label = format_task_name(TaskId(self.right.partition_count, number))
             self.context.metrics.update(

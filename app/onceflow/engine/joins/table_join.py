@@ -2,7 +2,8 @@
 
 Join results are computed just before a commit, so each transaction sends at most one result
 per key. An unchanged result is not sent. The results go to an internal topic in the same
-transaction, and agents read the join from that topic.
+transaction, and agents read the join from that topic. `decisions.joins.result_time` defines their
+event times.
 
 A join can miss changes to its tables in two ways:
 
@@ -23,12 +24,15 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from faust.serializers.codecs import Codec
 
 from onceflow.decisions.app_topology import DeclaredJoin
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
+from onceflow.decisions.joins.join_topics import JoinTopics
+from onceflow.decisions.joins.result_time import NO_TIME, EntryTime, compute_result_time_ms
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import JoinedPair, join_values
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -36,10 +40,13 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     clear_declared_partition_counts,
 )
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.joins.entry_times import StoredEntryTimes
 from onceflow.engine.output.oversized_records import build_size_error, find_size_errors
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_partition import TablePartition
@@ -99,6 +106,13 @@ A table stores a ``str`` key in quotes, and a key of the other two types without
 """
 
 
+TimedRecord: TypeAlias = tuple[bytes, bytes | None, int]
+"""The key, the value and the event time of a record that a join sends."""
+
+TimedResult: TypeAlias = tuple[bytes, JoinedPair | None, int]
+"""A `TimedRecord` whose value is not encoded yet."""
+
+
 class JoinResultProducer:
     """Produces and counts the records that a join emits in one epoch."""
 
@@ -109,11 +123,12 @@ class JoinResultProducer:
         self._transaction = transaction
 
     async def send(
-        self, topic: Any, number: int, records: Mapping[bytes, bytes | None], at_ms: int | None
+        self, topic: Any, number: int, records: list[TimedRecord], default_ms: int
     ) -> None:
-        """Produce keyed records to one partition, all with the same timestamp."""
-        keys, values = list(records), list(records.values())
-        times_ms = None if at_ms is None else [at_ms] * len(keys)
+        """Produce records to one partition in time order. ``default_ms`` replaces `NO_TIME`."""
+        timed = [each if each[2] != NO_TIME else (*each[:2], default_ms) for each in records]
+        timed.sort(key=itemgetter(2))
+        keys, values, times_ms = ([*map(itemgetter(n), timed)] for n in range(3))
         self.produced[str(topic)] += await self._results.produce_results(
             self._transaction, str(topic), number, keys, values, times_ms
         )
@@ -238,6 +253,7 @@ class TableJoin(ABC):
         self.topics: list[Any] = []
         self.parts: list[str] = []
         tables = left, right
+        left.is_joined = right.is_joined = True
         self.pairs = self.add_internal_topic(
             "pairs",
             left,
@@ -318,7 +334,8 @@ class TableJoin(ABC):
         self.sources = {*sources.get(self.left.name, ()), *sources.get(self.right.name, ())}
         self._has_unknown_sources = not {self.left.name, self.right.name} <= sources.keys()
         names = [str(topic) for topic in self.topics]
-        self.graph.add_forwarding_edges(names, self.sources)
+        written = frozenset(e.name for e in (self.left, self.right) if not e.materialized_topics)
+        self.graph.add_join(JoinTopics((*names[1:], names[0]), frozenset(self.sources), written))
         for topic in self.topics:
             await topic.declare()
         await self.left.sender.topic_creator.require_topics(names)
@@ -352,32 +369,27 @@ class TableJoin(ABC):
             self._sent = None
 
     async def send_joined_pairs(
-        self,
-        out: JoinResultProducer,
-        number: int,
-        results: Mapping[bytes, JoinedPair | None],
-        at_ms: int | None,
+        self, out: JoinResultProducer, number: int, results: list[TimedResult], default_ms: int
     ) -> None:
         """Send join results to partition ``number`` of the join's result topic.
 
         A result of None is sent as a tombstone, which retracts the key's previous result.
         """
-        records = {key: pair and pack_joined_values(*pair) for key, pair in results.items()}
-        self.check_result_sizes(records)
-        alone = sum([None in pair for pair in results.values() if pair is not None])
-        out.unmatched += alone
-        out.pairs += len(records) - list(records.values()).count(None) - alone
-        await out.send(self.pairs, number, records, at_ms)
+        records = [(key, pair and pack_joined_values(*pair), at_ms) for key, pair, at_ms in results]
+        self.check_result_sizes({key: value for key, value, _ in records})
+        is_unmatched = [None in pair for _, pair, _ in results if pair is not None]
+        out.unmatched += sum(is_unmatched)
+        out.pairs += is_unmatched.count(False)
+        await out.send(self.pairs, number, records, default_ms)
 
     def check_result_sizes(self, records: Mapping[bytes, bytes | None]) -> None:
         """A hook for joins that can trace an oversized result to the record that causes it."""
         del records
 
-    def result_timestamp_ms(self, watermarks: TaskWatermarks, task: TaskId) -> int | None:
-        """Return the timestamp to put on a task's join results, or None if it is unknown.
+    def compute_default_time_ms(self, watermarks: TaskWatermarks, task: TaskId) -> int:
+        """Return the time of the results that no record of known time causes, as in a backfill.
 
-        It is the event time of the task's newest input. The results are therefore never late for
-        tables that are fed by the same topics.
+        It is the event time of the task's newest input, so that these results are never late.
         """
         last_s = watermarks.progress.get_last_event_time_s
         # Perhaps only subscriptions or responses of other workers were read since the start.
@@ -391,7 +403,7 @@ class TableJoin(ABC):
         at = watermarks.tasks.get(task)
         if at is not None and at.pending is not None:
             times_ms += [each.watermark_ms or 0 for each in at.pending.inputs.values()]
-        return max(times_ms, default=None)
+        return max(times_ms, default=0) or wall_ms()
 
 
 class JoinRegistry(list[TableJoin]):
@@ -462,21 +474,28 @@ class PrimaryKeyJoin(TableJoin):
     async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
         """Emit a result for each key whose joined pair changed in this epoch."""
         for number in self.left.parts.keys() & self.right.parts.keys() & self.state.parts.keys():
-            left, right = self.left.parts[number], self.right.parts[number]
+            left = cast("JoinedTablePartition", self.left.parts[number])
+            right = cast("JoinedTablePartition", self.right.parts[number])
             state: JoinStatePartition = self.state.parts[number]
             changed = {cell.store_key for cell in (*left.dirty, *right.dirty)}
             touched, unsure = state.find_affected_keys(changed, [left, right])
-            keys, results = list(touched), dict[bytes, "JoinedPair | None"]()
+            keys, results = list(touched), list[TimedResult]()
+            times = StoredEntryTimes(state, keys)
             for key, of_left, of_right in zip(
                 keys, left.read_changes(keys), right.read_changes(keys), strict=True
             ):
+                left_ms, right_ms = times.get_times_ms(key, of_left.before, of_right.before)
+                left_time = EntryTime(left_ms, left.change_times_ms.get(key), of_left.now)
+                right_time = EntryTime(right_ms, right.change_times_ms.get(key), of_right.now)
+                times.put(key, left_time, right_time)
                 pair = join_values(self.kind, of_left.now, of_right.now)
                 if key in unsure or pair != join_values(self.kind, of_left.before, of_right.before):
-                    state.add_result(results, pair, key, (*of_left, *of_right), unsure)
+                    at_ms = compute_result_time_ms(self.kind, left_time, right_time)
+                    state.add_result(results, (key, pair, at_ms), (*of_left, *of_right), unsure)
             if results:
                 task = TaskId(self.left.partition_count, number)
                 await self.send_joined_pairs(
-                    out, number, results, self.result_timestamp_ms(watermarks, task)
+                    out, number, results, self.compute_default_time_ms(watermarks, task)
                 )
 
 
@@ -525,19 +544,28 @@ def _digest_pair(pair: JoinedPair) -> bytes:
 
 
 class RawRowPartition(TablePartition):
-    """A table partition whose rows are written as bytes, without encoding."""
+    """A table partition whose rows are written as bytes, without encoding.
 
-    __slots__ = ()
+    Fields:
+        message_times_ms: the event times of the subscriptions or responses that the current
+            transaction has stored, by store key.
+    """
+
+    __slots__ = ("message_times_ms",)
+
+    def __init__(self, codec: Any, number: int, store: Any) -> None:
+        super().__init__(codec, number, store)
+        self.message_times_ms: dict[bytes, int] = {}
+
+    def clear_epoch_state(self) -> None:
+        self.message_times_ms.clear()
 
     def put(self, store_key: bytes, row: bytes | None) -> None:
         """Write a row, or delete it if ``row`` is None."""
         cell = self.by_store_key.get(store_key)
         if cell is None:
             cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
-        self.delete(cell)
-        if row is not None:
-            cell.row, cell.value, cell.fresh = row, None, False
-            self.changed_bytes += len(row)
+        self.set_row(cell, row)
 
 
 class BackfillingPartition(RawRowPartition):
@@ -662,9 +690,8 @@ class JoinStatePartition(BackfillingPartition):
 
     def add_result(
         self,
-        results: dict[bytes, JoinedPair | None],
-        pair: JoinedPair | None,
-        key: bytes,
+        results: list[TimedResult],
+        result: TimedResult,
         rows: Iterable[bytes | None],
         unsure: Mapping[bytes, bytes | None],
     ) -> None:
@@ -674,14 +701,14 @@ class JoinStatePartition(BackfillingPartition):
         the keys in ``unsure``, a result that equals the last emitted result is therefore skipped.
 
         Args:
-            results: the results to send, by key.
-            pair: the new (left, right) result, or None to retract the previous result.
-            key: the encoded key of the result.
-            rows: the stored values of ``key``. They carry a hint of the key's Python type,
+            results: the results to send.
+            result: the new result. Its pair is None to retract the previous result.
+            rows: the stored values of its key. They carry a hint of the key's Python type,
                 which is copied to the result's key.
             unsure: the hash of the last emitted result for each key that is not yet
                 backfilled, as returned by `find_affected_keys`.
         """
+        key, pair, at_ms = result
         digest = None if pair is None else _digest_pair(pair)
         if key in unsure:
             former = unsure[key]
@@ -689,4 +716,4 @@ class JoinStatePartition(BackfillingPartition):
                 return
             rows = (*rows, former)
         self.put(_SENT + key, digest and prefix_key_with_type_hint(digest, *rows))
-        results[prefix_key_with_type_hint(key, *rows)] = pair
+        results.append((prefix_key_with_type_hint(key, *rows), pair, at_ms))

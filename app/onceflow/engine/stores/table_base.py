@@ -48,6 +48,7 @@ from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.detached_partition import get_detached_part
+from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.key_mismatch_warnings import (
     MisroutedReadDetector,
     MultiPartitionKeyDetector,
@@ -211,6 +212,7 @@ class StoredTable(TableMapping[K, V]):
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
         has_indirect_value_type: whether ``value_type`` is that of a followed topic, or of the
             values inside the entries of sliding windows. Releases before 0.2.0 ignored it then.
+        is_joined: whether the table is a side of a table-table join.
         is_foreign_key_target: whether a foreign-key join looks up keys in this table. Each entry
             must then be in the partition that its key hashes to.
         fed_by: the topics whose records change the table. With None, the topics come from
@@ -232,7 +234,7 @@ class StoredTable(TableMapping[K, V]):
     lookup_timing: LookupTimingDetector | None = None
     materialized_key_type: Any = None
     has_indirect_value_type: bool = False
-    is_foreign_key_target = False
+    is_joined = is_foreign_key_target = False
     follower: str | None = None
     fed_by: frozenset[str] | None = None
     pairs_topics: frozenset[str] = frozenset()
@@ -653,7 +655,9 @@ class StoredTable(TableMapping[K, V]):
 
         Raise `ConfigError` if a different kind of table wrote the stored entries.
         """
-        part = self.kind.part(self.create_codec(), number, store)
+        is_timed = self.is_joined and self.kind.part is TablePartition
+        create = JoinedTablePartition if is_timed else self.kind.part
+        part = create(self.create_codec(), number, store)
         if is_written_by_other_table_kind(part, self.layout):
             raise ConfigError(
                 f"Table {self.name} has incompatible stored state, written by a different kind of "

@@ -603,7 +603,11 @@ class TablePartition(ExpiringPartition):
 
     def write_row(self, key: Any, row: bytes | None) -> None:
         """Set ``key`` to an encoded value, or delete it."""
-        self.delete(cell := self.cell_to_write(key))
+        self.set_row(self.cell_to_write(key), row)
+
+    def set_row(self, cell: TableCacheEntry, row: bytes | None) -> None:
+        """Set a cache entry to an encoded value, or delete it."""
+        self.set_value_without_encoding(cell, ABSENT)
         if row is not None:
             cell.row, cell.value, cell.fresh = cell.mark + row, None, False
             self.changed_bytes += len(row)
@@ -746,6 +750,9 @@ class TablePartition(ExpiringPartition):
             self.expired.clear()
         self.prefetched = {}
         self.clear_epoch_state()
+
+    def on_roll_back(self, cells: Iterable[TableCacheEntry]) -> None:
+        """A hook for subclasses, called with the entries that a rollback point has restored."""
 
     def clear_epoch_state(self) -> None:
         """A hook for subclasses to clear per-transaction state after a commit or abort."""
@@ -908,6 +915,7 @@ def create_rollback_point(part: TablePartition) -> RollbackPoint | None:
             cell.mark = mark
         for cell, before in saved.items():
             cell.row, cell.value, cell.fresh = before
+        part.on_roll_back(saved)
         for cell in part.dirty[dirty:]:
             cell.dirty = False
         del part.dirty[dirty:]

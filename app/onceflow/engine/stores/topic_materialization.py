@@ -20,9 +20,12 @@ from faust.types import TopicT
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker, get_table_wait_tracker
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_large_records
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs
+from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.topology.agent_inspection import find_agent_connections
 from onceflow.errors import ConfigError, DeserializationError
@@ -170,23 +173,59 @@ def write_latest_values(
     last = dict(zip(keys, range(len(keys)), strict=True))
     # An oversized change must fail even if a later change of its key is in the same batch.
     large = find_large_records(keys, batch.values, part.size_limit.safe_bytes)
+    # The results of earlier records, which fill a new table, would be late with their own times.
+    is_timed = isinstance(part, JoinedTablePartition) and current_record() is not None
+    times = (
+        _BatchChangeTimes(cast("JoinedTablePartition", part), batch, codecs) if is_timed else None
+    )
     # Keep record order: one key may have several encodings, such as JSON with and without spaces.
     for index in sorted({*last.values(), *large} if large else last.values()):
         row = batch.values[index]
         cell = part.cell_to_write(decode_change_key(table, keys[index], codecs))
         value = None if row is None else codecs.decode_value(row)
+        before = cell.row
         try:
             if value is not None:
                 part.write(cell, value)
-                continue
-            if len(cell.store_key) > part.size_limit.safe_bytes:
-                part.check_entry_size(cell.store_key, None)
-            part.delete(cell)
+            else:
+                if len(cell.store_key) > part.size_limit.safe_bytes:
+                    part.check_entry_size(cell.store_key, None)
+                part.delete(cell)
         except RecordTooLarge as error:
             source = batch.topic, batch.partition
             raise error.attribute_to(source, index, batch.offsets[index]) from None
+        if times is not None:
+            times.note_write(cell, before, index)
     if table.lookup_timing is not None:
         table.lookup_timing.on_changes(part, batch, codecs.decode_key)
+
+
+class _BatchChangeTimes:
+    """Gives a joined table the times that its entries would have if every record were written."""
+
+    def __init__(self, part: JoinedTablePartition, batch: RecordBatch, codecs: TopicCodecs) -> None:
+        self._part, self._batch, self._decode = part, batch, codecs.decode_value
+        self._previous: list[int | None] = []
+        """The index of the previous record with the same key, for each record."""
+        last: dict[bytes | None, int] = {}
+        for index, key in enumerate(batch.keys):
+            self._previous.append(last.get(key))
+            last[key] = index
+
+    def note_write(self, cell: TableCacheEntry, before: bytes | None, index: int) -> None:
+        """Find since when an entry has had the value of record ``index``, instead of ``before``."""
+        while (earlier := self._previous[index]) is not None and self._has_value(cell, earlier):
+            index = earlier
+        if earlier is not None or cell.row != before:
+            self._part.change_times_ms[cell.store_key] = self._batch.timestamps[index]
+
+    def _has_value(self, cell: TableCacheEntry, index: int) -> bool:
+        row, encode = self._batch.values[index], self._part.codec.encode_value
+        try:
+            value = None if row is None else self._decode(row)
+            return cell.row == (None if value is None else cell.mark + encode(value))
+        except Exception:  # noqa: BLE001 - a replaced record fails no table, joined or not
+            return False
 
 
 def decode_change_key(table: StoredTable, key: bytes | None, codecs: TopicCodecs) -> Any:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING, Any, cast
 
+from onceflow.engine.joins.foreign_key_join import ForeignKeyJoin, ForeignKeySubscriberPartition
 from onceflow.engine.joins.table_join import JoinRegistry
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.windowed_aggregate import AggregateRegistry, WindowedAggregate
+from onceflow.ids import Partition
 
 if TYPE_CHECKING:
     from faust.types import AppT
@@ -63,6 +65,17 @@ class StatefulOperatorRegistry:
         return any(each.spec.expires_ms is not None for each in self.aggregates) or any(
             each.kind.time_source is ExpiryTimeSource.PARTITION for each in self.list_tables()
         )
+
+    def find_unsent_responses(self, partition: Partition) -> ForeignKeySubscriberPartition | None:
+        """Return the subscribers of a subscription topic's partition, if some await a response."""
+        for join in self.table_joins:
+            if (
+                isinstance(join, ForeignKeyJoin)
+                and partition.topic in join.subscription_topic.topics
+            ):
+                part = join.subscribers.parts.get(partition.number)
+                return part if part is not None and part.is_behind else None
+        return None
 
     def list_state_with_pending_work(self, excluded: Container[str]) -> list[str]:
         """Return the names of the tables and joins that have work left even without new input.

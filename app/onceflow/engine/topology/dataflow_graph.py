@@ -29,6 +29,7 @@ from onceflow.decisions.dataflow import (
     find_transitive_closure,
 )
 from onceflow.decisions.event_time.versioned_values import HistoryRetention
+from onceflow.decisions.joins.join_topics import JoinTopics
 from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
@@ -85,6 +86,7 @@ class DataflowGraph:
             records are forwarded there.
         sortable: The internal topics of ``group_by`` and ``deduplicate``.
         join_steps: Maps each topic of a table join to the one that precedes it, if any.
+        joins: Maps each topic of a table join to that join, once the tables have started.
         stored: The edges that this or another worker has observed, also with earlier code.
         groupings: The ``(key, partitions)`` arguments of each `App.group_by` call. Each call
             declares an agent that does the repartitioning. The agent's name is the dict key.
@@ -101,6 +103,7 @@ class DataflowGraph:
         self.origins: dict[str, set[str]] = {}
         self.sortable: set[str] = set()
         self.join_steps: dict[str, list[str]] = {}
+        self.joins: dict[str, JoinTopics] = {}
         self._planner = OrderPlanner(context, state.list_tables, self._find_names)
         self._polled_topics = frozenset[str]()
         self._order: OrderPlan
@@ -407,6 +410,10 @@ class DataflowGraph:
             if inherits_always and flow.history_readers:
                 awaited += [e for each in flow.history_readers.values() for e in each.topics]
                 flow = self._build_flow(edges, flow.possible, awaited)
+            for join in dict.fromkeys(self.joins.values()):
+                if join.written_tables and self._topology.has_event_time:
+                    self.origins |= join.map_sources(flow)
+                    flow = self._build_flow(edges, flow.possible, awaited)
             self._flow = flow
             order = self._order = self._planner.build(flow, edges, self.sortable, self.join_steps)
             timed = order.timed_topics.union(flow.sources)
@@ -446,6 +453,9 @@ class DataflowGraph:
             source.follows_clock,
             fed_by,
             source.callback_delay_ms,
+            results=frozenset(
+                e for e, of in self.joins.items() if source.name in of.written_tables
+            ),
             pairs=(source if join is None else join).pairs_topics,
             emits_when_due=source.closes_windows(),
             has_history=isinstance(getattr(source, "grace", None), HistoryRetention),
@@ -517,6 +527,13 @@ class DataflowGraph:
                     "processed. Replace one group_by() or through() with an agent that calls "
                     f"send() on {topic}."
                 )
+
+    def add_join(self, join: JoinTopics) -> None:
+        """Make the watermarks of a table join's topics wait for their sources."""
+        self.joins |= dict.fromkeys(join.steps, join)
+        self._flow = None
+        for topic, sources in join.map_sources().items():
+            self.add_forwarding_edges([topic], sources)
 
     def find_origin_topics(self, topics: Iterable[str]) -> set[str]:
         """Return the given topics, plus every topic that is forwarded or repartitioned to them."""

@@ -85,6 +85,8 @@ async def test_an_entry_is_joined_with_the_entry_that_it_references(tmp_path):
         assert 'onceflow_pairs_joined_total{store="orders-customers"} 3.0' in counts
         assert 'onceflow_joined_alone_total{store="orders-customers"} 1.0' in counts
         await driver.feed("orders", None, key="1")
+        for key in "ab":
+            await driver.feed("customers", None, key=key)
         await driver.settle()
         assert driver.table("orders-customers-askers") == {}
         assert set(driver.table("orders-customers")) == {b"\x00begun", b"\x00terms"}
@@ -163,16 +165,6 @@ async def test_tables_that_agents_write_are_joined_by_keys_of_any_type(tmp_path)
             else [[None, {"n": 1}], [{"n": 2}, {"n": 1}]]
             for number, key in enumerate(keys)
         }
-
-
-async def test_results_have_the_time_of_the_newest_record(tmp_path):
-    async with TopologyDriver(make_app(partitions=1), tmp_path) as driver:
-        await driver.feed("customers", Customer("Ann"), key="a", timestamp=1000)
-        await driver.feed("orders", Order("a", 1), key="1", timestamp=900)
-        await driver.settle()
-        await driver.feed("orders", Order("a", 2), key="1", timestamp=2000)
-        await driver.settle()
-        assert [each.timestamp for each in driver.outputs("found")] == [1000, 2000]
 
 
 async def test_results_have_the_time_of_records_after_a_group_by(tmp_path):
