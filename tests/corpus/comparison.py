@@ -36,7 +36,9 @@ def later_output(result):
 def _output_after(result, earlier):
     if result.error:
         return {"error": [Row(value=result.error)]}
-    found = result.sinks | result.tables
+    found = result.sinks | {
+        name: _without_entry_times(rows) for name, rows in result.tables.items()
+    }
     for name, records in result.log.records.items():
         if name.endswith(BOOKKEEPING):
             continue
@@ -56,9 +58,14 @@ def _output_after(result, earlier):
                 for key, value, *_ in records
                 if INTERNAL_KEY.search(key) or value in DUE_MARKERS
             }
-            found[name] = [row for row in rows if row.key not in internal]
+            found[name] = _without_entry_times(row for row in rows if row.key not in internal)
             found[f"{name}-internal"] = [row for row in rows if row.key in internal]
     return found
+
+
+def _without_entry_times(rows):
+    """Leave out the times that a table join stores. The timestamps of its results show them."""
+    return [row for row in rows if r"\x00time " not in str(row.key)]
 
 
 def _redundant_timer_tombstones(records):

@@ -65,6 +65,11 @@ INTENDED = [
         },
     ),
     Difference(
+        "The results of table joins had the time of their task's newest input.",
+        ("0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0"),
+        {"table_join": "shop-open-orders-customers-answers:timestamp"},
+    ),
+    Difference(
         "A table returned a str for a Decimal, date, datetime or UUID that the program had "
         "stored, so that the key that was read was not equal to it.",
         ("0.1.0",),

@@ -167,7 +167,7 @@ def _possible_times_ms(plan: Plan, key: str, sides: list[Record]) -> set[int]:
     deletions = [each for each in changes if each.is_tombstone]
     if sides:
         causes = [each for each in deletions if each.topic != sides[0].topic] + sides
-    else:  # A tombstone is not older than the pair that it retracts.
+    else:  # The other side of a tombstone is not known here.
         causes, sides = deletions + lefts * join.has_foreign_key, changes
     return {max(cause.time_ms, side.time_ms) for cause in causes for side in sides}
 

@@ -1,7 +1,7 @@
 """The event time of the results of table-table joins.
 
 An entry has the time of the record that last changed it. A pair has the later time of its two
-entries. A tombstone has the time of the deletion, but is never older than the retracted pair.
+entries. A deletion counts as a change for the result that it causes, and is then forgotten.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from onceflow.decisions.joins.stream_join import JoinKind, JoinSide
-from onceflow.decisions.joins.table_join import SubscriptionState
+from onceflow.decisions.joins.table_join import ForeignKeyJoinActions, SubscriptionState
 
 NO_TIME: Final = -1
 """Stands for an unknown event time, as in a Kafka record."""
@@ -38,7 +38,7 @@ def build_match_time(
     before_ms: int,
     response_ms: int | None,
     before: SubscriptionState | None,
-    after: SubscriptionState | None,
+    after: ForeignKeyJoinActions,
 ) -> EntryTime:
     """Return the right side of a foreign-key join's result, as its left entry knows it.
 
@@ -47,13 +47,13 @@ def build_match_time(
         before_ms: the time of the match at the last commit.
         response_ms: the time of the last response since then; None if there was none.
         before: the subscription state at the last commit.
-        after: the subscription state now.
+        after: what the join does now.
     """
-    if after is None:  # The left entry has given up its match.
-        return EntryTime(before_ms, left.change_ms, None)
+    if after.state is None:  # The former match counts only for a tombstone.
+        return EntryTime(before_ms if after.pair is None else NO_TIME, None, None)
     if left.now_ms == NO_TIME and before is not None and before.status.is_pending:
         response_ms = NO_TIME  # The left entry has caused this result, and its match may be old.
-    return EntryTime(before_ms, response_ms, after.right)
+    return EntryTime(before_ms, response_ms, after.state.right)
 
 
 def compute_result_time_ms(kind: JoinKind, left: EntryTime, right: EntryTime) -> int:
@@ -63,12 +63,10 @@ def compute_result_time_ms(kind: JoinKind, left: EntryTime, right: EntryTime) ->
     if left.row is None or right.row is None:
         # The result ended with the first deletion that it cannot survive, whatever has followed.
         deletions_ms = [
-            side.change_ms
-            for side, other in ((left, JoinSide.RIGHT), (right, JoinSide.LEFT))
-            if side.row is None and side.change_ms is not None and not kind.emits_unmatched(other)
+            max(side.change_ms, other.before_ms)
+            for side, other, kept in ((left, right, JoinSide.RIGHT), (right, left, JoinSide.LEFT))
+            if side.row is None and side.change_ms is not None and not kind.emits_unmatched(kept)
         ]
         if deletions_ms:
-            return max(min(deletions_ms), left.before_ms, right.before_ms)
-        if left.row is right.row:
-            return max(left.now_ms, right.now_ms, left.before_ms, right.before_ms)
+            return min(deletions_ms)
     return max(left.now_ms, right.now_ms)

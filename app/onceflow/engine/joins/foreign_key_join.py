@@ -640,7 +640,7 @@ class ForeignKeyJoin(TableJoin):
             left_ms, right_ms = times.get_times_ms(key, row.before, before and before.right)
             left_time = EntryTime(left_ms, left.change_times_ms.get(key), row.now)
             right_time = build_match_time(
-                left_time, right_ms, state.message_times_ms.get(key), before, after.state
+                left_time, right_ms, state.message_times_ms.get(key), before, after
             )
             times.put(key, left_time, right_time)
             if (old := after.cancelled) is not None:

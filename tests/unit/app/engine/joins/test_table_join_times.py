@@ -132,3 +132,43 @@ async def test_the_end_of_input_waits_for_results_of_callbacks(tmp_path, by):
             await driver.settle()
         await driver.finish()
     assert closed == [4, 4, 4]
+
+
+@pytest.mark.parametrize("value", ["new", None])
+async def test_windows_wait_only_for_the_changes_that_have_not_reached_all_matches(
+    tmp_path, monkeypatch, value
+):
+    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.RESPONSE_BYTES_MAX", 1)
+    app, closed = onceflow.App("shop", topic_partitions=1, strict=True), {}
+    left, right = (
+        app.Table(name).follow(app.topic(name, key_type=str, value_serializer="json"))
+        for name in "LR"
+    )
+
+    def report(key, count):
+        closed[key[1][0] - 1000] = count
+
+    counts = app.Table("counts", default=int, on_window_close=report).tumbling(1, grace=0)
+
+    @app.agent(left.join(right, by="of"))
+    async def count(stream):
+        async for _ in stream:
+            counts["all"] += 1
+
+    async def change(value, second):
+        await driver.feed("R", value, key="ann", timestamp=1000 + second)
+        for topic in "LR":
+            await driver.feed(topic, {}, key="other", timestamp=1001 + second)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for number in range(12):
+            await driver.feed("L", {"of": "ann"}, key=str(number), timestamp=1000)
+        for second, each in enumerate(["old", value]):
+            await change(each, second)
+            await driver.settle()
+        assert closed == {0: 12, 1: 12}
+        for second in range(2, 14):  # Some notifications are always unsent.
+            await change(second, second)
+            await driver._wait_for_processing()
+            await driver._commit_current_epoch()
+        assert max(closed) > 5
