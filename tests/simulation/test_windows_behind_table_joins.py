@@ -29,9 +29,6 @@ def create_app(by, route):
     async def report(key, count):
         await closed.send(value=[int(key[1][0]), count])
 
-    def write(key, value):
-        left[key[0]] = value
-
     async def regroup(stream):
         async for value in stream.group_by(lambda value: value["key"], name="key"):
             left[value["key"]] = value
@@ -43,7 +40,8 @@ def create_app(by, route):
     counts = app.Table("counts", default=int, on_window_close=report, late="late")
     counts = counts.tumbling(1, grace=0)
     if route == "callback":
-        seconds = app.Table("seconds", on_window_close=write).tumbling(1, grace=30)
+        seconds = app.Table("seconds", on_window_close=lambda k, value: left.update({k[0]: value}))
+        seconds = seconds.tumbling(1, grace=30)
         app.agent(lefts)(collect)
     else:
         left.follow(lefts) if route == "follow" else app.agent(lefts)(regroup)
@@ -58,8 +56,15 @@ def create_app(by, route):
     return app
 
 
+def count_missing(kafka):
+    missing = Counter(json.loads(each.value) for each in kafka.records("seen"))
+    for second, count in (json.loads(each.value) for each in kafka.records("closed")):
+        missing[second] -= count
+    return {second: count for second, count in missing.items() if count}
+
+
 def play(seed):
-    """Orders arrive, and then their customer keeps changing, faster than they can be told."""
+    """Orders arrive, and then their customer keeps changing until a worker is replaced."""
     by, route = DESIGNS[seed % len(DESIGNS)]
     with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
         patch.setattr(foreign_key_join, "RESPONSE_BYTES_MAX", 1)
@@ -74,12 +79,6 @@ def play(seed):
         def advance(second):
             for topic, key in product(["lefts", "rights"], "abcd"):
                 append(topic, key, second)
-
-        def count_missing():
-            missing = Counter(json.loads(each.value) for each in kafka.records("seen"))
-            for second, count in (json.loads(each.value) for each in kafka.records("closed")):
-                missing[second] -= count
-            return {second - start_s: count for second, count in missing.items() if count}
 
         def run():
             for topic in ("lefts", "rights", "seen", "closed", "late"):
@@ -106,7 +105,7 @@ def play(seed):
             simulation.sleep(30)
             last = {e.key: json.loads(e.value) - start_s for e in kafka.records("seen")}
             late = len(kafka.records("late"))
-            return first, sorted(last.values()), count_missing(), late, simulation.problems
+            return first, sorted(last.values()), count_missing(kafka), late, simulation.problems
 
         return simulation.run(run)
 

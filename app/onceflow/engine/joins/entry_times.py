@@ -7,15 +7,13 @@ checksum of its entry's value, because a worker that runs without the join, or w
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from zlib import crc32
 
 import orjson
 
 from onceflow.decisions.joins.result_time import NO_TIME, EntryTime
-
-if TYPE_CHECKING:
-    from onceflow.engine.joins.table_join import RawRowPartition
+from onceflow.engine.joins.raw_row_partition import RawRowPartition
 
 _TIMES: Final = b"\x00time "
 """Precedes a table key. The value is ``[left time, checksum, right time, checksum]``."""

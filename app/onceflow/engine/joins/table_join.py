@@ -43,9 +43,9 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.joins.entry_times import StoredEntryTimes
+from onceflow.engine.joins.raw_row_partition import RawRowPartition
 from onceflow.engine.output.oversized_records import build_size_error, find_size_errors
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
-from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
@@ -541,31 +541,6 @@ def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
 
 def _digest_pair(pair: JoinedPair) -> bytes:
     return b'"%b"' % blake2b(pack_joined_values(*pair), digest_size=10).hexdigest().encode()
-
-
-class RawRowPartition(TablePartition):
-    """A table partition whose rows are written as bytes, without encoding.
-
-    Fields:
-        message_times_ms: the event times of the subscriptions or responses that the current
-            transaction has stored, by store key.
-    """
-
-    __slots__ = ("message_times_ms",)
-
-    def __init__(self, codec: Any, number: int, store: Any) -> None:
-        super().__init__(codec, number, store)
-        self.message_times_ms: dict[bytes, int] = {}
-
-    def clear_epoch_state(self) -> None:
-        self.message_times_ms.clear()
-
-    def put(self, store_key: bytes, row: bytes | None) -> None:
-        """Write a row, or delete it if ``row`` is None."""
-        cell = self.by_store_key.get(store_key)
-        if cell is None:
-            cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
-        self.set_row(cell, row)
 
 
 class BackfillingPartition(RawRowPartition):

@@ -117,8 +117,8 @@ async def test_the_end_of_input_waits_for_results_of_callbacks(tmp_path, by):
 
     @app.agent(lefts)
     async def collect(stream):
-        async for key, _ in stream.items():
-            seconds[key] += 1
+        async for event in stream.events():
+            seconds[event.key] += 1
 
     @app.agent(left.join(right, by=by, how="left"))
     async def count(stream):
