@@ -8,6 +8,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.delivery import prepared_txn_resolution
+from onceflow.engine.joins import foreign_key_join
 from onceflow.engine.joins.entry_times import StoredEntryTimes
 from onceflow.testing import TopologyDriver
 
@@ -138,7 +139,6 @@ async def test_the_end_of_input_waits_for_results_of_callbacks(tmp_path, by):
 async def test_windows_wait_only_for_the_changes_that_have_not_reached_all_matches(
     tmp_path, monkeypatch, value
 ):
-    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.RESPONSE_BYTES_MAX", 1)
     app, closed = onceflow.App("shop", topic_partitions=1, strict=True), {}
     left, right = (
         app.Table(name).follow(app.topic(name, key_type=str, value_serializer="json"))
@@ -165,6 +165,10 @@ async def test_windows_wait_only_for_the_changes_that_have_not_reached_all_match
             await driver.feed("L", {"of": "ann"}, key=str(number), timestamp=1000)
         for second, each in enumerate(["old", value]):
             await change(each, second)
+            for bytes_max in (0, 0, 0, 0, 1):  # At first, no response is under way.
+                monkeypatch.setattr(foreign_key_join, "RESPONSE_BYTES_MAX", bytes_max)
+                await driver._wait_for_processing()
+                await driver._commit_current_epoch()
             await driver.settle()
         assert closed == {0: 12, 1: 12}
         for second in range(2, 14):  # Some notifications are always unsent.
