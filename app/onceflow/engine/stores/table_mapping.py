@@ -55,7 +55,7 @@ class TableMapping(FaustTable[K, V]):
         except WrongThreadError as wrong:
             return wrong.loop.call(self.found, key)
         value = part.get_value(key) if part is not None else self.committed(key)
-        if type(part) is TablePartition and part.check_below_ms:
+        if isinstance(part, TablePartition) and part.check_below_ms:
             self._check_lookup_time(part, key)
         if value is ABSENT:
             self.note_missed_lookup(key)
