@@ -569,7 +569,8 @@ def _check_copartitioning(facts: AppKafkaState, table: TableNode) -> Finding:
             f"Set the table's partitions= to the partition count of its input{rename_hint}; or "
             f"repartition the stream with group_by(..., partitions={table.partitions}).",
         )
-    return report.ok(f"{pluralize(table.partitions, 'partition')}, the same as its input")
+    same = ", ".join(sorted(sources.keys() - wrong.keys())) or "its input"
+    return report.ok(f"{pluralize(table.partitions, 'partition')}, the same as {same}")
 
 
 def _check_changelog_cleanup(facts: AppKafkaState, table: TableNode) -> Finding:
