@@ -26,7 +26,7 @@ LEVELS_KEPT = {
     "warning, error": "participant_unavailable offsets_pending topic_missing",
     "warning": """
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced
-        sink_table_changed
+        sink_table_changed sqlite_on_network_mount iceberg_snapshot_lost sink_topic_truncated
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
         sensor_failed table_read_ahead tls_not_used fetch_stalled
         local_time_guessed agent_starts_late

@@ -918,6 +918,25 @@ class LogEvent(StrEnum):
 
     Action: Use ``await (await topic.send(...))``, with a timeout."""
 
+    SQLITE_ON_NETWORK_MOUNT = "sqlite_on_network_mount"
+    """warning: The file of a SQLite ``sink`` is on a network file system, such as NFS or SMB, which
+    SQLite's write-ahead log does not support. The check needs Linux.
+
+    Action: Stop the workers, and move the file and any ``-wal`` file beside it to a local disk."""
+
+    ICEBERG_SNAPSHOT_LOST = "iceberg_snapshot_lost"
+    """warning: A snapshot that appended rows to the table of an Iceberg ``sink`` is no ancestor of
+    the current snapshot. The table was rolled back, or its catalog does not commit atomically. A
+    rollback is reported at every start until the snapshot expires, whichever writer added it.
+
+    Action: To deliver the rows again, see ``onceflow docs sinks-iceberg#lost-snapshots``."""
+
+    SINK_TOPIC_TRUNCATED = "sink_topic_truncated"
+    """warning: The target topic of a Kafka ``sink`` has lost records that this worker committed,
+    as in an unclean leader election. A partition ends before them, or has reused their offsets.
+
+    Action: To deliver the records again, see ``onceflow docs sinks-kafka#lost-records``."""
+
     VALUE_NOT_ASSIGNED = "value_not_assigned"
     """warning: A value was read from a table and changed in place, as in ``table[key].cents += 1``
     or ``table.setdefault(key, []).append(x)``. A read returns a copy, so the change is lost. It is

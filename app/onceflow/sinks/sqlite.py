@@ -45,6 +45,7 @@ from onceflow.limits import (
     ROW_SHAPES_MAX,
     SINK_OPEN_S_MAX,
 )
+from onceflow.sinks.advice import AdvisingSink
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxRun
 from onceflow.sinks.participant import EncodedRows
@@ -74,6 +75,7 @@ from onceflow.sinks.sql_table import (
     refit_optional_fields,
     set_aside_optional_fields,
 )
+from onceflow.sinks.sqlite_mount import check_mount
 from onceflow.sinks.sqlite_values import INTEGER_MAX, to_sqlite_value
 
 _TEXT_DIGITS: Final = 15
@@ -364,7 +366,7 @@ def _try_upsert(connection: sqlite3.Connection, upsert: str, row: tuple[Any, ...
     return True
 
 
-class SQLite(SqlOutbox):
+class SQLite(SqlOutbox, AdvisingSink):
     """A sink that writes rows to a SQLite table exactly once, through an outbox topic.
 
     The fields of a row are the table's column names. Without `key`, rows are appended. With `key`,
@@ -479,6 +481,7 @@ class SQLite(SqlOutbox):
                 "the worker again."
             ) from error
         self._scope = scope.scope
+        self.advice = check_mount(self._path)
         self._encoder = SqliteRowEncoder(self._table, columns, self._key, self._times)
         try:
             _check_time_columns(self._times, [*self._encoder.time_readers], self._table)

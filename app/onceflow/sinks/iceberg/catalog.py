@@ -22,6 +22,7 @@ from pyiceberg.manifest import DataFile
 from pyiceberg.partitioning import PartitionSpec
 from pyiceberg.schema import Schema
 from pyiceberg.table import Table, TableProperties
+from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.table.update import (
     AssertRefSnapshotId,
     AssertTableUUID,
@@ -152,13 +153,13 @@ class LoadedTable:
 
     Attributes:
         call: Runs a function that does I/O, with a timeout.
-        on_committed: Receives the number of the table's snapshots after a commit.
+        on_committed: Receives the table's metadata after a commit, and the commit's properties.
         summarizes_properties: Whether a snapshot's summary repeats the properties of its commit.
     """
 
     table: Table
     call: Callable[[Callable[[], Any]], Any]
-    on_committed: Callable[[int], None]
+    on_committed: Callable[[TableMetadata, Mapping[str, str | None]], None]
     summarizes_properties: bool
 
     @property
@@ -197,7 +198,10 @@ class LoadedTable:
         if any(each.spec_id != self.table.metadata.default_spec_id for each in files):
             raise ProgressMoved("The table's partitioning has changed; the rows are written again.")
         with short_switch_interval:  # A commit can take seconds of pure Python.
-            return self.call(lambda: self._send(self._stage(files, properties)))
+            committed = self.call(lambda: self._send(self._stage(files, properties)))
+        if committed is not None:
+            self.on_committed(committed, properties)
+        return committed is not None
 
     def _stage(
         self, files: Sequence[DataFile], properties: Mapping[str, str | None]
@@ -230,12 +234,8 @@ class LoadedTable:
         names = ("min_snapshots_to_keep", "max_snapshot_age_ms", "max_ref_age_ms")
         return update.model_copy(update={name: getattr(branch, name) for name in names})
 
-    def _send(self, updates: Sequence[TableUpdate]) -> bool:
+    def _send(self, updates: Sequence[TableUpdate]) -> TableMetadata | None:
         is_unchanged = AssertRefSnapshotId.model_validate(
             {"ref": _MAIN, "snapshot-id": self.table.metadata.current_snapshot_id}
         )
-        committed = send_commit(self.table, [is_unchanged], updates)
-        if committed is None:
-            return False
-        self.on_committed(len(committed.snapshots))
-        return True
+        return send_commit(self.table, [is_unchanged], updates)

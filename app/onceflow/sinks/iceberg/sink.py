@@ -31,8 +31,10 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import HIDDEN, is_secret_name, redact_text
 from onceflow.output_name_suffix import add_name_suffix
+from onceflow.sinks.advice import AdvisingSink
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.iceberg.connection import CallFailedError, CatalogConnection
+from onceflow.sinks.iceberg.lost_snapshots import LostSnapshotDetector
 from onceflow.sinks.iceberg.messages import (
     decode_message,
     encode_messages,
@@ -50,6 +52,7 @@ from onceflow.sinks.sql_table import RefreshNeededError, SqlTableSink
 
 if TYPE_CHECKING:
     from pyiceberg.catalog import Catalog
+    from pyiceberg.table.metadata import TableMetadata
 
     from onceflow.sinks.iceberg.catalog import LoadedTable
     from onceflow.sinks.iceberg.new_columns import ColumnAdder
@@ -84,7 +87,7 @@ class _Columns(NamedTuple):
     adder: ColumnAdder | None
 
 
-class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
+class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
     """Appends the rows that an agent yields to an Apache Iceberg table, exactly once.
 
     The sink needs the extra `onceflow[iceberg]`. Rows are committed to an outbox topic with their
@@ -161,6 +164,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
         self._schema_lock: AbstractContextManager[object] = nullcontext()
         self._identity = ""
         self._has_warned = False
+        self._losses = LostSnapshotDetector()
 
     def open(self, scope: Scope) -> str:
         from onceflow.sinks.iceberg import catalog, table_creation  # noqa: PLC0415 - takes a second
@@ -305,6 +309,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
     ) -> LoadedTable:
         from onceflow.sinks.iceberg.catalog import LoadedTable, load_table  # noqa: PLC0415
 
+        is_delivery = connection is None
         connection, started_s = connection or self._require_open().delivery, env.monotonic()
         table = connection.call_catalog(
             lambda catalog: load_table(catalog, self.label), timeout_s or self._timeout_s / 4
@@ -314,6 +319,8 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
                 f"Another table has replaced {self.where}, and lacks the delivered rows. No more "
                 "rows will be written. See 'onceflow docs disaster-recovery'."
             )
+        if is_delivery:  # The load of another thread may be older than the last commit.
+            self.advice = self._losses.check_load(table.metadata) or self.advice
         is_kept = KeptBehavior.OFFSETS_IN_SUMMARIES in self._compatibility.kept
         loaded = LoadedTable(table, connection.call, self._check_snapshots, is_kept)
         schema = self._read_columns(loaded)
@@ -336,7 +343,9 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink):
             adder = new_columns.ColumnAdder(loaded.table, self._options.max_columns, create_fitter)
         return _Columns(version, schema.schema_id, create_fitter(schema), field_filter, adder)
 
-    def _check_snapshots(self, count: int) -> None:
+    def _check_snapshots(self, table: TableMetadata, offsets: Mapping[str, str | None]) -> None:
+        self.advice = self._losses.check_commit(table, offsets) or self.advice
+        count = len(table.snapshots)
         if count > SNAPSHOTS_MANY and not self._has_warned:
             log.warning(
                 LogEvent.ICEBERG_SNAPSHOTS_MANY,

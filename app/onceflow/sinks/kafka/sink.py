@@ -37,6 +37,7 @@ from onceflow.observe.logs import get_librdkafka_logger
 from onceflow.observe.redaction import redact_text
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.settings import bootstrap_of, parse_kafka_numbers
+from onceflow.sinks.advice import AdvisingSink
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.kafka.messages import (
     RecordEncoders,
@@ -85,7 +86,7 @@ class _StoredProgress(msgspec.Struct):
     target_topic_id: str
 
 
-class Kafka(OutboxSink, SteppedSink, KeyedSink):
+class Kafka(OutboxSink, SteppedSink, AdvisingSink, KeyedSink):
     """Writes the values that an agent yields to a topic of another Kafka cluster, exactly once.
 
     An agent yields a value, a `KafkaRecord`, a `Delete` for a tombstone, or a list of these. The
@@ -217,6 +218,8 @@ class Kafka(OutboxSink, SteppedSink, KeyedSink):
 
     def read_partition_progress(self, numbers: AbstractSet[int]) -> Mapping[int, Progress]:
         found = self._read_progress(lambda _: [*map(self._build_key, numbers)])
+        if self._target is not None:
+            self.advice = self._target.truncation.check_end_offsets() or self.advice
         return found.get((self._scope, self.name), {})
 
     def read_all_progress(self) -> Mapping[tuple[str, str], Mapping[int, Progress]]:
@@ -272,7 +275,7 @@ class Kafka(OutboxSink, SteppedSink, KeyedSink):
             if not self._begin(target, changes, rejected):
                 raise ProgressMoved(f"Another worker has delivered records to {self.where}.")
             try:
-                target.send(records)
+                target.send(records, target.truncation.record_delivery)
             except CorruptedInTransit:
                 raise
             except SerializationError as error:
@@ -316,6 +319,7 @@ class Kafka(OutboxSink, SteppedSink, KeyedSink):
     def commit(self) -> None:
         with self._use_target(float("inf")) as target:
             target.commit()
+            self.advice = target.truncation.check_commit() or self.advice
 
     def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
         return self.replace_many_progress({number: (expected, new)})

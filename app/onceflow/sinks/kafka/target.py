@@ -18,6 +18,7 @@ from onceflow.errors import OnceflowError, TransactionAborted, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import list_last_stable_offsets, list_watermarks
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
+from onceflow.kafka.client_protocols import DeliveryCallback
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.producer import (
@@ -30,6 +31,7 @@ from onceflow.kafka.records import Headers
 from onceflow.limits import PREPARE_S_MAX
 from onceflow.sinks.kafka.progress_log import WRITER_HEADER, ProgressLog
 from onceflow.sinks.kafka.topics import REJECTION_OVERHEAD_BYTES, TargetTopics
+from onceflow.sinks.kafka.truncation import TruncationDetector
 from onceflow.sinks.outbox import ProgressMoved
 from onceflow.sinks.write_steps import WriteSteps
 
@@ -54,6 +56,7 @@ class TargetCluster:
         self, config: ClientConfig, topic: str, progress_topic: str, steps: WriteSteps
     ) -> None:
         self.topics = TargetTopics(config, topic, progress_topic)
+        self.truncation = TruncationDetector(self.topics)
         self.deadline_s = 0.0
         self._config, self._steps = config, steps
         self._high_watermark = 0
@@ -174,6 +177,7 @@ class TargetCluster:
             self._destroy_producer()
             raise
         self._may_be_open = True
+        self.truncation.begin_transaction()
         self.send(
             OutgoingRecord(*self._partition, key, value, None, headers)
             for key, value in changes.items()
@@ -182,16 +186,18 @@ class TargetCluster:
             raise ProgressMoved(f"Another worker has written to {self._partition.topic}.")
         return True
 
-    def send(self, records: Iterable[OutgoingRecord]) -> None:
+    def send(
+        self, records: Iterable[OutgoingRecord], on_delivery: DeliveryCallback | None = None
+    ) -> None:
         """Add records to the transaction, and wait until the brokers have them."""
         producer = self._get_open_producer()
         try:
             for topic, number, key, value, timestamp_ms, headers in records:
                 try:
-                    producer.produce(topic, value, key, number, timestamp_ms, headers)
+                    producer.produce(topic, value, key, number, timestamp_ms, headers, on_delivery)
                 except ProducerFull:
                     producer.flush(self._left_s)
-                    producer.produce(topic, value, key, number, timestamp_ms, headers)
+                    producer.produce(topic, value, key, number, timestamp_ms, headers, on_delivery)
             producer.flush(self._left_s)
         except TransactionAborted as error:
             raise producer.diagnose_failure() from error

@@ -1,0 +1,81 @@
+"""Detects that a target topic has lost records which this process has committed.
+
+The partition then ends before those records, or gives their offsets to later records. Retention and
+compaction do neither.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from onceflow.environment import env
+from onceflow.errors import OnceflowError
+from onceflow.ids import Partition
+from onceflow.kafka.blocking_admin_requests import list_watermarks
+from onceflow.observe.log_events import LogEvent
+from onceflow.sinks.advice import SinkAdvice
+from onceflow.sinks.kafka.topics import TargetTopics
+
+_ENDS_INTERVAL_S: Final = 30.0
+"""How often end offsets are read. They show a loss in a partition that gets no more records."""
+
+_ENDS_TIMEOUT_S: Final = 1.0
+"""How long a partition without a leader can delay the delivery to other partitions."""
+
+
+class TruncationDetector:
+    """Compares each partition's last committed offset with later acknowledgements and its end."""
+
+    def __init__(self, topics: TargetTopics) -> None:
+        self._topics = topics
+        self._committed: dict[int, int] = {}
+        self._first_since_commit: dict[int, int | None] = {}
+        self._last_in_transaction: dict[int, Any] = {}
+        self._ends_read_s = env.monotonic()
+
+    def begin_transaction(self) -> None:
+        self._last_in_transaction.clear()
+
+    def record_delivery(self, error: object, message: Any) -> None:
+        if error is None:
+            self._last_in_transaction[number := message.partition()] = message
+            if number not in self._first_since_commit:
+                self._first_since_commit[number] = message.offset()
+
+    def check_commit(self) -> SinkAdvice | None:
+        advice = self._find_loss(self._first_since_commit)
+        self._first_since_commit.clear()
+        for number, message in self._last_in_transaction.items():
+            if (offset := message.offset()) is not None:  # A retried request may get no offset.
+                self._committed[number] = offset
+        return advice
+
+    def check_end_offsets(self) -> SinkAdvice | None:
+        if self._committed and env.monotonic() - self._ends_read_s >= _ENDS_INTERVAL_S:
+            self._ends_read_s = env.monotonic()
+            partitions = [Partition(self._topics.topic, each) for each in self._committed]
+            with suppress(OnceflowError):  # Advice must not interrupt the delivery.
+                marks = self._topics.request(
+                    lambda client, s: list_watermarks(client, partitions, s),
+                    self._ends_read_s + _ENDS_TIMEOUT_S,
+                )
+                return self._find_loss({p.number: each.high for p, each in marks.items()})
+        return None
+
+    def _find_loss(self, ends: Mapping[int, int | None]) -> SinkAdvice | None:
+        losses = [
+            f"partition {number} went back from offset {self._committed[number] + 1} to {end}"
+            for number, end in sorted(ends.items())
+            if end is not None and 0 <= end <= self._committed.get(number, -1)
+        ]
+        if not losses:
+            return None
+        return SinkAdvice(
+            LogEvent.SINK_TOPIC_TRUNCATED,
+            f"the target topic {self._topics.topic} has lost committed records "
+            f"({', '.join(losses)}). Workers do not deliver them again",
+            "if you need the records, deliver them again within outbox_retention; see "
+            "'onceflow docs sinks-kafka#lost-records'",
+        )
