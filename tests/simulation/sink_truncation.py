@@ -13,12 +13,15 @@ from onceflow.sinks import Kafka
 from simulation.advice.shop import Shop, topic
 from simulation.workers.kafka_sink import TARGET
 
+PARTS = 20
+"""The records per payment: more per transaction than the sink samples."""
+
 
 def _declare(app):
     @app.agent(topic(app, "payments"), sink=[Kafka(TARGET, topic="ledger", name="ledger")])
     async def export(stream):
         async for card, cents in stream.items():
-            yield f"{card} {cents}"
+            yield [f"{card} {cents} {n}" for n in range(PARTS)]
 
 
 def _lose_records(shop, name):
@@ -28,14 +31,14 @@ def _lose_records(shop, name):
     def count_missing():
         polls = read_to_end(ClientConfig(TARGET), Partition("ledger", 0))
         values = {each for runs, _ in polls for run in runs for each in run.values}
-        return len(shop.read("payments")) - len(values)
+        return PARTS * len(shop.read("payments")) - len(values)
 
     shop.deploy(_declare, strict=True)
     diagnostics = shop.start().runtime.context.diagnostics
     shop.pay()
     shop.pay()
     if name != "intact":
-        target.truncate(Partition("ledger", 0), target.records("ledger")[12].offset)
+        target.truncate(Partition("ledger", 0), target.records("ledger")[12 * PARTS].offset)
     for _ in range(0 if name == "idle" else 3):
         shop.pay()
     shop.sleep(40)

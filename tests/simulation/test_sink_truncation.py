@@ -2,7 +2,7 @@
 
 from onceflow.simulation.runner import run_in_subprocesses
 
-LOST = 12, ["sink_topic_truncated:ledger"]
+LOST = 240, ["sink_topic_truncated:ledger"]
 EXPECTED = {"idle": LOST, "refilled": LOST, "intact": (0, [])}
 
 

@@ -275,7 +275,7 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink, KeyedSink):
             if not self._begin(target, changes, rejected):
                 raise ProgressMoved(f"Another worker has delivered records to {self.where}.")
             try:
-                target.send(records, target.truncation.record_delivery)
+                target.send(records, target.truncation.sample_deliveries(len(records)))
             except CorruptedInTransit:
                 raise
             except SerializationError as error:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import zip_longest
 from typing import Final
 
 from onceflow.environment import env, token_hex
@@ -187,12 +188,13 @@ class TargetCluster:
         return True
 
     def send(
-        self, records: Iterable[OutgoingRecord], on_delivery: DeliveryCallback | None = None
+        self, records: Iterable[OutgoingRecord], callbacks: Iterable[DeliveryCallback | None] = ()
     ) -> None:
         """Add records to the transaction, and wait until the brokers have them."""
         producer = self._get_open_producer()
         try:
-            for topic, number, key, value, timestamp_ms, headers in records:
+            for record, on_delivery in zip_longest(records, callbacks):
+                topic, number, key, value, timestamp_ms, headers = record
                 try:
                     producer.produce(topic, value, key, number, timestamp_ms, headers, on_delivery)
                 except ProducerFull:

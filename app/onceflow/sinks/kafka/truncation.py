@@ -14,9 +14,13 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import list_watermarks
+from onceflow.kafka.client_protocols import DeliveryCallback
 from onceflow.observe.log_events import LogEvent
 from onceflow.sinks.advice import SinkAdvice
 from onceflow.sinks.kafka.topics import TargetTopics
+
+_SAMPLED_RECORDS: Final = 64
+"""The delivery reports per transaction. One for every record would cost two thirds more CPU."""
 
 _ENDS_INTERVAL_S: Final = 30.0
 """How often end offsets are read. They show a loss in a partition that gets no more records."""
@@ -38,7 +42,14 @@ class TruncationDetector:
     def begin_transaction(self) -> None:
         self._last_in_transaction.clear()
 
-    def record_delivery(self, error: object, message: Any) -> None:
+    def sample_deliveries(self, count: int) -> list[DeliveryCallback | None]:
+        """Return the callbacks for ``count`` records. The sample includes the first and last."""
+        callbacks: list[DeliveryCallback | None] = [None] * count
+        for index in range(0, count, count // _SAMPLED_RECORDS + 1):
+            callbacks[index] = callbacks[-1] = self._record_delivery
+        return callbacks
+
+    def _record_delivery(self, error: object, message: Any) -> None:
         if error is None:
             self._last_in_transaction[number := message.partition()] = message
             if number not in self._first_since_commit:
