@@ -929,13 +929,13 @@ class LogEvent(StrEnum):
     the current snapshot. The table was rolled back, or its catalog does not commit atomically. A
     rollback is reported at every start until the snapshot expires, whichever writer added it.
 
-    Action: To deliver the rows again, see ``onceflow docs sinks-iceberg#lost-snapshots``."""
+    Action: To deliver the rows again, see 'onceflow docs sinks-iceberg#lost-snapshots'."""
 
     SINK_TOPIC_TRUNCATED = "sink_topic_truncated"
     """warning: The target topic of a Kafka ``sink`` has lost records that this worker committed,
     as in an unclean leader election. A partition ends before them, or has reused their offsets.
 
-    Action: To deliver the records again, see ``onceflow docs sinks-kafka#lost-records``."""
+    Action: To deliver the records again, see 'onceflow docs sinks-kafka#lost-records'."""
 
     VALUE_NOT_ASSIGNED = "value_not_assigned"
     """warning: A value was read from a table and changed in place, as in ``table[key].cents += 1``
