@@ -999,7 +999,8 @@ class LogEvent(StrEnum):
     """warning: A timer fired, or ``on_expire`` ran, before an older record that uses its key, so
     the record could not prevent the call. Workers check a sample of the keys.
 
-    Action: Lengthen ``grace=`` of the timers, or ``ttl=``, by the delay between your producers."""
+    Action: Lengthen ``grace=`` of the timers, or ``ttl=``, by the delay between your producers.
+    For the result of a window, timer or join, lengthen it by that one's grace period."""
 
     EXPIRY_UNDID_WRITE = "expiry_undid_write"
     """warning: A key was written again before ``on_expire`` ran for its old entry. The callback

@@ -5,7 +5,7 @@ The stages of a cycle cannot wait for each other. All of them wait for the stage
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import cached_property
 
 from onceflow.decisions.dataflow import CALLBACK, Access, Dataflow, find_transitive_closure
@@ -22,6 +22,7 @@ class StageGraph:
 
     Args:
         timings: The stages, by name.
+        ordered: The tables whose records are in time order; see `OrderPlan.ordered_inputs`.
 
     Attributes:
         holds: The holds of the stages that need one.
@@ -32,7 +33,9 @@ class StageGraph:
         cycles: The stages of each cycle in which the order of results matters.
     """
 
-    def __init__(self, flow: Dataflow, timings: Mapping[str, StageTiming]) -> None:
+    def __init__(
+        self, flow: Dataflow, timings: Mapping[str, StageTiming], ordered: Container[str] = ()
+    ) -> None:
         self.flow, self.timings = flow, timings
         callers = {name: {*self._iter_callers(name)} for name in timings}
         before = {e: callers[e].union(self._find_senders(self._get_inputs(e))) for e in timings}
@@ -61,7 +64,18 @@ class StageGraph:
             inputs = set[str]().union(*map(self._get_inputs, members))
             leads_ms = self._find_senders(inputs, flow.feedback_topics)
             leads_ms |= {each: 0 for member in members for each in callers[member]}
+            if name in ordered and self._is_closed_by_records(name):
+                leads_ms = {e: at for e, at in leads_ms.items() if flow.tables[e].emits_when_due}
             self._add_hold(name, {e: leads_ms[e] for e in sorted(leads_ms.keys() - members)})
+
+    def _is_closed_by_records(self, name: str) -> bool:
+        """Return whether agents read what a window's callback writes; see `overdue_windows`.
+
+        A sorted pair must see the windows that were due before it, so its join holds none back.
+        """
+        written = self.flow.downstream_tables[name] - self.timings.keys()
+        users = [each for table in written for each in self.flow.get_processors(Access.USES, table)]
+        return not self.timings[name].is_timer and bool(self._get_read_topics(users))
 
     def _add_hold(self, name: str, leads_ms: Mapping[str, int]) -> None:
         own = self.timings[name]

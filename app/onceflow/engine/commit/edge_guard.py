@@ -189,7 +189,7 @@ class EdgeGuard:
                 )
         for link in filter(self._is_indirect, self._unexpected):
             self._store_topic_horizons(link._replace(table=""))
-        if held := self._watermarks.stages.update(flow):
+        if held := self._watermarks.stages.update(self.graph.order):
             self.tasks.reopen_tables(held)  # Their scans may have passed the new watermarks.
             self._watermarks.opened()
         if previous not in (None, flow) and (changed := flow.links ^ previous.links):

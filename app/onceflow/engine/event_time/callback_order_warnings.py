@@ -46,7 +46,7 @@ class FiredEntries:
 
     def check_access(self, store_key: bytes, record_ms: int | None) -> None:
         """Report if a record that uses one of the entries is older than its callback."""
-        if record_ms is None or record_ms >= (at_ms := self.times_ms.pop(store_key)):
+        if record_ms is None or record_ms >= (at_ms := self.times_ms[store_key]):
             return
         cause = "the watermark had passed the record, which was delayed or out of order"
         if self.has_other_keys:
@@ -59,8 +59,9 @@ class FiredEntries:
             table=self._table,
             record_s=record_ms / 1000,
             callback_s=at_ms / 1000,
-            meaning=f"a key's callback ran before an older record that uses the key: {cause}",
-            action=f"lengthen {self._argument} by the delay between your producers",
+            meaning=f"a key's callback ran before an older record or result for it: {cause}",
+            action=f"lengthen {self._argument} by the delay between your producers, or by the "
+            "grace period of the window, timer or join that the result comes from",
         )
 
 

@@ -26,6 +26,7 @@ from onceflow.ids import TaskId
 from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
+    from onceflow.decisions.order.order_plan import OrderPlan
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.metadata.store import MetadataStore
@@ -59,11 +60,11 @@ class ChainedStages:
     def get_hold(self, table: StateSource) -> WatermarkHold:
         return self.graph.holds.get(table.name, NO_HOLD)
 
-    def update(self, flow: Dataflow) -> set[str]:
+    def update(self, order: OrderPlan) -> set[str]:
         """Prepare ``graph`` for a new epoch, and return the tables whose holds have changed."""
-        before, context = self.graph, self._context
+        before, context, flow = self.graph, self._context, order.flow
         if flow is not before.flow:
-            self.graph = build_stage_graph(flow, self._state)
+            self.graph = build_stage_graph(order, self._state)
             report_cycles(self.graph, self._state, context.diagnostics)
         as_of = flow, self._metadata.snapshot, context.upgrade.policy, [*self._tasks.values()]
         if self.graph.emitting and as_of != self._as_of:
@@ -76,7 +77,7 @@ class ChainedStages:
                         declared, self._iter_close_delays(table, declared)
                     )
             if timings != self.graph.timings:
-                self.graph = StageGraph(flow, timings)
+                self.graph = StageGraph(flow, timings, order.ordered_inputs)
         if self.graph is before:
             return set()
         return {name for name, _ in self.graph.holds.items() ^ before.holds.items()}
@@ -123,7 +124,7 @@ def _get_declared(table: StateSource) -> StateSource:
     return table if join is None else join
 
 
-def build_stage_graph(flow: Dataflow, state: EventTimeStateView) -> StageGraph:
+def build_stage_graph(order: OrderPlan, state: EventTimeStateView) -> StageGraph:
     """Return the graph of the stages as they are declared."""
     timings: dict[str, StageTiming] = {}
     for table in [each for each in state.list_state_sources() if each.follows_clock]:
@@ -135,7 +136,7 @@ def build_stage_graph(flow: Dataflow, state: EventTimeStateView) -> StageGraph:
             timings[table.name] = StageTiming(grace_ms, grace_ms, step_ms, _BEFORE_END_MS, is_timer)
         elif table.closes_windows():  # An entry must not be overdue when it is written.
             timings[table.name] = StageTiming(0, max(0, table.kind.ttl_ms - 1), is_timer=True)
-    return StageGraph(flow, timings)
+    return StageGraph(order.flow, timings, order.ordered_inputs)
 
 
 def report_cycles(

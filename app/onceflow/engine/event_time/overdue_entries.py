@@ -11,11 +11,16 @@ use other keys in a way that matters, all overdue entries of that table fire fro
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.event_time.per_record_watermarks import (
+    ReaderWatermark,
+    min_reader_watermark_ms,
+)
 from onceflow.engine.event_time.timer_queues import DueTimeQueue
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.execution.record_event import current_record
@@ -23,14 +28,12 @@ from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittab
 from onceflow.engine.metadata import kinds
 from onceflow.environment import env
 from onceflow.errors import StaleAttempt
-from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.stores.cache_entry import TableCacheEntry
     from onceflow.engine.stores.table_base import StoredTable
     from onceflow.kafka.records import RecordRun
-    from onceflow.observe.diagnostics import DiagnosticReporter
 
 _REPEATED: Final = (
     "A timer or TTL entry with another key was due before a record. The transaction is repeated "
@@ -46,6 +49,8 @@ class OverdueEntryFinder:
         cursors: The subscriptions whose records are in time order with all others of the table.
         fires_all: Whether entries fire whatever the record's key.
         uses_other_tables: Whether the callback can affect a record that does not touch the entry.
+        unordered: The table's readers, if their records are not in time order. An entry is then
+            overdue only if they have passed it, so that just the table's `WatermarkHold` delays it.
     """
 
     table: StoredTable
@@ -54,6 +59,7 @@ class OverdueEntryFinder:
     backup: OffsetBackup
     fires_all: bool
     uses_other_tables: bool
+    unordered: Sequence[ReaderWatermark] = ()
 
     def watch_keys(self) -> None:
         """Have the table report its accesses, unless it is known to be used with other keys."""
@@ -66,7 +72,8 @@ class OverdueEntryFinder:
 
     def _get_due_limit_ms(self, record_ms: int) -> int:
         """An entry with a TTL is gone at its due time, but a timer can still be cancelled."""
-        return record_ms - (self.table.kind.ttl_ms is None)
+        at_ms = record_ms - (self.table.kind.ttl_ms is None)
+        return min(at_ms, min_reader_watermark_ms(self.unordered)) if self.unordered else at_ms
 
     def find(
         self, cursor: SubscriptionCursor, run: RecordRun, index: int, record_ms: int
@@ -100,18 +107,6 @@ class OverdueEntryFinder:
             self.backup.store.put(kinds.OTHER_KEYS, self.table.name, 1)
             self.watch_keys()
             mark_attempt_uncommittable(cursor.gate, StaleAttempt(_REPEATED))
-
-
-def report_early_callback(table: StoredTable, diagnostics: DiagnosticReporter) -> None:
-    """Report an entry that a record has made overdue while an earlier stage could change it."""
-    diagnostics.report(
-        LogEvent.ORDER_NOT_GUARANTEED,
-        table=table.name,
-        cause="callback",
-        meaning=f"{table.callback} had to run before a newer record, so it could not wait for "
-        "older results of the windows, timers or joins that also change its table",
-        action="give it a grace= or ttl= that covers their grace period",
-    )
 
 
 def _list_record_keys(cursor: SubscriptionCursor, run: RecordRun, index: int) -> list[Any]:

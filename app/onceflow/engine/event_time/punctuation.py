@@ -23,10 +23,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.dataflow import CALLBACK, Access
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
 from onceflow.decisions.event_time.watermark_holds import WatermarkHold
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.event_time.overdue_entries import OverdueEntryFinder, report_early_callback
+from onceflow.engine.event_time.overdue_entries import OverdueEntryFinder
 from onceflow.engine.event_time.overdue_windows import OverdueWindowFinder
 from onceflow.engine.event_time.per_record_watermarks import (
     UNKNOWN_MS,
@@ -543,8 +543,6 @@ class DueCallbackPunctuator:
         if due.queue is None or due.queue.get_due_ms(store_key) != due_ms:
             return
         env.reach("overdue_entry_fired")
-        if due.hold.to_input_ms(due_ms) > record_ms:
-            report_early_callback(due.table, self.context.diagnostics)
         for each in schedule.tables:  # A timer that is set in the past waits for the record.
             if each.overdue and isinstance(each.part, TimerOrSessionPartition):
                 each.part.watermark_ms, each.part.closing_ms = due_ms - (each is not due), record_ms
@@ -722,7 +720,7 @@ class DueCallbackPunctuator:
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms, hold))
             if queue is not None and readers:
-                tables[-1].overdue = self._create_overdue_finder(table, queue)
+                tables[-1].overdue = self._create_overdue_finder(table, queue, readers)
         for each in tables:
             each.overdue_windows = self._create_window_finder(task, each, tables)
         return _TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
@@ -768,8 +766,8 @@ class DueCallbackPunctuator:
 
     def _list_ordered_cursors(self, table: StoredTable, number: int) -> list[SubscriptionCursor]:
         """Return the subscriptions that a callback affects, if it may precede the watermark."""
-        context, inputs = self.context, self.graph.order.ordered_inputs.get(table.name, ())
-        if context.is_event_time_frozen or table.name in context.upgrade_policy.frozen_tables:
+        inputs = self.graph.order.ordered_inputs.get(table.name, ())
+        if self._is_frozen(table):
             return []
         cursors = [
             cursor
@@ -778,6 +776,10 @@ class DueCallbackPunctuator:
             if (topic, cursor.owner) in inputs
         ]
         return cursors if all(each.is_ordered for each in cursors) else []
+
+    def _is_frozen(self, table: StoredTable) -> bool:
+        context = self.context
+        return context.is_event_time_frozen or table.name in context.upgrade_policy.frozen_tables
 
     def _is_direct(self, table: StoredTable) -> bool:
         """Return whether a table has one external input, so that its watermark is at the record."""
@@ -809,21 +811,31 @@ class DueCallbackPunctuator:
         )
 
     def _create_overdue_finder(
-        self, table: StoredTable, queue: DueTimeQueue
+        self, table: StoredTable, queue: DueTimeQueue, readers: Sequence[ReaderWatermark]
     ) -> OverdueEntryFinder | None:
-        cursors = self._list_ordered_cursors(table, queue.part.number)
-        if not (cursors and has_timers_or_ttl(table)):
+        if not has_timers_or_ttl(table) or self._is_frozen(table):
             return None
         flow, stages = self.graph.flow, self.watermarks.stages.graph
-        is_direct = self._is_direct(table) and table.name not in stages.holds
-        if is_direct and table.kind.ttl_ms is None:
-            return None
-        uses_others = table.name in flow.tables_using_others
+        cursors = self._list_ordered_cursors(table, queue.part.number)
+        fires_all = bool(cursors) and self._is_direct(table)
+        used = flow.get_targets(CALLBACK + table.name, Access.USES)
         if table.name in stages.receiving:
             # An early callback can miss results, and later stages wait for it anyway.
-            used = flow.get_targets(CALLBACK + table.name, Access.USES)
-            uses_others = not used <= stages.timings.keys()
-        finder = OverdueEntryFinder(table, queue, cursors, self.backup, is_direct, uses_others)
+            used = used.difference(stages.timings)
+        unordered = () if cursors else readers
+        if table.name in stages.holds:
+            # A hold must not change what a record sees, but other records fire nothing.
+            users = {e for t in (table.name, *used) for e in flow.get_processors(Access.USES, t)}
+            fires_all = bool(used) and (fires_all or not cursors)
+            cursors = cursors or [each.cursor for each in readers]
+            cursors = [each for each in cursors if not each.owner or AGENT + each.owner in users]
+        elif fires_all and table.kind.ttl_ms is None:
+            return None
+        if not cursors:
+            return None
+        finder = OverdueEntryFinder(
+            table, queue, cursors, self.backup, fires_all, bool(used), unordered
+        )
         finder.watch_keys()
         return finder
 

@@ -152,9 +152,9 @@ def get_record_time_ms(record: RecordEvent) -> int:
 
 
 def get_input_time_ms() -> int | None:
-    """Return the current input record's event time; None in a callback, or if it has none."""
+    """Return the event time of the current record or callback; None if it has none."""
     record = current_record()
-    if record is None or isinstance(record.batch, CallbackBatch):
+    if record is None:
         return None
     at_ms = get_record_time_ms(record)
     return None if at_ms == NO_TIMESTAMP else at_ms

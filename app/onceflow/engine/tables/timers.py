@@ -78,12 +78,13 @@ class TimerPartition(TimerOrSessionPartition):
         self.fired = FiredEntries(diagnostics, codec.name, "grace=")
         self._is_sampled = is_sampled
 
-    def get_timer_or_session_cell(self, key: Any) -> TableCacheEntry:
-        """Return the cache entry for setting or cancelling a key's timer."""
+    def get_timer_or_session_cell(self, key: Any, at_ms: int | None = None) -> TableCacheEntry:
+        """Return the cache entry for setting a key's timer to ``at_ms``, or for cancelling it."""
         cell = TablePartition.cell_to_write(self, key)
         if self.on_access is not None:
             self.on_access(key, cell)
-        if cell.store_key in self.fired.times_ms:
+        # A record that repeats a timer would not have prevented its call.
+        if cell.store_key in self.fired.times_ms and self.fired.times_ms[cell.store_key] != at_ms:
             self.fired.check_access(cell.store_key, get_input_time_ms())
         return cell
 
@@ -240,8 +241,9 @@ class Timers(Table[K, Timer[V]]):
         if self.updates.is_watching:
             self.updates.check_overwrite(key, Timer(at_s, value), self.found)
         part = cast("TimerPartition", self.part_for_write())
-        cell = part.get_timer_or_session_cell(key)
-        timer = self._build_stored_timer(part, round(at_s * 1000), value)
+        at_ms = round(at_s * 1000)
+        cell = part.get_timer_or_session_cell(key, at_ms)
+        timer = self._build_stored_timer(part, at_ms, value)
         if part.floors is not None and (floor_ms := part.floors.find_for_event(current_record())):
             # An earlier callback would find the key's closed windows open.
             timer = TimerOrSession(timer.first_ms, max(timer.last_ms, floor_ms), timer.row)

@@ -25,7 +25,7 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
         check_declarations(runtime)
         order, state = predict_order(runtime), runtime.state_registry
         report_order_gaps(order, diagnostics)
-        report_cycles(build_stage_graph(order.flow, state), state, diagnostics)
+        report_cycles(build_stage_graph(order, state), state, diagnostics)
         check_partition_counts(runtime)
     except OnceflowError as error:
         return [overall.from_error(error)]

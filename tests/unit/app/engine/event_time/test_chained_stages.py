@@ -69,7 +69,7 @@ async def test_a_timer_waits_only_for_the_windows_that_end_before_it(tmp_path):
     async def set_timers(key, _):
         start = key[1][0]
         timers.set("soon", start + 100, 1)
-        timers.set("unless another window follows", start + 130, 2)
+        timers.set(key[0], start + 130, 2)  # The next window replaces it.
 
     timers = app.Timers("timers", on_due=alert)
     declare_minutes(app, a, set_timers)
@@ -147,23 +147,29 @@ async def test_a_busy_input_does_not_overtake_the_results_of_an_idle_one(tmp_pat
         assert (await feed(driver), driver.diagnostics) == ([2], [])
 
 
-async def test_a_record_cannot_cancel_a_timer_that_only_a_hold_delays(tmp_path):
+@pytest.mark.parametrize("order", ["time", "arrival"])
+async def test_a_record_cannot_cancel_a_timer_that_only_a_hold_delays(tmp_path, order):
     app, a, *_ = make_app()
 
     async def remind(key, _):
         await app.send("out", key=key, value=1)
 
     async def cancel(*_):
-        timers.cancel("other")
+        timers.cancel("k")
 
     timers = app.Timers("timers", on_due=remind)
     declare_minutes(app, a, cancel)
 
-    @app.agent(a)
-    async def restart_timer(stream):
+    @app.agent(a, order=order)
+    async def set_or_cancel(stream):
         async for event in stream.events():
-            timers.set(event.key, event.timestamp + 10)
+            if event.timestamp < T0 + 60:
+                timers.set(event.key, event.timestamp + 10)
+            else:
+                timers.cancel(event.key)
 
     async with TopologyDriver(app, tmp_path) as driver:
         assert await feed(driver, 55, 70) == [1]
-        assert [each.selector for each in driver.advice] == ["order_not_guaranteed:timers"]
+        assert driver.advice == []
+        await feed(driver, 90)  # The window of 59.9 would have cancelled it.
+        assert [each.name for each in driver.advice] == ["callback_before_record"]

@@ -73,7 +73,7 @@ class Plain:
 def sender():
     plain, gate, failures = Plain(), RecordDeliveryGate(AttemptId(1, 1)), []
     gate.connect(NO_HOOKS)
-    context = types.SimpleNamespace(topology=AppTopology(), fail=failures.append)
+    context = types.SimpleNamespace(topology=AppTopology(), fail=failures.append, diagnostics=None)
     made = OutputRecordSender(context, gate, lambda _: plain, Declarations(), lambda: None)
     made.failures = failures
     made.in_worker = True
