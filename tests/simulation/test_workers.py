@@ -159,6 +159,8 @@ CHAIN_REGRESSIONS = {
     "late_topic",
     3019: "input hopping(2 grace=0) | direct session(2 grace=60->0), declared=01, partitions=1, "
     "bounded, disorder, late_topic, rolling, small_capacities, two_workers",
+    10521: "input hopping(2 grace=0->1) | direct+input timers(1 grace=0->1), declared=01, "
+    "partitions=2, bounded, late_topic",
 }
 """Designs that reach rare paths, by the seed of their input."""
 

@@ -107,6 +107,9 @@ def compute_due_ms(stages: tuple[Stage, ...], at_ms: int, restart_ms: int) -> in
     reach_ms = restart_ms + sum(2000 * each.size_s for each in stages)
     new_ms = _compute_delay_ms(stages, [each.graces_s[1] for each in stages])
     old_ms = _compute_delay_ms(stages, [max(each.graces_s) for each in stages])
+    # A stored timer or session keeps its old due time, which the held watermark must then reach.
+    stored = [e for e in stages[1:] if e.kind.startswith(("timers", "session", "left", "outer"))]
+    old_ms += sum(1000 * (max(each.graces_s) - each.graces_s[1]) for each in stored)
     return max(at_ms + new_ms, min(at_ms, reach_ms) + old_ms) + len(stages) * END_GAP_MS
 
 

@@ -61,7 +61,7 @@ class ChainedStages:
         return self.graph.holds.get(table.name, NO_HOLD)
 
     def update(self, order: OrderPlan) -> set[str]:
-        """Prepare ``graph`` for a new epoch, and return the tables whose holds have changed."""
+        """Prepare ``graph`` for a new epoch, and return the tables that must be reopened."""
         before, context, flow = self.graph, self._context, order.flow
         if flow is not before.flow:
             self.graph = build_stage_graph(order, self._state)
@@ -80,7 +80,12 @@ class ChainedStages:
                 self.graph = StageGraph(flow, timings, order.ordered_inputs)
         if self.graph is before:
             return set()
-        return {name for name, _ in self.graph.holds.items() ^ before.holds.items()}
+        changed = {name for name, _ in self.graph.holds.items() ^ before.holds.items()}
+        for table in self._state.list_tables():
+            if table.callback == "on_due" and table.name in self.graph.receiving - before.receiving:
+                table.gets_results = True
+                changed.add(table.name)
+        return changed
 
     def _iter_close_delays(self, table: StateSource, declared: CloseDelay) -> Iterator[CloseDelay]:
         """Yield the delay of each partition, and store those of newly owned ones."""

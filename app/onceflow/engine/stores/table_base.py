@@ -212,6 +212,7 @@ class StoredTable(TableMapping[K, V]):
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
         has_indirect_value_type: whether ``value_type`` is that of a followed topic, or of the
             values inside the entries of sliding windows. Releases before 0.2.0 ignored it then.
+        gets_results: whether the table has timers that the results of an earlier stage reach.
         is_joined: whether the table is a side of a table-table join.
         is_foreign_key_target: whether a foreign-key join looks up keys in this table. Each entry
             must then be in the partition that its key hashes to.
@@ -234,7 +235,7 @@ class StoredTable(TableMapping[K, V]):
     lookup_timing: LookupTimingDetector | None = None
     materialized_key_type: Any = None
     has_indirect_value_type: bool = False
-    is_joined = is_foreign_key_target = False
+    gets_results = is_joined = is_foreign_key_target = False
     follower: str | None = None
     fed_by: frozenset[str] | None = None
     pairs_topics: frozenset[str] = frozenset()

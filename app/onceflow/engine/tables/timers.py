@@ -7,7 +7,6 @@ either the watermark, like windows with a grace period, or the wall clock.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, cast
 
 from faust.types import AppT
@@ -30,7 +29,7 @@ from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_base import parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK, ExpiryTimeSource
+from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
 from onceflow.observe.diagnostics import DiagnosticReporter
@@ -140,10 +139,10 @@ class TimerPartition(TimerOrSessionPartition):
         return key, Timer(span.first_ms / 1000, self._decode_value(span))
 
 
-class _UnmatchedTimerPartition(TimerPartition):
-    """The timers of an outer join, which also wait for a grace period that was raised later.
+class _CurrentGraceTimerPartition(TimerPartition):
+    """Timers that also wait for a grace period that was raised after they were set.
 
-    The join accepts matches for that long, so a record must not be emitted as unmatched earlier.
+    An outer join accepts matches for that long, and the results of earlier stages may need it.
     """
 
     __slots__ = ()
@@ -187,17 +186,20 @@ class Timers(Table[K, Timer[V]]):
                 f"Timers {self.name}: grace={grace} is negative, so timers would fire early. No "
                 "records were processed. Use 0, or the maximum delay of out-of-order records."
             )
-        kind = _UnmatchedTimerPartition if ahead_ms else TimerPartition
-        # A join reports its late records itself.
-        is_sampled = time_source is ExpiryTimeSource.TASK and not ahead_ms
-        part = partial(
-            kind,
+        self.set_kind(timed_table_kind(self._create_partition, time_source=time_source))
+
+    def _create_partition(self, codec: Any, number: int, store: Any) -> TimerPartition:
+        is_join = self._ahead_ms > 0
+        kind = _CurrentGraceTimerPartition if is_join or self.gets_results else TimerPartition
+        return kind(
             self._grace_ms,
-            ahead_ms,
+            self._ahead_ms,
+            codec,
+            number,
+            store,
             diagnostics=self.context.diagnostics,
-            is_sampled=is_sampled,
+            is_sampled=self.follows_clock and not is_join,  # A join reports its late records.
         )
-        self.set_kind(timed_table_kind(part, time_source=time_source))
 
     @property
     def callback_delay_ms(self) -> int:
