@@ -161,6 +161,14 @@ CHAIN_REGRESSIONS = {
     "bounded, disorder, late_topic, rolling, small_capacities, two_workers",
     10521: "input hopping(2 grace=0->1) | direct+input timers(1 grace=0->1), declared=01, "
     "partitions=2, bounded, late_topic",
+    30764: "input tumbling(2 grace=9) | send tumbling(1 grace=2) | direct+input "
+    "sliding(2 grace=0), declared=210, partitions=3, idle, idle_after, late_topic, rebalance, "
+    "whole_seconds",
+    35718: "input timers(1 grace=0) | send+input tumbling_aggregate(3 grace=5) | send+input "
+    "ttl(2 grace=0), declared=012, partitions=2, backlog, idle, idle_after, late_topic, "
+    "small_capacities",
+    36916: "input outer(1 grace=0) | direct+input hopping(3 grace=2), declared=01, partitions=3, "
+    "backlog, idle, kill, late_topic, whole_seconds",
 }
 """Designs that reach rare paths, by the seed of their input."""
 

@@ -197,6 +197,8 @@ class Run:
                 "age of results": sum(max(e.graces_s) for e in self.design.stages[:number]),
                 "idle timeout": IDLE_AFTER_S if self.design.has("idle_after") else estimate_s,
             }
+            if self.design.has("idle_after"):  # A watermark continues from its last record.
+                terms["span of the input"] = (self.arrivals[-1][0] - oldest_ms) / 1000
             self.await_stage(number, terms, "with idle input")
 
     def end_with_bounded_run(self) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import cached_property
+from typing import Final
 
 from onceflow.decisions.dataflow import CALLBACK, Access, Dataflow, find_transitive_closure
 from onceflow.decisions.event_time.watermark_holds import (
@@ -79,6 +80,8 @@ class StageGraph:
 
     def _add_hold(self, name: str, leads_ms: Mapping[str, int]) -> None:
         own = self.timings[name]
+        is_direct = leads_ms.keys() <= self._callers[name]
+        tolerance_ms = own.tolerance_ms if is_direct else own.grace_ms
         stages = [
             UpstreamStage(self.timings[each], self.holds.get(each, NO_HOLD), lead_ms)
             for each, lead_ms in leads_ms.items()
@@ -87,9 +90,9 @@ class StageGraph:
         self.emitting.update(leads_ms)
         if leads_ms:
             self.receiving.add(name)
-        self.spare_ms[name] = max(0, own.tolerance_ms - max([0, *lags_ms.values()]))
-        if slower := tuple([each for each, lag_ms in lags_ms.items() if lag_ms > own.tolerance_ms]):
-            self.holds[name] = WatermarkHold(slower, own.tolerance_ms)
+        self.spare_ms[name] = max(0, tolerance_ms - max([0, *lags_ms.values()]))
+        if slower := tuple([each for each, lag_ms in lags_ms.items() if lag_ms > tolerance_ms]):
+            self.holds[name] = WatermarkHold(slower, tolerance_ms)
 
     def _iter_callers(self, name: str) -> Iterator[str]:
         """Yield the stages whose callbacks use a stage. A read needs its window open, too."""
@@ -160,6 +163,12 @@ class StageGraph:
         return timing.is_timer and not timing.excess_ms and name not in self.holds
 
     @cached_property
+    def fed_topics(self) -> frozenset[str]:
+        """The topics that the results of a stage reach."""
+        own = *self.flow.sources, *self.flow.origins
+        return frozenset(each for each in own if self._find_senders([each]))
+
+    @cached_property
     def merged_topics(self) -> Mapping[str, int]:
         """Maps each topic of results that meets other input to the ``spare_ms`` of its stages.
 
@@ -167,10 +176,13 @@ class StageGraph:
         """
         flow, found = self.flow, dict[str, int]()
         sources = {**flow.origins} | {topic: each.topics for topic, each in flow.sources.items()}
-        for topic in [each for each in flow.sources if self._find_senders([each])]:
+        for topic in sorted(self.fed_topics.intersection(flow.sources)):
             others = {**sources, topic: frozenset[str]()}
             reached = [find_transitive_closure(flow.get_feeds(e), others) for e in self.timings]
             if any(topic in each and each - sources.keys() for each in reached):
                 readers = [each for each in self.timings if topic in self._get_inputs(each)]
                 found[topic] = min([self.spare_ms[each] for each in readers], default=0)
         return found
+
+
+NO_STAGES: Final = StageGraph(Dataflow((), {}, frozenset(), {}), {})

@@ -49,7 +49,8 @@ class StageTiming(NamedTuple):
 
     Fields:
         grace_ms: The grace period.
-        tolerance_ms: How far input may be behind the watermark without changing a result.
+        tolerance_ms: How far a callback's write may be behind the watermark. Only with a TTL does
+            this differ from the grace period, as a callback reads such a table at its due time.
         step_ms: Fixed windows end at multiples of this time. It is 0 for other stages.
         before_end_ms: The time from the timestamp of a fixed window's result to the window's end.
         is_timer: Whether the entries are timers or have a TTL, so that no write is dropped.

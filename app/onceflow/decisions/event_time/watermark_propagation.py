@@ -196,6 +196,13 @@ class SourceWatermarks:
         at_ms = max_ignoring_none(before.watermark_ms, limit_ms if limit_ms > 0 else None)
         return replace(self, watermark_ms=at_ms, idle_since_ms=None)
 
+    def awaiting_first_watermark(self) -> SourceWatermarks:
+        """Return a copy that is not idle while an empty source holds back those with records."""
+        is_held = self.watermark_ms is None and self.holder is not None
+        if is_held and any(at.snapshot.watermark_ms for at in self._sources.values()):
+            return replace(self, idle_since_ms=None)
+        return self
+
     def _next_source_state(
         self,
         partition: Partition,

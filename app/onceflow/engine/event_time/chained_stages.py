@@ -11,8 +11,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.dataflow import Dataflow
-from onceflow.decisions.event_time.stage_graph import StageGraph
+from onceflow.decisions.event_time.stage_graph import NO_STAGES, StageGraph
 from onceflow.decisions.event_time.watermark_holds import (
     NO_HOLD,
     CloseDelay,
@@ -54,7 +53,7 @@ class ChainedStages:
         metadata: MetadataStore,
     ) -> None:
         self._context, self._state, self._tasks, self._metadata = context, state, tasks, metadata
-        self.graph = StageGraph(Dataflow((), {}, frozenset(), {}), {})
+        self.graph = NO_STAGES
         self._as_of: object = None
 
     def get_hold(self, table: StateSource) -> WatermarkHold:

@@ -48,13 +48,20 @@ def _iter_writers(view: StageView, table: StateSource, task: Task) -> Iterator[S
 def iter_idle_writers(
     view: StageView, table: StateSource, task: Task, watermarks: WatermarkState
 ) -> Iterator[tuple[StateSource, list[Partition]]]:
-    """Yield the writers of a table that follow the wall clock, each with its idle inputs.
+    """Yield the writers of a table that have idle inputs, each with those inputs.
 
-    A writer whose watermark stands still is left out, because the wait might never end.
+    An input that has stood still for `HOLD_MS_MAX` does not count, or the wait might never end.
     """
     for writer in _iter_writers(view, table, task):
         feeds, inputs = view.feeding_topics(writer, task), watermarks.inputs.items()
-        idle = [p for p, at in inputs if p.topic in feeds and at.has_advanced_while_idle]
+        idle = [
+            p
+            for p, at in inputs
+            if p.topic in feeds
+            and at.watermark_ms
+            and at.idle_since_ms is not None
+            and (at.has_advanced_while_idle or not at.is_left_out)
+        ]
         if idle and feeds != view.feeding_topics(table, task):
             yield writer, idle
 

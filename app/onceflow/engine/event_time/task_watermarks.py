@@ -850,10 +850,7 @@ class TaskWatermarks(EpochListener):
         if self.context.topology.has_event_time and await self.idle.take_upstream_poll():
             self._watch_quiet_partitions()
             await self.upstream.poll_sources(
-                self._input_watermarks_ms,
-                clock.process_ms(),
-                clock.age_ms,
-                self.stages.graph.merged_topics,
+                self._input_watermarks_ms, clock.process_ms(), clock.age_ms, self.stages.graph
             )
 
     def _watch_quiet_partitions(self) -> None:

@@ -11,12 +11,13 @@ out the polls that can bring no news.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
+from onceflow.decisions.event_time.stage_graph import NO_STAGES, StageGraph
 from onceflow.decisions.event_time.watermark_propagation import (
     PendingWatermarks,
     SourcePartitionSnapshot,
@@ -86,7 +87,7 @@ class UpstreamWatermarks:
         self.quiet = QuietPartitions(context)
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""
-        self._merged_topics: Container[str] = ()
+        self._stages = NO_STAGES
         self._ends: Mapping[Partition, int] = {}
         self._markers: Mapping[Partition, CommittedOffset] = {}
         self._counts: Mapping[str, int] = {}
@@ -113,7 +114,7 @@ class UpstreamWatermarks:
         watermarks: Callable[[], Mapping[Partition, int | None]],
         now_ms: int,
         age_ms: Callable[[int], int],
-        merged_topics: Container[str] = (),
+        stages: StageGraph = NO_STAGES,
     ) -> None:
         """Fetch the upstream watermarks for the internal topics that this worker reads.
 
@@ -128,9 +129,9 @@ class UpstreamWatermarks:
             watermarks: returns the current watermark of each of this worker's input partitions.
             now_ms: the current processing time.
             age_ms: returns how far an event time lies behind the wall clock.
-            merged_topics: `StageGraph.merged_topics`, which get a watermark without a record.
+            stages: tells which topics get results, and so must not be left out while empty.
         """
-        self._merged_topics = merged_topics
+        self._stages = stages
         filled = self._graph.origins.keys() | self._graph.find_internal_topic_sources().keys()
         if any(p.topic in filled for p in watermarks()) or self.quiet.list_wanted_partitions():
             async with self._poll_lock:
@@ -210,7 +211,8 @@ class UpstreamWatermarks:
                 for source in self.backlogged_topics & {each.topic for each in partitions}:
                     senders = self._sources.get(source) or SourceWatermarks.initial()
                     polled = polled.held_by(senders, causes[source].later_ms, known)
-                self._sources[topic] = polled
+                is_fed = topic in self._stages.fed_topics
+                self._sources[topic] = polled.awaiting_first_watermark() if is_fed else polled
         for partition, at_ms in own.items():
             pending[partition].discard_reached_watermarks(at_ms)
             known = self._sources.get(partition.topic)
@@ -275,7 +277,7 @@ class UpstreamWatermarks:
         """Return the offset and watermark of a source; ``is_result`` for a topic of results."""
         watermark_ms, topic = _marker_watermark_ms(at), partition.topic
         may_be_idle = topic not in self._graph.origins
-        if watermark_ms is None and (not may_be_idle or topic in self._merged_topics):
+        if watermark_ms is None and (not may_be_idle or topic in self._stages.merged_topics):
             may_be_idle = self._never_had_source_records(topic)
         is_read = (
             may_be_idle

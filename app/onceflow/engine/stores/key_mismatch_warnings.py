@@ -225,7 +225,8 @@ class MisroutedReadDetector:
             meaning=f"the table's partition count is {own}, but that of {topic}, whose records use "
             f"it, is {count}. Lookups miss the entries that are in other partitions",
             action=f"repartition the stream with group_by(..., partitions={own}) on the key that "
-            "is looked up, or use app.GlobalTable. See 'onceflow docs repartitioning'",
+            'is looked up, and give the agent order="time"; or use app.GlobalTable. See '
+            "'onceflow docs repartitioning'",
         )
 
     def warn_partial_scan(self, part: TablePartition, count: int) -> None:
