@@ -170,7 +170,7 @@ class StageGraph:
 
     @cached_property
     def merged_topics(self) -> Mapping[str, int]:
-        """Maps each topic of results that meets other input to the ``spare_ms`` of its stages.
+        """Maps each topic of results that meets other input to `find_spare_ms`.
 
         Such a topic is idle between two results, but must not be left out of a watermark.
         """
@@ -180,9 +180,13 @@ class StageGraph:
             others = {**sources, topic: frozenset[str]()}
             reached = [find_transitive_closure(flow.get_feeds(e), others) for e in self.timings]
             if any(topic in each and each - sources.keys() for each in reached):
-                readers = [each for each in self.timings if topic in self._get_inputs(each)]
-                found[topic] = min([self.spare_ms[each] for each in readers], default=0)
+                found[topic] = self.find_spare_ms(topic)
         return found
+
+    def find_spare_ms(self, topic: str) -> int:
+        """Return the lowest ``spare_ms`` of the stages that read a topic."""
+        readers = [each for each in self.timings if topic in self._get_inputs(each)]
+        return min([self.spare_ms[each] for each in readers], default=0)
 
 
 NO_STAGES: Final = StageGraph(Dataflow((), {}, frozenset(), {}), {})

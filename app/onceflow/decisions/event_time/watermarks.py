@@ -199,6 +199,7 @@ class Progress(NamedTuple):
         has_sender_backlog: whether the application is behind in the input that it sends here.
         spare_ms: how far tables may pass ``limit_ms`` while the partition is idle. It is None
             unless the partition gets the results of a stage, which need no new input.
+        is_unused: whether such a partition has had no record, and has the senders' watermark.
     """
 
     latest_ms: int | None = None
@@ -212,6 +213,7 @@ class Progress(NamedTuple):
     topic_watermark_ms: int | None = None
     has_sender_backlog: bool = False
     spare_ms: int | None = None
+    is_unused: bool = False
 
     @property
     def sender_ms(self) -> int | None:
@@ -269,6 +271,7 @@ class InputWatermark(Struct, frozen=True):
         topic_lag_ms: the age of the watermark while it follows its topic, or else None.
         sender_ms: the watermark of an idle partition's senders, if they have a backlog or emit
             results. No table passes it, even if it ignores the partition.
+        is_unused: see `Progress`. Tables with other input wait only for ``sender_ms``.
         is_per_partition: see `PartitionIdleTimeout`.
     """
 
@@ -284,6 +287,7 @@ class InputWatermark(Struct, frozen=True):
     topic_lag_ms: int | None = None
     sender_ms: int | None = None
     is_per_partition: bool = False
+    is_unused: bool = False
     _age_sampled_ms: int = 0
     _ended_idleness_ms: tuple[int, int] | None = None
     """The start and the end of the last idle period, until the next record is processed."""
@@ -380,10 +384,10 @@ class InputWatermark(Struct, frozen=True):
                 behind the wall clock. It stands in for this partition's own delay if this
                 partition has never had a record.
         """
+        if self.is_left_out or self.is_unused:
+            return False
         if self.idle_since_ms is None:
             return True
-        if self.is_left_out:
-            return False
         if now_ms - self.idle_since_ms < idle_timeout.idle_after_ms and not self.follows_upstream:
             return True  # No timeout is shorter.
         idle_ms = self._idle_duration_ms(now_ms, idle_timeout)
@@ -422,6 +426,8 @@ class InputWatermark(Struct, frozen=True):
                 estimated_delay_ms=age_ms,
                 follows_upstream=True,
                 quiet_since_ms=idle_since_ms,
+                sender_ms=progress.sender_ms if progress.is_unused else None,
+                is_unused=progress.is_unused,
             )
         if progress.latest_ms is None and progress.is_caught_up and self.idle_since_ms is not None:
             own_ms = self._idle_watermark_ms(now_ms - progress.unconfirmed_ms, idle_timeout)
@@ -432,6 +438,7 @@ class InputWatermark(Struct, frozen=True):
                 watermark_ms=self._cap_watermark_at_limit(reached_ms, progress),
                 topic_lag_ms=None if topic_ms is None else progress.prior_age_ms,
                 sender_ms=progress.sender_ms,
+                is_unused=progress.is_unused,
                 is_left_out=progress.limit_ms is None
                 and (topic_ms is not None or self.has_reached_hold_limit(now_ms, idle_timeout)),
             )
@@ -465,6 +472,7 @@ class InputWatermark(Struct, frozen=True):
             prior_idle_ms=prior_idle_ms,
             quiet_since_ms=self.quiet_since_ms if is_quiet else now_ms,
             is_left_out=False,
+            is_unused=False,
             topic_lag_ms=None,
             sender_ms=None,
             is_per_partition=idle_timeout.is_per_partition,
@@ -759,7 +767,9 @@ def _select_deciding_inputs(
     """
     if holding := _select_inputs_blocking_watermark(inputs, now_ms, idle_timeout):
         return holding
-    advancing = {each: at for each, at in inputs.items() if at.has_advanced_while_idle}
+    advancing = {
+        each: at for each, at in inputs.items() if at.has_advanced_while_idle and not at.is_unused
+    }
     return {
         each: at
         for each, at in advancing.items()

@@ -686,9 +686,11 @@ class TaskWatermarks(EpochListener):
         if partition.topic not in (merged := self.stages.graph.merged_topics):
             return progress
         progress = progress._replace(spare_ms=merged[partition.topic])
-        if watermark.base_ms is None or position == 0:
+        is_empty, since_ms = watermark.base_ms is None or position == 0, watermark.idle_since_ms
+        idle_ms = 0 if since_ms is None else clock.process_ms() - since_ms
+        if is_empty and progress.limit_ms and idle_ms >= get_timeout(partition.topic).idle_after_ms:
             # Without a watermark, the topics behind it would leave the partition out.
-            return progress._replace(topic_watermark_ms=progress.limit_ms or None)
+            return progress._replace(topic_watermark_ms=progress.limit_ms, is_unused=True)
         return progress
 
     def _has_due_entries(self) -> bool:

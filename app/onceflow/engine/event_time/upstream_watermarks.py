@@ -88,6 +88,8 @@ class UpstreamWatermarks:
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""
         self._stages = NO_STAGES
+        self._unused_topics: set[str] = set()
+        """The repartitions of topics of results that never had a record."""
         self._ends: Mapping[Partition, int] = {}
         self._markers: Mapping[Partition, CommittedOffset] = {}
         self._counts: Mapping[str, int] = {}
@@ -197,6 +199,9 @@ class UpstreamWatermarks:
         idle_timeout = partial(get_inherited_idle_timeout, self._context, self._graph)
         self._markers = markers
         self._find_backlogs(markers, ends)
+        if merged := self._stages.merged_topics.keys():
+            empty = merged - {each.topic for each, end in ends.items() if end}
+            self._unused_topics = {topic for topic, each in origins.items() if each <= empty}
         for topic, partitions in sources.items():
             if partitions:
                 is_result = topic in self._graph.flow.result_topics
@@ -276,9 +281,13 @@ class UpstreamWatermarks:
     ) -> SourcePartitionSnapshot:
         """Return the offset and watermark of a source; ``is_result`` for a topic of results."""
         watermark_ms, topic = _marker_watermark_ms(at), partition.topic
-        may_be_idle = topic not in self._graph.origins
-        if watermark_ms is None and (not may_be_idle or topic in self._stages.merged_topics):
-            may_be_idle = self._never_had_source_records(topic)
+        may_be_idle = topic not in self._graph.origins or (
+            watermark_ms is None and self._never_had_source_records(topic)
+        )
+        if watermark_ms is None and topic in self._stages.merged_topics:
+            # It gets the watermark of its senders, unless they have no input either.
+            senders = self._sources.get(topic) or SourceWatermarks.initial()
+            may_be_idle = senders.watermark_ms is None and senders.idle_since_ms is not None
         is_read = (
             may_be_idle
             and at.offset is not None
@@ -330,7 +339,11 @@ class UpstreamWatermarks:
         if found.watermark_ms is None:
             return Progress(upstream=found)
         factor = IDLE_LAG_FACTOR if self._is_idle_advancing(partition.topic) else 1
-        return Progress(upstream=found, latest_age_ms=age_ms(found.watermark_ms) // factor)
+        progress = Progress(upstream=found, latest_age_ms=age_ms(found.watermark_ms) // factor)
+        if position == 0 and partition.topic in self._unused_topics:
+            spare_ms = self._stages.find_spare_ms(partition.topic)
+            return progress._replace(limit_ms=found.watermark_ms, spare_ms=spare_ms, is_unused=True)
+        return progress
 
     def _is_idle_advancing(self, topic: str) -> bool:
         """Return whether a repartition topic's watermark follows the clock of an idle source."""

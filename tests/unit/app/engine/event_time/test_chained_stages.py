@@ -173,3 +173,25 @@ async def test_a_record_cannot_cancel_a_timer_that_only_a_hold_delays(tmp_path, 
         assert driver.advice == []
         await feed(driver, 90)  # The window of 59.9 would have cancelled it.
         assert [each.name for each in driver.advice] == ["callback_before_record"]
+
+
+@pytest.mark.parametrize("is_repartitioned", [False, True])
+@pytest.mark.parametrize("has_input", [False, True])
+async def test_a_stage_without_results_delays_no_other_input(tmp_path, has_input, is_repartitioned):
+    app, a, b, results = make_app()
+    totals = declare_totals(app, 40)
+
+    async def send_if_busy(key, count):
+        if count > 5:
+            await results.send(key=key[0], value=count)
+
+    declare_minutes(app, a, send_if_busy)
+    add_up(app, app.group_by(results, str, name="count") if is_repartitioned else results, totals)
+    add_up(app, b, totals)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, *[10] * has_input)
+        await feed(driver, 10, topic="b")
+        await driver.advance(149)
+        assert await feed(driver) == []
+        await driver.advance(5)
+        assert await feed(driver) == [1]
