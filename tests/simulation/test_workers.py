@@ -169,6 +169,8 @@ CHAIN_REGRESSIONS = {
     "small_capacities",
     36916: "input outer(1 grace=0) | direct+input hopping(3 grace=2), declared=01, partitions=3, "
     "backlog, idle, kill, late_topic, whole_seconds",
+    82148: "input tumbling_aggregate(2 grace=0) | group_by+input tumbling(3 grace=0) | "
+    "direct+input timers(1 grace=0), declared=012, partitions=3, disorder, sentinels",
 }
 """Designs that reach rare paths, by the seed of their input."""
 

@@ -65,11 +65,11 @@ class StageGraph:
             inputs = set[str]().union(*map(self._get_inputs, members))
             leads_ms = self._find_senders(inputs, flow.feedback_topics)
             leads_ms |= {each: 0 for member in members for each in callers[member]}
-            if name in ordered and self._is_closed_by_records(name):
+            if name in ordered and self.is_closed_by_records(name):
                 leads_ms = {e: at for e, at in leads_ms.items() if flow.tables[e].emits_when_due}
             self._add_hold(name, {e: leads_ms[e] for e in sorted(leads_ms.keys() - members)})
 
-    def _is_closed_by_records(self, name: str) -> bool:
+    def is_closed_by_records(self, name: str) -> bool:
         """Return whether agents read what a window's callback writes; see `overdue_windows`.
 
         A sorted pair must see the windows that were due before it, so its join holds none back.

@@ -793,6 +793,11 @@ class DueCallbackPunctuator:
     ) -> OverdueWindowFinder | None:
         if due.queue is None or has_timers_or_ttl(due.table):
             return None
+        stages, name = self.watermarks.stages.graph, due.table.name
+        flow = stages.flow
+        gets_results = flow.result_topics & flow.find_upstream_topics(flow.get_feeds(name))
+        if gets_results and not stages.is_closed_by_records(name):
+            return None  # Older results can follow a record, and no agent needs the window first.
         chain = self._list_chain(tables, due.table)
         ordered = [self._list_ordered_cursors(each.table, task.id.number) for each in chain]
         cursors = [cursor for each in ordered for cursor in each]
