@@ -36,6 +36,8 @@ def find_modification(
     steps = [each for each in nodes if isinstance(each, ast.Assign | ast.AugAssign | ast.Expr)]
     steps.sort(key=lambda each: each.lineno)
     match [*filter(read.is_in, steps)], [*filter(write.is_in, steps)]:
+        case [first], _ if _has_guard(nodes, first):
+            return None
         case [first], [ast.AugAssign(ast.Subscript(), ast.Add() | ast.Sub()) as last]:
             return Modification() if first is last else None
         case [first], [ast.Assign([ast.Subscript() as entry]) as last]:
@@ -48,6 +50,24 @@ def find_modification(
         return None
     found = Modification(frozenset(flow.replaced), flow.has_addition)
     return found if any(found) else None  # An unchanged value may be meant to undo the other write.
+
+
+def _has_guard(nodes: list[ast.AST], first: ast.stmt) -> bool:
+    """Return whether the code tests another collection before ``first``, and adds to it later.
+
+    The update may then be meant to happen once, as after ``if key not in done``.
+    """
+    tests = [e.test for e in nodes if isinstance(e, ast.If) and e.lineno < first.lineno]
+    tested = {ast.unparse(each) for test in tests for each in ast.walk(test)}
+    tested -= {ast.unparse(each) for each in ast.walk(first)}
+    for node in nodes:
+        match node:
+            case ast.Subscript(marks, _, ast.Store()) | ast.Call(ast.Attribute(marks, "add")):
+                if node.lineno > first.lineno and ast.unparse(marks) in tested:
+                    return True
+            case _:
+                pass
+    return False
 
 
 class _ValueFlow:

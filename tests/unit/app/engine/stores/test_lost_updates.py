@@ -32,6 +32,7 @@ class Cart(faust.Record):
 app = onceflow.App("shop", topic_partitions=1, retries_max=0, web_enabled=False, **settings)
 t = {table}
 lock = asyncio.Lock()
+done = set()
 
 async def call(result=None):
     "Return when both records have made a call, the first one first."
@@ -112,6 +113,8 @@ CASES = {
     "cache": (ADVISED, PLAIN, "if k not in t:\n    t[k] = await call(x)"),
     "cached list": (ADVISED, LISTS, change("if not v:\n    v.append(x)")),
     "cached sum": (ADVISED, COUNTS, "if k not in t:\n    t[k] += await call(x)"),
+    "once per key": (ADVISED, COUNTS, f"if k in done:\n    continue\n{COUNT}\ndone.add(k)"),
+    "filter": (LOST, COUNTS, f"if k in done:\n    continue\n{COUNT}"),
     "cursor": (ADVISED, COUNTS, "n = t[k]\nnew = await call(5 - n)\nt[k] = n + new"),
     "maximum": (ADVISED, COUNTS, change("v = max(v, x)")),
     "replaced variable": (ADVISED, COUNTS, change("v = x\nv += 1")),
