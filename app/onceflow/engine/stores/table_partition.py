@@ -176,11 +176,15 @@ class TablePartition(ExpiringPartition):
     stored data. Every table entry must therefore be indexed, or that check could find no index.
     """
     overwritten: deque[Any]
-    was_read: bool
     """The pending ``on_expire`` calls, each given by its arguments.
 
     A call is added when a write replaces an expired entry. Only tables with an ``on_expire``
     callback have this attribute.
+    """
+    was_read: bool
+    """Whether any entry was read since `check_delayed_expiry` reset this flag.
+
+    Only tables with an ``on_expire`` callback have this attribute.
     """
     is_plain = True
     """Whether each key has a single value that `write` sets directly.
