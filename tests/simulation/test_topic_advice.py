@@ -15,6 +15,8 @@ EXPECTED = {
     "followed": (0, []),
     "misspelt input": (0, ["topic_misspelt:deposit"]),
     "misspelt own input": (0, ["topic_misspelt:paymnets"]),
+    "own input without a letter": (0, ["topic_misspelt:paymets"]),
+    "singular of own input": (0, []),
     "misspelt output": (0, ["topic_misspelt:Totals"]),
 }
 

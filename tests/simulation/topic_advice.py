@@ -47,6 +47,8 @@ CHANGES = {
     "followed": lambda app: (first(app), app.Table("last").follow(topic(app, "payments"))),
     "misspelt input": add(source="deposit"),
     "misspelt own input": add(source="paymnets"),
+    "own input without a letter": add(source="paymets"),
+    "singular of own input": add(source="payment"),
     "misspelt output": add(source="deposits", target="Totals"),
 }
 

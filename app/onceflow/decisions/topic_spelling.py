@@ -24,6 +24,21 @@ def is_misspelling(name: str, other: str) -> bool:
     return len(differing) == 1 and _is_slip(*differing[0])
 
 
+def is_evident_misspelling(name: str, other: str) -> bool:
+    """Return whether a name looks like a typo, although one program declares both names.
+
+    Such a program probably means two topics by ``order`` and ``orders``, or by ``parsed`` and
+    ``parser``. So the names must have the same letters, or one must lack a letter inside a word.
+    """
+    if not is_misspelling(name, other):
+        return False
+    name, other = name.lower(), other.lower()
+    if {*filter(str.isalpha, name)} == {*filter(str.isalpha, other)}:
+        return True
+    pairs = zip(_WORDS.findall(name), _WORDS.findall(other), strict=True)
+    return any(len(a) != len(b) and (a[0], a[-1]) == (b[0], b[-1]) for a, b in pairs)
+
+
 def _is_slip(word: str, other: str) -> bool:
     """Return whether one letter was added, left out, replaced, or swapped with the next."""
     if word.isdigit() or max(len(word), len(other)) < _WORD_LETTERS_MIN:

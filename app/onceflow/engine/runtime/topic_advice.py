@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from onceflow.decisions.topic_spelling import is_misspelling
+from onceflow.decisions.topic_spelling import is_evident_misspelling, is_misspelling
 from onceflow.engine.metadata import kinds
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.expected_edges import is_onceflow_function
@@ -35,8 +35,7 @@ async def _report_misspelt_topics(components: EngineComponents) -> None:
         return
     foreign = {each.topic for each in await admin.list_partitions()} - plans.keys()
     for name in sorted(missing):
-        # A program that declares both "order" and "orders" probably means two topics.
-        own = {each for each in declared if _get_letters(each) == _get_letters(name)}
+        own = {each for each in declared if is_evident_misspelling(name, each)}
         if similar := sorted(each for each in foreign | own if is_misspelling(name, each)):
             components.context.diagnostics.report(
                 LogEvent.TOPIC_MISSPELT,
@@ -45,10 +44,6 @@ async def _report_misspelt_topics(components: EngineComponents) -> None:
                 "that is a typo, the application reads an empty topic, or writes to an unread one",
                 action="correct the name. With topic_allow_declare=False, workers create no topics",
             )
-
-
-def _get_letters(name: str) -> set[str]:
-    return {*filter(str.isalpha, name.lower())}
 
 
 def _list_added_agents(components: EngineComponents) -> list[Any]:
