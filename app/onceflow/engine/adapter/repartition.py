@@ -43,6 +43,7 @@ from onceflow.engine.execution.record_event import (
     get_inherited_time,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.joins.table_join import JoinKeyCodec
 from onceflow.engine.output.sender import get_sender
 from onceflow.engine.output.unsendable_record_errors import wrap_encoding_error
 from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_prefixes
@@ -58,6 +59,7 @@ from onceflow.serialization.tables.key_equality import check_key_lossless, encod
 from onceflow.serialization.topics.flat_records import list_plain_record_fields
 from onceflow.serialization.topics.flat_structs import find_flat_struct_fields
 from onceflow.serialization.topics.json_codec import is_json_serializer
+from onceflow.state.window_key_codec import to_record_key
 
 _RAW_KEY_TYPES = (None, str, bytes, int, float, Decimal)
 """If a topic's ``key_type`` is one of these, Faust applies no default key serializer.
@@ -125,6 +127,8 @@ class _RepartitionKeyEncoder:
         self._codecs, self._kind = target.codecs, target.schema.key_type
         serializer = target.schema.key_serializer or target.app.serializers.key_serializer
         self._is_raw = serializer in RAW
+        self._is_join = isinstance(serializer, JoinKeyCodec)
+        self._is_text = self._kind in _TEXT_KEY_TYPES and not self._is_join
         self.has_stock_codec = self._is_raw or is_json_serializer(serializer)
         self._warnings = AmbiguousKeyWarnings(topic=self._name)
         self._spellings: dict[bytes, bytes] = {}
@@ -138,10 +142,13 @@ class _RepartitionKeyEncoder:
             SerializationError: The encoded key could be confused with a different key.
         """
         encode, cls = self._codecs.encode_key, key.__class__
-        is_text = cls is str and self._kind in _TEXT_KEY_TYPES
-        if is_text or key is None or cls is bytes or not self.has_stock_codec:
+        is_plain = (cls is str and self._is_text) or key is None or cls is bytes
+        if is_plain or not (self.has_stock_codec or self._is_join):
             return encode(key), None
         check_key_lossless(key)
+        if self._is_join:  # Its codec only decodes. Text is co-partitioned with most topics.
+            raw = to_record_key(encode_canonical_key(key))
+            return raw, build_key_header(self._name, key, self._warnings)
         if isinstance(key, set | frozenset) and str in map(type, cast("set[Any]", key)):
             raw = encode_canonical_key(
                 key
@@ -204,8 +211,7 @@ class _RepartitionKeyEncoder:
     @property
     def string_encoder(self) -> Callable[[str], Any]:
         """A faster equivalent of `encode_without_header` for string keys."""
-        is_text = self._kind in _TEXT_KEY_TYPES
-        return self._codecs.encode_key if is_text else self.encode_without_header
+        return self._codecs.encode_key if self._is_text else self.encode_without_header
 
 
 class Repartitioner:

@@ -176,3 +176,26 @@ async def test_windows_wait_only_for_the_changes_that_have_not_reached_all_match
             await driver._wait_for_processing()
             await driver._commit_current_epoch()
         assert max(closed) > 5
+
+
+@pytest.mark.parametrize("by", [None, "of"])
+@pytest.mark.parametrize("key", ["de", "17", 17, b"de", ("de", 1)])
+async def test_results_can_be_repartitioned(tmp_path, by, key):
+    app, found = onceflow.App("shop", topic_partitions=2), {}
+    left, right = (
+        app.Table(name).follow(app.topic(name, key_type=str, value_serializer="json"))
+        for name in "LR"
+    )
+    regrouped = app.group_by(left.join(right, by=by), lambda _: key, name="country")
+
+    @app.agent(regrouped)
+    async def collect(stream):
+        async for event in stream.events():
+            found[event.key] = event.value, event.timestamp, event.message.key
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("R", 1, key="k", timestamp=1_766_232_000)
+        await driver.feed("L", {"of": "k"}, key="k", timestamp=1_766_232_005)
+        await driver.settle()
+    raw = {"de": b"de", b"de": b"de", ("de", 1): b'["de",1]'}.get(key, b"17")
+    assert found == {key: (({"of": "k"}, 1), 1_766_232_005, raw)}
