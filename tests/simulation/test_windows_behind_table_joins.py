@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter
-from itertools import product
+from itertools import cycle, product
 from random import Random
 
 import pytest
@@ -119,3 +119,49 @@ def test_windows_count_every_result_at_its_own_time(turn):
         assert not any(wrong), (seed, wrong)
         assert first == [*range(1, ORDERS + 1)], seed
         assert last == ([100 + 100 * TICKS] * ORDERS if by else first), seed
+
+
+def create_lookup_app(by):
+    app = onceflow.App("shop", topic_partitions=PARTITIONS)
+    options = {"key_type": str, "value_serializer": "json"}
+    orders = app.Table("orders").follow(app.topic("orders", **options))
+    customers = app.Table("customers").follow(app.topic("customers", idle_after=2, **options))
+
+    async def report(_, count):
+        await app.send("closed", value=count)
+
+    counts = app.Table("counts", default=int, on_window_close=report).tumbling(5, grace=0)
+
+    @app.agent(orders.join(customers, by=by))
+    async def count(stream):
+        async for event in stream.events():
+            counts[event.key] += 1
+
+    return app
+
+
+def count_live_orders(by):
+    """Return the orders in closed windows, ten seconds after the 40th of a live stream."""
+    with temporary_run_directory() as directory:
+        simulation = Simulation(0, directory)
+        kafka, old_ms = simulation.kafka, int(simulation.scheduler.wall_s - 86_400) * 1000
+
+        def run():
+            for topic in ("orders", "customers", "closed"):
+                kafka.create_topic(topic, PARTITIONS)
+            numbers = {key: partition_for(key, PARTITIONS) for key in (b"a", b"b", b"c", b"d")}
+            for key, number in numbers.items():
+                kafka.append("customers", key, b"1", partition=number, timestamp_ms=old_ms)
+            simulation.add_worker(lambda: create_lookup_app(by)).start()
+            for n, (key, number) in zip(range(60), cycle(numbers.items())):
+                kafka.append("orders", key, b'{"of": "a", "n": %d}' % n, partition=number)
+                simulation.sleep(0.5)
+            return sum(json.loads(each.value) for each in kafka.records("closed"))
+
+        return simulation.run(run)
+
+
+def test_old_reference_data_with_an_idle_timeout_does_not_hold_back_live_windows():
+    target = "simulation.test_windows_behind_table_joins:count_live_orders"
+    counts = dict(run_in_subprocesses(target, [None, "of"]))
+    assert min(counts.values()) >= 40, counts

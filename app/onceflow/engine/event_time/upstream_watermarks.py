@@ -204,9 +204,8 @@ class UpstreamWatermarks:
             self._unused_topics = {topic for topic, each in origins.items() if each <= empty}
         for topic, partitions in sources.items():
             if partitions:
-                is_result = topic in self._graph.flow.result_topics
                 snapshots = {
-                    p: self._build_source_snapshot(p, markers[p], ends[p], is_result=is_result)
+                    p: self._build_source_snapshot(p, markers[p], ends[p], topic)
                     for p in partitions
                 }
                 if topic in self._graph.joins:
@@ -277,9 +276,10 @@ class UpstreamWatermarks:
         return [Partition(name, number) for name in names for number in range(counts[name])]
 
     def _build_source_snapshot(
-        self, partition: Partition, at: CommittedOffset, end: int, *, is_result: bool
+        self, partition: Partition, at: CommittedOffset, end: int, target: str
     ) -> SourcePartitionSnapshot:
-        """Return the offset and watermark of a source; ``is_result`` for a topic of results."""
+        """Return the offset and watermark of a source of the topic ``target``."""
+        is_result = target in self._graph.flow.result_topics
         watermark_ms, topic = _marker_watermark_ms(at), partition.topic
         may_be_idle = topic not in self._graph.origins or (
             watermark_ms is None and self._never_had_source_records(topic)
@@ -294,14 +294,12 @@ class UpstreamWatermarks:
             and self.poller.skip_markers(partition, at.offset) >= end
         )
         has_due_left = is_result and _marker_has_unsent_results(at)
-        is_exempt = (
-            is_result
-            or topic in self._graph.origins
-            or topic in self._senders
-            or topic in self._context.topology.idle_timeouts
-        )
-        quiet_ms = None if is_exempt else self.quiet.get_quiet_ms(partition, at.offset)
-        return SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left, quiet_ms)
+        found = SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left)
+        if is_result or topic in self._graph.origins or topic in self._senders:
+            return found
+        if topic in self._context.topology.idle_timeouts:
+            return found._replace(has_fixed_timeout=target in self._graph.joins)
+        return found._replace(quiet_ms=self.quiet.get_quiet_ms(partition, at.offset))
 
     def _never_had_source_records(self, topic: str) -> bool:
         """Return whether all upstream topics that feed ``topic`` have always been empty.
