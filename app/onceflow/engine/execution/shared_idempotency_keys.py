@@ -43,5 +43,6 @@ class IdempotencyKeySampler:
                 meaning=f"{' and '.join(sorted([agent, other]))} got the same idempotency key. A "
                 "service that both call would ignore the second call as a repetition",
                 action="if they call the same service, request the keys with per_agent=True. That "
-                "changes the keys, so stop the workers gracefully before you deploy it",
+                "changes the keys, so stop the workers gracefully before you deploy it. Calls "
+                "that the service has ignored are not repeated",
             )

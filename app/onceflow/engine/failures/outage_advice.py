@@ -84,6 +84,6 @@ class OutageAdvisor:
             agent=name,
             meaning=f"a series of {records} records was dead-lettered or skipped after errors "
             "that are typical of an outage, so the results lack these records",
-            action=f"to wait for an unavailable service, give {option}. See "
-            "'onceflow docs error-handling#wait-for-an-unavailable-service'",
+            action=f"to wait for an unavailable service, give {option}. Dead letters "
+            "must be replayed. See 'onceflow docs error-handling#wait-for-an-unavailable-service'",
         )

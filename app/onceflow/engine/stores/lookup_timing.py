@@ -171,7 +171,8 @@ class LookupTimingDetector:
             action="silence this if you want the latest value. For the value at the record's time, "
             "follow the topic with a new app.Table(..., history=...), give the agent "
             "after=[table], and read table[key].value(). That table is partitioned, so a stream "
-            "with other keys needs group_by(). See 'onceflow docs joins#temporal-join'",
+            "with other keys needs group_by(). Removing the old table causes state_abandoned, and "
+            "earlier results stay as they are. See 'onceflow docs joins#temporal-join'",
         )
 
     def _report_if_stale(self, store_key: bytes, changed_ms: int) -> None:
