@@ -88,6 +88,7 @@ class TableFacts(NamedTuple):
         pairs: The topics to which the buffer or the timers of a stream-stream join emit.
         emits_when_due: Whether a due entry has a callback or a final result.
         has_history: Whether it is a versioned table.
+        only_read: The tables that its callback uses, but is not expected to write.
     """
 
     has_event_time: bool = False
@@ -97,6 +98,7 @@ class TableFacts(NamedTuple):
     pairs: frozenset[str] = frozenset()
     emits_when_due: bool = True
     has_history: bool = False
+    only_read: frozenset[str] = frozenset()
 
 
 _PLAIN: Final = TableFacts()
@@ -393,9 +395,12 @@ class Dataflow:
         )
 
     @property
-    def _chained_tables(self) -> list[set[str]]:
-        timed = self._timed_tables
-        return [self._targets[CALLBACK + each, Access.USES].intersection(timed) for each in timed]
+    def _chained_tables(self) -> list[tuple[set[str], frozenset[str]]]:
+        timed = {*self._timed_tables}
+        return [
+            (self._targets[CALLBACK + each, Access.USES] & timed, self.tables[each].only_read)
+            for each in self._timed_tables
+        ]
 
     @cached_property
     def shared_tables(self) -> frozenset[str]:

@@ -1025,8 +1025,15 @@ class LogEvent(StrEnum):
     """warning: The results of a window, join or timer can return to ``table``, directly or through
     topics. A watermark cannot wait for itself, so results within the cycle can be late.
 
-    Action: Give the returning results a table and an agent of their own. If they do not return,
-    declare ``uses=``."""
+    Action: Give the returning results a table and an agent of their own. Declare ``uses=`` on the
+    agents and callbacks that no longer use a table, or never did."""
+
+    EXPIRED_WINDOW_CHAINED = "expired_window_chained"
+    """warning: The callback of ``table``, whose windows have ``expires=``, feeds other windows or
+    timers. Its results have the time of the partition's newest record at the commit, so in a
+    backlog they count for later windows.
+
+    Action: Replace ``expires=`` with ``grace=``."""
 
     LOOKUP_SAW_FUTURE = "lookup_saw_future"
     """warning: A lookup in a table that follows a topic saw a change that is newer than its record,
@@ -1034,7 +1041,8 @@ class LogEvent(StrEnum):
     that arrives late, and in a backlog that is not merged with the table.
 
     Action: If you want the latest value, silence the diagnostic. Otherwise use a temporal join: a
-    new table with ``history=``, ``after=[table]`` on the agent, and ``table[key].value()``."""
+    new table with ``history=``, ``after=[table]`` on the agent, and ``table[key].value()``. Only
+    a reset corrects the earlier results."""
 
     GLOBAL_LOOKUP_STALE = "global_lookup_stale"
     """warning: A lookup in a global table that follows a topic missed a change that is older than
@@ -1095,8 +1103,8 @@ class LogEvent(StrEnum):
     its lookups can miss entries. This is reported at startup and by ``onceflow check`` if the
     agent's code shows it, and otherwise at the first lookup.
 
-    Action: Repartition the stream with ``group_by()`` to the table's count, or use a
-    ``GlobalTable``."""
+    Action: Repartition the stream with ``group_by()`` to the table's count, and give the agent
+    ``order="time"``. Or use a ``GlobalTable``."""
 
     TABLE_ROWS_ELSEWHERE = "table_rows_elsewhere"
     """warning: An agent iterated over a table, or took its length, and got only the entries in the

@@ -27,7 +27,7 @@ FEATURES = {
 }
 """The share of the seeds that have each feature."""
 NAMES = {*KINDS, *LINKS, *ENDINGS, *FEATURES, "idle_after", "time_order", "rolling"}
-NAMES |= {"diamond", "shortened", "raised"}
+NAMES |= {"diamond", "shortened", "raised", "reads_back"}
 
 _GRACES_S = (0, 0, 1, 2, 5, 9)
 _STAGE = re.compile(r"(\w+)(\+input)? (\w+)\((\d+) grace=(\d+)(?:->(\d+))?\)")
@@ -146,6 +146,8 @@ def draw_design(seed: int) -> Design:
     partitions = rng.randint(1, 3)
     if has_restart and "two_workers" in features and ending != "idle" and rng.random() < 0.7:
         features.add("rolling")  # For a while, the two workers have different grace periods.
+    if rng.random() < 0.3:
+        features.add("reads_back")  # A callback reads the window or timer that writes its table.
     return Design(tuple(stages), declared, partitions, frozenset(features))
 
 

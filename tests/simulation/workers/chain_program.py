@@ -7,6 +7,7 @@ a timestamp. A sentinel has the weight 0.
 from __future__ import annotations
 
 import json
+import linecache
 from textwrap import indent
 
 import onceflow
@@ -107,8 +108,10 @@ class ProgramWriter:
         self.design, self.deployment, self.settings = design, deployment, settings
 
     def make_app(self) -> onceflow.App:
-        variables = {"__name__": "chain"}
-        exec(compile(self.write(), "chain.py", "exec"), variables)
+        variables, source = {"__name__": "chain"}, self.write()
+        file = f"chain{self.deployment}.py"  # The engine finds reads in the source code.
+        linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
+        exec(compile(source, file, "exec"), variables)
         return variables["app"]
 
     def write(self) -> str:
@@ -126,6 +129,7 @@ class ProgramWriter:
             kind = design.stages[number].kind
             if kind in _RESULTS:
                 head = self.fill(_CALLBACK % _RESULTS[kind], number)
+                head += self.write_read(number)
                 lines.append(head + indent(self.write_result(number), " " * 4))
             lines.append(self.fill("stage{n} = " + _DECLARATIONS[kind], number))
             lines += self.write_agents(number)
@@ -150,6 +154,12 @@ class ProgramWriter:
         if self.design.stages[number].link == "group_by":
             return f'app.group_by(link{number}, "group", name="group")'
         return f"link{number}" if number else "input"
+
+    def write_read(self, number: int) -> str:
+        stages = self.design.stages
+        if not self.design.has("reads_back") or stages[number].link != "direct":
+            return ""
+        return f"    key in stage{number - 1}\n" * (stages[number - 1].kind in _RESULTS)
 
     def write_update(self, number: int) -> str:
         kind = self.design.stages[number].kind

@@ -38,8 +38,9 @@ class StageGraph:
         self, flow: Dataflow, timings: Mapping[str, StageTiming], ordered: Container[str] = ()
     ) -> None:
         self.flow, self.timings = flow, timings
-        callers = {name: {*self._iter_callers(name)} for name in timings}
-        before = {e: callers[e].union(self._find_senders(self._get_inputs(e))) for e in timings}
+        senders = {name: self._find_senders(self._get_inputs(name)) for name in timings}
+        callers = self._map_callers(senders)
+        before = {name: callers[name].union(senders[name]) for name in timings}
         reached = {name: find_transitive_closure(before[name], before) for name in timings}
         cycles = {name: {e for e in reached[name] if name in reached[e]} for name in timings}
         self.cycles = sorted(
@@ -94,8 +95,25 @@ class StageGraph:
         if slower := tuple([each for each, lag_ms in lags_ms.items() if lag_ms > tolerance_ms]):
             self.holds[name] = WatermarkHold(slower, tolerance_ms)
 
-    def _iter_callers(self, name: str) -> Iterator[str]:
-        """Yield the stages whose callbacks use a stage. A read needs its window open, too."""
+    def _map_callers(self, senders: Mapping[str, Iterable[str]]) -> dict[str, set[str]]:
+        """Map each stage to those whose callbacks it waits for.
+
+        A read needs its window open too, unless the reader itself waits for that window. Where it
+        does so through a topic, that topic feeds both, so the read closes a cycle.
+        """
+        tables, users = self.flow.tables, {e: {*self._iter_users(e)} for e in self.timings}
+        writers = {n: {e for e in users[n] if n not in tables[e].only_read} for n in users}
+
+        def is_read_awaited(name: str, reader: str) -> bool:
+            if name in find_transitive_closure({reader}, writers):
+                return False
+            is_cycle = name in find_transitive_closure({reader}, writers, senders)
+            return is_cycle or not self.timings[name].is_timer
+
+        return {n: writers[n] | {e for e in users[n] if is_read_awaited(n, e)} for n in users}
+
+    def _iter_users(self, name: str) -> Iterator[str]:
+        """Yield the stages whose callbacks use a stage."""
         if self.flow.tables[name].fed_by is None:
             users = self.flow.get_processors(Access.USES, name)
             yield from (each for each in self.timings if CALLBACK + each in users)
@@ -139,9 +157,22 @@ class StageGraph:
 
         A stage behind the join is assumed only to read that table.
         """
-        used = self.flow.get_targets(CALLBACK + name, Access.USES).difference(self.timings)
-        is_joined = any(topic in self.flow.tables[each].results for each in used)
+        used = self.flow.get_targets(CALLBACK + name, Access.USES)
+        written = used.difference(self.timings, self.flow.tables[name].only_read)
+        is_joined = any(topic in self.flow.tables[each].results for each in written)
         return is_joined and topic not in self.flow.find_upstream_topics(self.flow.get_feeds(name))
+
+    def find_next_stages(self, table: str) -> list[str]:
+        """Return the stages that a table's callback writes, or to whose input it sends."""
+        flow = self.flow
+        written = flow.get_targets(CALLBACK + table, Access.USES) - flow.tables[table].only_read
+        topics = flow.get_targets(CALLBACK + table, Access.SENDS)
+        return [
+            each
+            for each in self.timings
+            if flow.tables[each].fed_by is None
+            and (each in written or topics & flow.find_upstream_topics(self._get_inputs(each)))
+        ]
 
     def sort_for_firing(self, names: tuple[str, ...]) -> list[str]:
         """Move each table behind those whose results it needs, if both are due at once."""

@@ -21,6 +21,7 @@ from onceflow.decisions.event_time.watermark_holds import (
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.metadata import kinds
 from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.ids import TaskId
 from onceflow.observe.log_events import LogEvent
 
@@ -64,7 +65,7 @@ class ChainedStages:
         before, context, flow = self.graph, self._context, order.flow
         if flow is not before.flow:
             self.graph = build_stage_graph(order, self._state)
-            report_cycles(self.graph, self._state, context.diagnostics)
+            report_stage_advice(self.graph, self._state, context.diagnostics)
         as_of = flow, self._metadata.snapshot, context.upgrade.policy, [*self._tasks.values()]
         if self.graph.emitting and as_of != self._as_of:
             self._as_of, timings = as_of, {**self.graph.timings}
@@ -143,17 +144,30 @@ def build_stage_graph(order: OrderPlan, state: EventTimeStateView) -> StageGraph
     return StageGraph(order.flow, timings, order.ordered_inputs)
 
 
-def report_cycles(
+def report_stage_advice(
     graph: StageGraph, state: EventTimeStateView, diagnostics: DiagnosticReporter
 ) -> None:
+    """Report the results for which the next stage cannot wait."""
+    for table in state.list_tables():
+        is_expiring = table.kind.time_source is ExpiryTimeSource.PARTITION
+        if is_expiring and (later := graph.find_next_stages(table.name)):
+            diagnostics.report(
+                LogEvent.EXPIRED_WINDOW_CHAINED,
+                table=table.name,
+                meaning=f"its results reach {' and '.join(later)} with the time of the partition's "
+                "newest record, and not that of their window. A backlog changes that time",
+                action="replace expires= with grace=",
+            )
     declared = {e.name: _get_declared(e).name for e in state.list_state_sources()}
     for cycle in graph.cycles:
         names = sorted({declared[each] for each in cycle})
         diagnostics.report(
             LogEvent.EVENT_TIME_CYCLE,
             table=names[0],
-            meaning=f"the results of {' and '.join(names)} can return to the table that emitted "
-            "them. A watermark cannot wait for itself, so results within this cycle can be late",
+            meaning=f"the results of {' and '.join(names)} can return to code that uses the table "
+            "that emitted them. A watermark cannot wait for itself, so results within this cycle "
+            "can be late",
             action="give the returning results a table of their own, and an agent of their own if "
-            "they pass through a topic. If they do not return, declare uses=",
+            "they pass through a topic. Declare uses= on the agents and callbacks that no longer "
+            "use a table, or never did",
         )

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, cast
 from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, find_transitive_closure
 from onceflow.decisions.event_time.versioned_values import (
     NO_VERSION,
     TOMBSTONE_LEVEL,
@@ -52,6 +53,7 @@ from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
 from onceflow.engine.tables.table import Table
+from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
@@ -499,18 +501,40 @@ class VersionedTable(Table[K, V]):
     def on_first_read(self, record: RecordEvent) -> None:
         super().on_first_read(record)
         channel = record.channel
-        agent: Any = self.app.agents.get(channel.cursor.owner) if channel.is_read else None
-        if not agent or any(each is self for each in agent.after):
-            return
-        if agent.order is not RecordOrder.ARRIVAL:
+        if isinstance(record.batch, CallbackBatch):
+            self._check_callback_read(record.batch.table.name)
+        elif channel.is_read and self._may_overtake(channel.cursor.owner):
             self.context.diagnostics.report(
                 LogEvent.LOOKUP_WITHOUT_WAIT,
                 table=self.name,
                 code=find_calling_line(),
-                meaning=f"{agent.name} does not wait for the table, so a record can overtake the "
-                "version that it needs",
+                meaning=f"{channel.cursor.owner} does not wait for the table, so a record can "
+                "overtake the version that it needs",
                 action='give the agent after=[table], or order="arrival" to accept stale values',
             )
+
+    def _check_callback_read(self, table: str) -> None:
+        """Report the agents whose records can make a table's callback overtake a version."""
+        flow = get_dataflow_graph(self.app).flow
+        users = {CALLBACK + each: flow.get_processors(Access.USES, each) for each in flow.tables}
+        names = (e.removeprefix(AGENT) for e in find_transitive_closure({CALLBACK + table}, users))
+        name = min(filter(self._may_overtake, names), default="")
+        if name and self.materialized_topics:
+            self.context.diagnostics.report(
+                LogEvent.ORDER_NOT_GUARANTEED,
+                topic=min(self.materialized_topics),
+                cause="versioned",
+                code=find_calling_line(),
+                meaning=f"{name} does not wait for {self.name}, so the callback of {table} can "
+                "run before the version that it needs",
+                action=f'give {name} after=[table], or order="arrival" to accept stale values',
+            )
+
+    def _may_overtake(self, name: str) -> bool:
+        agent: Any = self.app.agents.get(name)
+        if agent is None or agent.order is RecordOrder.ARRIVAL:
+            return False
+        return all(each is not self for each in agent.after)
 
     def seal(self) -> dict[int, PartitionRowChanges]:
         self.misrouted_reads.check_missed_keys(

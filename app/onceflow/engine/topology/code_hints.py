@@ -237,14 +237,19 @@ class CodeSearch:
         self, code: CodeType, scope: Mapping[str, Any], bound: Mapping[str, Any]
     ) -> None:
         summary = scan_bytecode(code)
-        loaded = [self._resolve(scope.get(name), path) for name, *path in summary.loads]
-        loaded += [self._resolve(bound.get(name), path) for name, *path in summary.local_loads]
+        loaded = [self._load(code, scope, path) for path in summary.loads]
+        loaded += [self._load(code, bound, path) for path in summary.local_loads]
         constructors = [each.__init__ for each in loaded if issubclass(type(each), type)]
         self._waiting += [*loaded, *constructors, code.co_consts]
         self.names.update(code.co_names)
         self._has_lookup |= any(("app", "tables") in pairwise(e) for e in summary.local_loads)
         if "getattr" in code.co_names:
             self._name_parts += [each for each in code.co_consts if type(each) is str and each[1:]]
+
+    def _load(self, code: CodeType, scope: Mapping[str, Any], path: Sequence[str]) -> Any:
+        """Return the object to which a dotted name in ``code`` leads."""
+        del code
+        return self._resolve(scope.get(path[0]), path[1:])
 
     def _resolve(self, value: Any, path: Sequence[str]) -> Any:
         """Follow attributes and dict keys as far as is possible without running code."""

@@ -449,6 +449,8 @@ class DataflowGraph:
             return TableFacts(source.follows_clock, None, source.callback_delay_ms, results)
         fed_by = source.materialized_topics.union(source.fed_by or ()) or None
         join: TableDeclaration | None = getattr(source, "unmatched_join", None)
+        writes = CALLBACK + source.name, Access.WRITES
+        written = [each.edge.target for each in self.stored if each.edge[:2] == writes]
         return TableFacts(
             source.follows_clock,
             fed_by,
@@ -459,6 +461,7 @@ class DataflowGraph:
             pairs=(source if join is None else join).pairs_topics,
             emits_when_due=source.closes_windows(),
             has_history=isinstance(getattr(source, "grace", None), HistoryRetention),
+            only_read=self.expected.only_read.get(source.name, frozenset()).difference(written),
         )
 
     def find_tables_used_by_callback(self, table: TableDeclaration) -> list[Any]:

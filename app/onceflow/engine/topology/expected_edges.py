@@ -24,6 +24,7 @@ from onceflow.engine.topology.agent_inspection import (
 from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.engine.topology.possible_uses import find_possible_uses
 from onceflow.engine.topology.start_up import StartUp
+from onceflow.engine.topology.table_reads import find_tables_only_read
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 
@@ -60,6 +61,7 @@ class ExpectedEdges:
         possible: The further edges that code without ``uses=`` may have. Only watermarks and the
             initial loads of global tables use them.
         declarations: Maps each of the user's processors to the names in its ``uses=``, or to None.
+        only_read: Maps each table to those that the code of its callback only reads.
         late_topics: The topics for late records. The engine sends there, not the processors.
     """
 
@@ -67,6 +69,7 @@ class ExpectedEdges:
         self._app, self._start_up = app, start_up
         self.origins: dict[Edge, EdgeOrigin] = {}
         self.declarations: dict[str, tuple[str, ...] | None] = {}
+        self.only_read: dict[str, frozenset[str]] = {}
         self.late_topics = {each.late for each in sources}
         self._sources = {each.name: each for each in sources}
         self._names = {id(each): each.name for each in sources}
@@ -78,6 +81,7 @@ class ExpectedEdges:
                 self._add(CALLBACK + name, [source.rows], EdgeOrigin.STRUCTURAL)
                 self._add_user_code(CALLBACK + name, source.uses, [callback])
                 self.origins.pop(Edge(CALLBACK + name, Access.USES, name), None)
+                self.only_read[name] = find_tables_only_read(callback, sources)
         self.possible = {*self._iter_possible_edges()} if env.limit("hints", 1) else set[Edge]()
 
     def narrow_possible_edges(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from onceflow.engine.event_time.chained_stages import build_stage_graph, report_cycles
+from onceflow.engine.event_time.chained_stages import build_stage_graph, report_stage_advice
 from onceflow.engine.intake.disorder_warning import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import (
@@ -25,7 +25,7 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
         check_declarations(runtime)
         order, state = predict_order(runtime), runtime.state_registry
         report_order_gaps(order, diagnostics)
-        report_cycles(build_stage_graph(order, state), state, diagnostics)
+        report_stage_advice(build_stage_graph(order, state), state, diagnostics)
         check_partition_counts(runtime)
     except OnceflowError as error:
         return [overall.from_error(error)]

@@ -195,3 +195,144 @@ async def test_a_stage_without_results_delays_no_other_input(tmp_path, has_input
         assert await feed(driver) == []
         await driver.advance(5)
         assert await feed(driver) == [1]
+
+
+async def test_reading_an_earlier_stage_is_no_cycle(tmp_path):
+    app, a, *_ = make_app()
+
+    async def roll_up(key, count):
+        totals[key[0]] += count
+
+    async def emit(key, count):
+        await app.send("out", value=count + 10 * minutes[key[0]].value())
+
+    totals = app.Table("totals", default=int, on_window_close=emit).tumbling(120, grace=0)
+    minutes = app.Table("minutes", default=int, on_window_close=roll_up).tumbling(60, grace=30)
+    add_up(app, a, minutes)
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 10, 70, 149, 119, 150) == [3]
+        assert driver.diagnostics == driver.advice == []
+
+
+async def test_a_window_stays_open_for_a_callback_that_reads_it(tmp_path):
+    app, a, *_ = make_app()
+
+    async def report_total(key, _):
+        await app.send("out", value=totals[key[0]].value())
+
+    totals = app.Table("totals", default=int).tumbling(120, grace=0)
+    declare_minutes(app, a, report_total)
+    add_up(app, a, totals)
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 70, 110, 125, 150) == [2]
+
+
+def declare_reader(app, topic, table):
+    def look_up(key):
+        return table.get(key)
+
+    async def read(key, _):
+        if key[0] in table:
+            look_up(key[0])
+
+    declare_minutes(app, topic, read)
+
+
+@pytest.mark.parametrize("stage", ["timers", "ttl"])
+async def test_a_callback_that_only_reads_delays_no_timer(tmp_path, stage):
+    app, a, *_ = make_app()
+
+    async def emit(*_):
+        await app.send("out", value=1)
+
+    if stage == "timers":
+        table = app.Timers("timers", on_due=emit)
+    else:
+        table = app.Table("sessions", ttl=20, on_expire=emit)
+
+    @app.agent(a)
+    async def write_once(stream):
+        async for event in stream.events():
+            if event.timestamp == T0 + 125:
+                table.set("x", T0 + 145) if stage == "timers" else table.update(x=1)
+
+    declare_reader(app, a, table)
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 70, 125, 146) == [1]
+
+
+async def test_a_callback_that_only_reads_a_joined_table_delays_no_window(tmp_path):
+    app, a, *_ = make_app()
+    left, totals = app.Table("left", default=int), declare_totals(app, 0)
+
+    @app.agent(left.join(app.Table("right").follow(a)))
+    async def count(stream):
+        async for _ in stream:
+            totals["k"] += 1
+
+    add_up(app, a, left)
+    declare_reader(app, a, left)
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 70, 119, 121) == [2]
+
+
+async def test_a_write_that_looks_like_a_read_is_awaited_once_it_is_observed(tmp_path):
+    app, a, *_ = make_app()
+
+    async def roll_up(key, count):
+        window = totals[key[0]]
+        window += count
+
+    async def emit(key, count):
+        await app.send("out", value=count + 10 * minutes[key[0]].value())
+
+    totals = app.Table("totals", default=int, on_window_close=emit).tumbling(120, grace=0)
+    minutes = app.Table("minutes", default=int, on_window_close=roll_up).tumbling(60, grace=30)
+    add_up(app, a, minutes)
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await feed(driver, 10, 70, 149, 119, 150) == [3]
+
+
+@pytest.mark.parametrize("link", ["table", "topic", "read"])
+async def test_results_of_windows_with_expires_get_advice_in_a_chain(tmp_path, link):
+    app, a, _, results = make_app()
+    totals = declare_totals(app, 0)
+
+    async def write(key, count):
+        totals[key[0]] += count
+
+    async def send(key, count):
+        await results.send(key=key[0], value=count)
+
+    async def read(key, _):
+        await app.send("report", value=totals[key[0]].value())
+
+    callback = {"table": write, "topic": send, "read": read}[link]
+    minutes = app.Table("minutes", default=int, on_window_close=callback).tumbling(60, expires=30)
+    add_up(app, a, minutes)
+    add_up(app, results, totals)
+    async with TopologyDriver(app, tmp_path) as driver:
+        found = [each.subject for each in driver.advice if each.name == "expired_window_chained"]
+        assert found == ["minutes"] * (link != "read")
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_a_callback_that_reads_versions_needs_after_on_its_agent(tmp_path, is_awaited):
+    app, a, b, _ = make_app()
+    prices = app.Table("prices", history=10, default=int).follow(b)
+
+    async def value(key, count):
+        await app.send("out", value=count * prices[key[0]].value())
+
+    minutes = app.Table("minutes", default=int, on_window_close=value).tumbling(60, grace=0)
+
+    @app.agent(a, name="add", after=[prices] * is_awaited)
+    async def add(stream):
+        async for key, count in stream.items():
+            minutes[key] += count
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, 0, topic="b")
+        assert await feed(driver, 10, 70) == [1]
+        found = [each.name for each in driver.advice if "add does not wait" in each.message]
+        assert (found, driver.diagnostics) == (["order_not_guaranteed"] * (not is_awaited), [])
