@@ -148,6 +148,11 @@ nav:
       - reference/http-api.md
       - reference/kafka.md
       - reference/type-mappings.md
+      - reference/operators.md
+      - reference/order-and-watermarks.md
+      - reference/sinks.md
+      - reference/workers.md
+      - reference/state-operations.md
       - faust.md
       - faust-settings.md
       - glossary.md

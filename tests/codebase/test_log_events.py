@@ -57,7 +57,7 @@ LEVELS_KEPT = {
         update_lost entry_overwritten sink_key_split
         entry_used_as_value overlapping_windows_assigned closed_window_read window_written_for_batch
         late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
-        event_time_cycle
+        event_time_cycle expired_window_chained
         callback_before_record expiry_undid_write idle_timeout_missing
         state_reinterpreted grace_shortened field_renamed field_removed field_dropped
         calls_not_blocked cutover_cancelled deduplication_late
