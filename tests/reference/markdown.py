@@ -53,11 +53,11 @@ NAME = re.compile(
     r"""
     (?<![\w/.-])(?:
         "(?P<quoted>[^"]+)"                            # a value: "retry"
-      | '(?P<command>[a-z][^']*)'(?!\w)                # a command: 'onceflow lag'
+      | '(?P<command>[a-z\[][^']*)'(?!\w)              # a command: 'onceflow lag'
       | (?P<name>
             --[a-z][a-z-]*                             # a flag
           | /[a-z][a-z./]*[a-z/]                       # a path of the HTTP server
-          | [a-z]\w*=(?:\w+)?(?![\w=])                 # an argument: grace=
+          | [a-z]\w*=(?:\w+|"\w+")?(?![\w=])           # an argument: grace=
           | [a-z]+(?:\.[a-z]+){2,}(?::\w+)?            # max.poll.interval.ms
           | [a-z]+\.(?:crt|key|level)                  # ca.crt
           | [A-Za-z]\w*_\w+                            # a setting or a variable
