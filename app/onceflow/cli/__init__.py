@@ -32,7 +32,6 @@ from onceflow.observe.redaction import redact_text
 class _CommandModuleAndHelp(NamedTuple):
     module: str
     summary: str
-    is_listed: bool = True
 
 
 COMMANDS: dict[str, _CommandModuleAndHelp] = {
@@ -95,9 +94,7 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
         "onceflow.cli.upgrade", "Blue/green upgrade: replace a running application."
     ),
     "succession": _CommandModuleAndHelp(
-        "onceflow.cli.legacy_upgrade_commands",
-        "The earlier form of the upgrade command.",
-        is_listed=False,
+        "onceflow.cli.legacy_upgrade_commands", "The earlier form of the upgrade command."
     ),
     "replay": _CommandModuleAndHelp(
         "onceflow.cli.replay", "Re-run past input locally against the state of that time."
@@ -112,8 +109,16 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
 }
 """Maps each command's name to its module and its one-line summary.
 
-``--help`` lists the commands in this order. Each module has a ``typer.Typer`` named ``app``.
+Each module has a ``typer.Typer`` named ``app``.
 """
+
+_HELP_SECTIONS = {
+    "Develop": ("try", "simulate", "dev", "kafka", "demo", "docs"),
+    "Run": ("check", "worker", "agent", "upgrade"),
+    "Inspect": ("lag", "topology", "config", "topic", "replay", "audit"),
+    "Change state": ("dlq", "state", "savepoint", "reset", "rescale"),
+    "Advanced": ("outbox", "txn", "meta", "handback"),
+}
 
 
 def _hide_flag_types(command: Any, ctx: object) -> None:
@@ -151,10 +156,10 @@ class _LazyCommandGroup(TyperGroup):
         return command
 
     def format_commands(self, ctx: object, formatter: Any) -> None:  # noqa: ARG002
-        with formatter.section("Commands"):
-            formatter.write_dl(
-                [(name, info.summary) for name, info in COMMANDS.items() if info.is_listed]
-            )
+        width = max(len(name) for names in _HELP_SECTIONS.values() for name in names)
+        for title, names in _HELP_SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), COMMANDS[name].summary) for name in names])
 
 
 app = typer.Typer(
