@@ -160,8 +160,14 @@ class App(faust.App):
 
     The app declares topics, agents, tables, timers and joins. Its workers commit output records,
     state and input offsets in one Kafka transaction. `App` is a subclass of `faust.App`. Creating
-    it does not connect to Kafka; `onceflow worker MODULE:app` runs it. Every onceflow setting, such
-    as `commit_interval_ms` or `on_error`, is also a keyword argument.
+    it does not connect to Kafka; `onceflow worker MODULE:app` runs it.
+
+    Every onceflow setting is also a keyword argument. A new application should choose these two:
+
+    - `strict=True` stops a worker at a likely mistake, such as a lost update, instead of logging a
+      warning. It needs `web_enabled=False` or a `web_bind`.
+    - `on_error` says what happens to a record whose agent raises an exception. By default, the
+      record is retried three times and then goes to the dead-letter queue.
 
     Args:
         id: The application id. It is also the consumer group and the prefix of changelog topics, so
@@ -196,8 +202,8 @@ class App(faust.App):
             "shop",
             broker="onceflow://localhost:9092",
             topic_partitions=8,
-            commit_interval_ms=200,
-            on_error="dead_letter",
+            strict=True,
+            web_enabled=False,
         )
         ```
     """
@@ -826,7 +832,7 @@ class App(faust.App):
                 are counted and dropped.
             name: The name of the join's state and internal topics. None derives it from the names
                 of the input topics.
-            partitions: The partition count of both inputs. None uses `topic_partitions`.
+            partitions: The partition count of both inputs. None uses the count that they have.
 
         Returns:
             `Pairs`, a topic whose values are `(left value, right value)` tuples.
