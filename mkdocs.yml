@@ -153,6 +153,7 @@ nav:
       - reference/sinks.md
       - reference/workers.md
       - reference/state-operations.md
+      - reference/compatibility.md
       - faust.md
       - faust-settings.md
       - glossary.md

@@ -240,7 +240,7 @@ async def test_quoting_worker_beside_plain_keys_stops_the_application(shop):
 def test_the_setting_and_the_manual_match_the_table():
     releases = get_args(Settings.model_fields["compatibility"].annotation)
     assert releases[-1] == CURRENT_RELEASE
-    manual = (Path(onceflow.__file__).parents[1] / "docs" / "upgrading.md").read_text()
+    manual = (Path(onceflow.__file__).parents[1] / "docs/reference/compatibility.md").read_text()
     rows = re.findall(r"^\| `(\w+)` \| ([\d.]+)(?: to ([\d.]+))? \|", manual, re.MULTILINE)
     documented = {name: (first, last or first) for name, first, last in rows}
     assert documented == {each: DIFFERENCES[each][:2] for each in KeptBehavior}
