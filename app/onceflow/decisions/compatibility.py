@@ -2,7 +2,7 @@
 
 Where no single rule serves the programs of all releases, an application keeps the behaviour of the
 release that it last ran. To add such a difference, add a member to `KeptBehavior`, a row to
-`DIFFERENCES`, and a row to the table in ``docs/upgrading.md``. The row in `DIFFERENCES` must say
+`DIFFERENCES`, and a row to ``docs/reference/compatibility.md``. The row in `DIFFERENCES` must say
 whether and when the behaviour can make results wrong.
 """
 

@@ -537,7 +537,7 @@ class Plan:
 
     @property
     def queued_table(self) -> str | None:
-        """The table whose rows pass through a topic; see callback_rows_queued in upgrading.md."""
+        """The table whose rows pass through a topic, as with callback_rows_queued."""
         table, sink = self.expiry_sink or (None, None)
         is_queued = self.compatibility in EARLIER_RELEASES and sink is not Sink.TOPIC
         return table if is_queued and table in self.callback_sinks else None

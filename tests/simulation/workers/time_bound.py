@@ -128,7 +128,7 @@ def idle_lag_s(plan: Plan) -> float:
 def empty_partition_s(plan: Plan) -> float:
     """Return how long an outage makes an existing application wait for an empty source partition.
 
-    Its timeout is twice the delay of the data (``delay_per_partition`` in upgrading.md).
+    Its timeout is twice the delay of the data (``delay_per_partition`` in compatibility.md).
     """
     outages_s = [e.duration_s for e in plan.all_faults if e.kind is FaultKind.LONG_BROKER_OUTAGE]
     return 2 * sum(outages_s) if plan.idle_after_s and plan.compatibility != "auto" else 0
