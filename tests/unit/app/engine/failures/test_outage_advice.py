@@ -83,7 +83,7 @@ async def test_each_lost_record_counts_once(tmp_path, form, on_error):
 async def test_the_advised_argument_saves_every_record(tmp_path, error):
     accepted, [advice] = await run(tmp_path / "a", error=error, failures=3)
     assert accepted == 0
-    transient = eval(re.search(r"transient=(.*)\. See", advice.fix)[1])
+    transient = eval(re.search(r"transient=(.*)\. Dead", advice.fix)[1])
     assert await run(tmp_path / "b", error=error, failures=3, transient=transient) == (5, [])
 
 
