@@ -38,6 +38,7 @@ def _has_two_callers_of_a_topic(design, part, topic):
 def _loads_changes_before_older_records(design, part, table):
     """Return whether a table without history gets its later changes before a record is read."""
     is_delayed = part.traffic == "burst" and (part.route is not None or part.call == "key order")
+    is_delayed |= (design.hold_up.kind, design.hold_up.target) == ("lag", f"{part.name}-input")
     return part.reference == "plain" and (part.traffic == "backlog" or is_delayed)
 
 

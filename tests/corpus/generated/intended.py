@@ -66,9 +66,31 @@ def _has_overtaken_a_failing_predecessor(design, part, name, _):
     return is_failing and looks_up and name == f"{part.name}-service:late"
 
 
+def _has_unrelated_writer(design):
+    return any(each.client == "host" or each.has_reports for each in design.parts)
+
+
+def _has_failing_callback_sink(design, part):
+    target = design.hold_up.target
+    return part.outputs.get(target) == "function" and not target.endswith("-results")
+
+
+def _has_fired_at_another_time_of_the_outage(design, part, name, text):
+    """Return whether such a watermark has moved the callbacks into or out of an outage."""
+    is_affected = design.hold_up.kind == "outage" and _has_failing_callback_sink(design, part)
+    return is_affected and _has_unrelated_writer(design) and name.endswith((":late", ":count"))
+
+
+def _has_given_up_rows_more_slowly(design, part, name, text):
+    is_affected = design.hold_up.kind == "outage" and _has_failing_callback_sink(design, part)
+    has_further = name.startswith(DEAD_LETTERS) and str(text).startswith("expected [], found")
+    has_fewer = name == f"{design.hold_up.target}:count" and str(text).endswith("found []")
+    return is_affected and design.on_error == "retry" and (has_further or has_fewer)
+
+
 def _has_followed_an_unrelated_topic(design, part, name, text):
     """Return whether an agent was taken for a writer, and the watermark thereby changed."""
-    if not any(each.client == "host" or each.has_reports for each in design.parts):
+    if not _has_unrelated_writer(design):
         return False
     has_fired_more = part.timeout == "timer" and str(text).startswith("expected [], found")
     is_lost_timer = has_fired_more and part.traffic == "backlog" and "-timeouts" in name
@@ -94,6 +116,14 @@ def _gives_up_a_refused_key(design, part, *_):
     )
 
 
+def _has_looked_up_after_a_pause(design, part, name, text):
+    """Return whether the release's calls for healthy keys were paused, and saw later prices."""
+    hold_up = design.hold_up
+    is_refused = (hold_up.kind, hold_up.target) == ("bad key", f"{part.name}-service")
+    is_paused = is_refused and hold_up.has_retry_after and part.is_in_key_order
+    return is_paused and _compare_prices(name, text) < 0
+
+
 def _waits_for_a_two_phase_sink(design, part, name, _):
     is_down = design.parts[0].outputs.get(design.hold_up.target) == "two_phase"
     return is_down and "two_phase" in part.outputs.values() and name.endswith(":late")
@@ -106,8 +136,7 @@ def _calls_ahead_of_a_two_phase_sink(design, part, name, delay):
 
 def _meets_its_own_failing_callback(design, part, name, delay):
     """Return whether at most one result per partition shares the epoch of a failing callback."""
-    target = design.hold_up.target
-    is_failing = part.outputs.get(target) == "function" and not target.endswith("-results")
+    is_failing = _has_failing_callback_sink(design, part)
     return is_failing and name.endswith(":late") and delay.count < design.partitions
 
 
@@ -144,6 +173,14 @@ CHANGES = {
         _has_followed_an_unrelated_topic,
         ("0.4.0", "0.5.0"),
     ),
+    "That watermark let callbacks run at another time of their function's outage.": (
+        _has_fired_at_another_time_of_the_outage,
+        ("0.4.0", "0.5.0"),
+    ),
+    "Retries of a callback's rows aborted transactions, so an outage dead-lettered fewer.": (
+        _has_given_up_rows_more_slowly,
+        ("0.4.0", "0.5.0"),
+    ),
     "Too short an idle timeout let callbacks run, and fail, before the end of an outage.": (
         _has_timed_out_during_the_outage,
         ("0.3.0",),
@@ -158,6 +195,10 @@ CHANGES = {
     ),
     "A Retry-After paused all calls, so a key that stayed refused was given up more slowly.": (
         _gives_up_a_refused_key,
+        ("0.4.0", "0.5.0"),
+    ),
+    "During that pause, tables changed, so healthy keys looked up values from their future.": (
+        _has_looked_up_after_a_pause,
         ("0.4.0", "0.5.0"),
     ),
     "Retries of a callback's rows did not yield, so a partition could pause one record later.": (
