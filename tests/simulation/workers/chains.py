@@ -48,7 +48,7 @@ RECORDS = 20
 HISTORY_AGE_MS = 86_400_000
 """The age of the input in seeds in which no idle timeout may advance the watermark."""
 FAULTS = {"kill": FaultKind.KILL, "abort": FaultKind.ABORTABLE_ERROR, "rebalance": FaultKind.STOP}
-NEED_ORDER = ("timers", "ttl", "sliding", "diamond", "time_order")
+NEED_ORDER = ("timers", "ttl", "sliding", "diamond", "time_order", "reads_back")
 """Designs with one of these may get the advice `order_not_guaranteed`, which `outages` checks."""
 
 Arrival = tuple[int, str, Item]
