@@ -12,7 +12,8 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any
 
-from onceflow.engine.topology.agent_inspection import unwrap_table
+from faust.types.tables import WindowWrapperT
+
 from onceflow.engine.topology.code_hints import ITEMS_MAX, CodeSearch
 from onceflow.observe.source_lines import SourceLine, list_function_nodes
 
@@ -32,13 +33,14 @@ class _WriteSearch(CodeSearch):
         self.read: set[int] = set()
 
     def _load(self, code: CodeType, scope: Mapping[str, Any], path: Sequence[str]) -> Any:
-        for name, *attributes in _find_paths_only_read(code):
-            if [name, *attributes] == path[: len(attributes) + 1]:
-                table = unwrap_table(self._resolve(scope.get(name), attributes))
-                if id(table) in self._tables:
-                    self.read.add(id(table))
-                    return None
-        return super()._load(code, scope, path)
+        found = super()._load(code, scope, path)
+        cls: type[Any] = type(found)  # isinstance() would evaluate lazy proxies
+        table = found.table if issubclass(cls, WindowWrapperT) else found
+        for read in _find_paths_only_read(code) if id(table) in self._tables else ():
+            if read == path[: len(read)] and super()._load(code, scope, read) is found:
+                self.read.add(id(table))
+                return None
+        return found
 
 
 @lru_cache(maxsize=ITEMS_MAX)
