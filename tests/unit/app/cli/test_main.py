@@ -60,7 +60,7 @@ def test_help_lists_the_current_commands_and_the_exit_codes(run: Run):
 def test_no_arguments_show_the_help(run: Run):
     code, out, err = run()
     assert code == 2
-    assert "Commands:" in out + err
+    assert "Develop:" in out + err
 
 
 @pytest.mark.parametrize("noun", list(cli.COMMANDS))
