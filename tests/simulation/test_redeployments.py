@@ -26,7 +26,7 @@ EXPECTED = {
             "nested",
         )
     },
-    "rollback, replaced": (["field_removed", "field_dropped"], [2], [1, 2, 3]),
+    "rollback, replaced": (["field_removed", "field_dropped"], [], [1, None, 1]),
 }
 
 

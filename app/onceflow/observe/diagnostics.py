@@ -80,8 +80,12 @@ ADVICE: Final = frozenset(DIAGNOSTICS) - WRONG_RESULTS - RELEASED_SUSPICIONS
 NEVER_ERRORS: Final = ADVICE | {
     LogEvent.LATE_RECORDS_DROPPED,
     LogEvent.FIELD_REMOVED,
+    LogEvent.FIELD_DROPPED,
 }
-"""The diagnostics that remain warnings in strict mode, as a correct program can cause them."""
+"""The diagnostics that remain warnings in strict mode, as a correct program can cause them.
+
+Old code cannot avoid the last two when it meets a field that a later deployment has added.
+"""
 
 _SUBJECT_KEYS: Final = ("table", "topic", "agent", "sink")
 

@@ -1183,7 +1183,8 @@ class LogEvent(StrEnum):
 
     FIELD_DROPPED = "field_dropped"
     """warning: A record read an object with a stored field that its class does not declare, and
-    wrote a new object, for example from ``dataclasses.replace()``. That erases the field.
+    wrote a new object, for example from ``dataclasses.replace()``. That erases the field. During a
+    rolling restart or after a rollback, the new code then reads the field's default.
 
     Action: Declare the field, or change and assign the object that was read."""
 

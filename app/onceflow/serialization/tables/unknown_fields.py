@@ -57,7 +57,8 @@ class UnknownFieldKeeper:
                     code=find_calling_line(),
                     meaning=f"a stored {cls.__name__} has {', '.join(names)}, which the class does "
                     "not declare. A new object has replaced it, so that data is erased",
-                    action="declare the field, or change and assign the object that was read",
+                    action="declare the field, or change and assign the object that was read. If a "
+                    "later deployment added the field, it reads the default for these entries",
                 )
         return encoded
 
