@@ -30,8 +30,9 @@ from onceflow.kafka.cli_transaction_writer import CliTransactionWriter
 from onceflow.kafka.committed_offsets import commit_as_non_member
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.operate.reset import execute
-from onceflow.operate.reset.planning import RESET_GUARD
 from onceflow.operate.state import changelog_writer
+from onceflow.operate.stopped_app import lockout
+from onceflow.operate.stopped_app.guards import RESET_GUARD
 from onceflow.sinks.gid import Scope
 from onceflow.state.store_directory import StoreDirectory
 
@@ -135,9 +136,13 @@ def test_an_application_starts_from_scratch_even_after_a_reset_killed_at_any_ste
     assert "unfinished onceflow reset" in refused.log()
 
 
+def _find_module(step):
+    return execute if hasattr(execute, step) else lockout
+
+
 def _interrupt(monkeypatch, step):
     """Let a reset end where it would take this step for the last time."""
-    real = getattr(execute, step)
+    real = getattr(_find_module(step), step)
     calls = []
 
     def interrupted(*arguments):
@@ -151,7 +156,7 @@ def _interrupt(monkeypatch, step):
         message = f"killed in {step}"
         raise Unreachable(message)
 
-    monkeypatch.setattr(execute, step, interrupted)
+    monkeypatch.setattr(_find_module(step), step, interrupted)
 
 
 def test_a_reset_accepts_start_offsets_and_waits_for_open_transactions(shop):
@@ -221,7 +226,7 @@ def test_a_reset_that_another_overtook_leaves_stores_and_offsets(shop, monkeypat
     shop.program.send(shop.source, ROWS)
     store = shop.datadir / "v1" / "onceflow" / "1-0"
     StoreDirectory(store).release()
-    real, calls = getattr(execute, step), []
+    real, calls = getattr(_find_module(step), step), []
 
     def overtaken(*arguments):
         done = real(*arguments)
@@ -231,7 +236,7 @@ def test_a_reset_that_another_overtook_leaves_stores_and_offsets(shop, monkeypat
             StoreDirectory(store).release()
         return done
 
-    monkeypatch.setattr(execute, step, overtaken)
+    monkeypatch.setattr(_find_module(step), step, overtaken)
     code, _, err = shop.run("reset", "APP", "--execute")
     assert (code, "Another reset" in err) == (4, True)
     assert shop.committed() == (3, "")

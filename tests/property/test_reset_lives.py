@@ -13,7 +13,8 @@ import pytest
 import onceflow
 from harness.commands.in_memory import RestartableApp, topic
 from onceflow.engine.delivery import prepared_txn_resolution
-from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 
 SEEDS = [*range(4), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40)]]
 ANEW = ResetRequest()

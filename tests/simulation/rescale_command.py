@@ -16,7 +16,7 @@ from onceflow.operate.rescale.planning import (
     is_rescale_in_progress,
     plan_rescale,
 )
-from onceflow.operate.reset.execute import fence_earlier_reset
+from onceflow.operate.stopped_app.fencing import fence_earlier_reset
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 

@@ -15,10 +15,10 @@ import pytest
 from onceflow.engine.commit.savepoint_hold import SavepointHold
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import CommittedOffsetReader
-from onceflow.operate.reset.planning import RESET_GUARD
 from onceflow.operate.savepoint import cut
 from onceflow.operate.savepoint.create import CreateOptions, create_savepoint
 from onceflow.operate.savepoint.files import open_savepoint
+from onceflow.operate.stopped_app.guards import RESET_GUARD
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import CommandKilled, Simulation
 from onceflow.simulation.sinks import SimulatedDatabase

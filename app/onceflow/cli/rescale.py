@@ -154,7 +154,7 @@ def rescale(
         plan_rescale,
     )
     from onceflow.operate.rescale.preconditions import warn_of_delayed_callbacks
-    from onceflow.operate.reset.execute import fence_earlier_reset
+    from onceflow.operate.stopped_app.fencing import fence_earlier_reset
     from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 
     request = growing.to_request(topic)

@@ -99,7 +99,8 @@ class ResetCliOptions:
 
     def to_request(self) -> ResetRequest:
         """Validate these options and convert them to a `ResetRequest`."""
-        from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
+        from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition
+        from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 
         offsets = dict(parse_partition_offset(each) for each in self.offsets or [])
         at_end = frozenset(self.at_end or [])
@@ -152,7 +153,7 @@ def reset(
         block_reset_if_kept_tables_are_lost,
     )
     from onceflow.operate.rescale_aftermath import iter_reset_warnings, read_last_rescale
-    from onceflow.operate.reset.execute import collect_app_state, execute_reset, fence_earlier_reset
+    from onceflow.operate.reset.execute import collect_app_state, execute_reset
     from onceflow.operate.reset.idempotency_keys import (
         add_unrecorded_move_to_reset_plan,
         iter_key_warnings,
@@ -163,6 +164,7 @@ def reset(
         check_reset_allowed,
         plan_reset,
     )
+    from onceflow.operate.stopped_app.fencing import fence_earlier_reset
     from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
 
     request = begin.to_request()
@@ -246,7 +248,7 @@ def load_app_and_in_doubt_txns(
     from onceflow.coordinator.messages import TxnCategory
     from onceflow.engine.adapter.agent import Agent
     from onceflow.engine.runtime.runtime import get_runtime
-    from onceflow.operate.rescale.execute import has_unfinished_command
+    from onceflow.operate.stopped_app.inspection import has_unfinished_command
 
     application = load_connected_app(app_path, broker)
     agents = application.agents.values()

@@ -161,10 +161,10 @@ def restore(
     """
     from onceflow.engine.adapter.worker import import_app
     from onceflow.engine.metadata.agent_behaviors import EarlierDeployment
-    from onceflow.operate.reset.execute import fence_earlier_reset
     from onceflow.operate.savepoint.files import open_savepoint
     from onceflow.operate.savepoint.restore import execute_restore, plan_restore
     from onceflow.operate.savepoint.restore_plan import check_restore_allowed
+    from onceflow.operate.stopped_app.fencing import fence_earlier_reset
     from onceflow.operate.target_app import expect_restore
 
     request, savepoint = options.to_request(), open_savepoint(location)

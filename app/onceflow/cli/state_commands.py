@@ -268,14 +268,13 @@ def _set_or_delete_table_entry(
     from onceflow.cli.record_formatting import format_json_value
     from onceflow.cli.reset import load_app_and_in_doubt_txns
     from onceflow.operate.repair.changelog_check import survey_changelogs
-    from onceflow.operate.reset.execute import collect_app_state
-    from onceflow.operate.reset.planning import ResetRequest
     from onceflow.operate.state.table_reader import find_table_changelog
     from onceflow.operate.state_edit import (
         apply_state_edit,
         describe_upgrade_caveat,
         plan_state_edit,
     )
+    from onceflow.operate.stopped_app.inspection import read_app_state
 
     coordinator = CoordinatorCliOptions(endpoints=options.endpoints, timeout_s=options.timeout_s)
     application, in_doubt = load_app_and_in_doubt_txns(app_path, options.broker, coordinator)
@@ -286,11 +285,7 @@ def _set_or_delete_table_entry(
     adopt_kept_behavior(application)
     change = plan_state_edit(application, source, key, value)
     if is_executed:
-        apply_state_edit(
-            application,
-            change,
-            asyncio.run(collect_app_state(application, ResetRequest(), in_doubt)),
-        )
+        apply_state_edit(application, change, asyncio.run(read_app_state(application, in_doubt)))
     row = {"table": table, "partition": change.partition.number, **change.shown}
     formatted = {
         name: None if each is None else format_json_value(each) for name, each in row.items()

@@ -218,9 +218,9 @@ def import_file(
 
     Example: onceflow state import shop:app balances export.csv --key account
     """
-    from onceflow.operate.reset.execute import fence_earlier_reset
     from onceflow.operate.state.scratch_store import ScratchStore
     from onceflow.operate.state_import.table_import import TableImport
+    from onceflow.operate.stopped_app.fencing import fence_earlier_reset
 
     coordinator = CoordinatorCliOptions(endpoints=options.endpoints, timeout_s=options.timeout_s)
     application, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)

@@ -36,7 +36,7 @@ from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
-from onceflow.operate.reset.execute import find_store_directories
+from onceflow.operate.stopped_app.inspection import find_store_directories
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.kafka.sink import Kafka
 from onceflow.sinks.merging import MergingSink

@@ -14,7 +14,7 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.operate.lag import fetch_last_rescale, try_parse_commit_marker
 
 if TYPE_CHECKING:
-    from onceflow.operate.reset.planning import CommittedOffsetChange
+    from onceflow.operate.stopped_app.lockout_plan import CommittedOffsetChange
 
 
 async def read_last_rescale(config: ClientConfig, app_id: str) -> RescaleState | None:

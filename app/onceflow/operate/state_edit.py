@@ -51,15 +51,15 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import TransactionalProducer, fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX
 from onceflow.operate.lag import read_offset_backup_topic
-from onceflow.operate.reset.execute import RESET_WRITER_NAME, fence_earlier_reset
-from onceflow.operate.reset.planning import (
-    StoppedAppState,
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
+from onceflow.operate.state.table_reader import TableChangelogSource, find_state_source
+from onceflow.operate.stopped_app.conditions import (
     find_state_change_blockers,
     find_worker_instances_to_fence,
     iter_unfinished_blockers,
 )
-from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
-from onceflow.operate.state.table_reader import TableChangelogSource, find_state_source
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME, fence_earlier_reset
+from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.stored_value import is_row_expired

@@ -22,9 +22,11 @@ from onceflow.operate.dlq.dead_letters import (
 )
 from onceflow.operate.dlq.redrive import RedriveStatus
 from onceflow.operate.reset import execute
-from onceflow.operate.reset.planning import RESET_GUARD, check_reset_allowed, plan_reset
+from onceflow.operate.reset.planning import check_reset_allowed, plan_reset
 from onceflow.operate.state import table_reader
 from onceflow.operate.state.table_reader import TableChangelogSource, read_state_from_changelog
+from onceflow.operate.stopped_app import inspection, lockout
+from onceflow.operate.stopped_app.guards import RESET_GUARD
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import (
     MemoryAdmin,
@@ -127,16 +129,16 @@ async def reset(app, log, directory, monkeypatch, wish, *, killed_in=None):
         )
         memory.setattr(lag, "KafkaAdmin", lambda *_: CommandAdmin(log))
         memory.setattr(execute, "open_reader_pool", nullcontext)
-        memory.setattr(execute, "describe_group", nobody)
-        for module in (lag, execute):
+        memory.setattr(inspection, "describe_group", nobody)
+        for module in (lag, lockout):
             memory.setattr(module, "CommittedOffsetReader", lambda _: BlockingOffsets(log))
-        memory.setattr(execute, "fence_transactional_id", lambda *_: None)
-        memory.setattr(execute, "CliTransactionWriter", lambda *_: MemoryToolWriter(log))
-        memory.setattr(execute, "commit_as_non_member", commit)
+        memory.setattr(lockout, "fence_transactional_id", lambda *_: None)
+        memory.setattr(lockout, "CliTransactionWriter", lambda *_: MemoryToolWriter(log))
+        memory.setattr(lockout, "commit_as_non_member", commit)
         plan = plan_reset(app.conf.id, wish, await execute.collect_app_state(app, wish, []))
         check_reset_allowed(plan)
         if killed_in not in {None, "commit_as_non_member"}:
-            memory.setattr(execute, killed_in, killed)
+            memory.setattr(execute if hasattr(execute, killed_in) else lockout, killed_in, killed)
         execute.execute_reset(app, plan, lambda _: None)
     return plan
 

@@ -13,9 +13,9 @@ from uuid import UUID
 from onceflow.decisions.compatibility import CURRENT_RELEASE
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.environment import env
-from onceflow.operate.reset import execute
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state_import import table_import
+from onceflow.operate.stopped_app import lockout
 from simulation.advice.shop import CARDS, CHANGELOG, balances, follows, interrupt, topic
 
 OPENING = {card: 1 + n for n, card in enumerate(CARDS)}
@@ -94,7 +94,7 @@ def interrupted_import(shop):
     command, other = (f"{export(shop, OPENING, name)} {JAVA}" for name in ("balance", "saved"))
     interrupt_next_write = partial(shop.before, ChangelogRowWriter, "merge", interrupt)
     for step in (
-        (execute.GuardedWriter, "write", interrupt),
+        (lockout.GuardedWriter, "write", interrupt),
         (ChangelogRowWriter, "merge", interrupt_next_write),
     ):
         shop.before(*step)

@@ -14,6 +14,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.operate.reset import execute
+from onceflow.operate.stopped_app import lockout
 from onceflow.simulation.kafka.partition_log import Record
 from simulation.advice.restores import relay
 from simulation.advice.shop import CONFIG, PAYMENTS, balances, follows, interrupt, topic
@@ -167,7 +168,7 @@ def _skip_deleted_sorted_records(shop, deleted):
     error = shop.fail_to_start()
     assert f"Offsets 0 to {last.offset} of deposits" in error, error
     options = shop.follow(error, "reset", code=2).partition("add: ")[2]
-    shop.before(execute, "_iter_final_records", interrupt)
+    shop.before(lockout, "_iter_final_records", interrupt)
     shop.follow(error, "reset", options, code=3)
     shop.follow(error, "reset", options)
     shop.start()

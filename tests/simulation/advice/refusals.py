@@ -6,7 +6,7 @@ from functools import partial
 
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.operate import state_edit
-from onceflow.operate.reset import execute
+from onceflow.operate.stopped_app import lockout
 from simulation.advice.shop import CHANGELOG, CONFIG, balances, fail, follows, interrupt
 
 RESET = "reset MODULE:APP --execute"
@@ -22,7 +22,7 @@ def reset_beside_a_worker(shop):
         shop.run(command, 4)
     shop.stop()
     shop.run(REPAIR)
-    shop.before(execute, "commit_as_non_member", shop.start)
+    shop.before(lockout, "commit_as_non_member", shop.start)
     shop.run(RESET, 4)
     shop.expect_exact()
     shop.stop()
@@ -52,7 +52,7 @@ def correction_beside_a_worker(shop):
 )
 def interrupted_reset(shop):
     shop.work()
-    shop.before(execute, "remove_stores", interrupt)
+    shop.before(lockout, "remove_stores", interrupt)
     shop.run(RESET, 3)
     shop.fail_to_start()
     for command in (f"{RESET} --keep-tables --to kept", REPAIR, f"{CORRECT} --partition 0"):
@@ -65,14 +65,14 @@ def interrupted_reset(shop):
 @follows("started after this command")
 def overtaken_reset(shop):
     def begin_another():
-        shop.before(execute, "remove_stores", interrupt)
+        shop.before(lockout, "remove_stores", interrupt)
         shop.run(RESET, 3)
 
     shop.work()
-    shop.before(execute, "take_over_reset_transactional_id", partial(shop.run, RESET))
+    shop.before(lockout, "take_over_reset_transactional_id", partial(shop.run, RESET))
     shop.follow(shop.run(RESET, 4), "lag")
     shop.work()
-    shop.before(execute, "take_over_reset_transactional_id", begin_another)
+    shop.before(lockout, "take_over_reset_transactional_id", begin_another)
     shop.follow(shop.run(RESET, 4), "lag", code=4)
     shop.run(RESET)
     shop.work()

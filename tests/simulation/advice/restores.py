@@ -13,9 +13,9 @@ from msgspec import structs
 from onceflow.decisions.order.sort_state import SORT_HEADER
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.partitioner import partition_for
-from onceflow.operate.reset import execute
 from onceflow.operate.savepoint import restore
 from onceflow.operate.savepoint.manifest import decode_manifest, encode_manifest
+from onceflow.operate.stopped_app import lockout
 from simulation.advice.shop import (
     CARDS,
     CHANGELOG,
@@ -106,7 +106,7 @@ def interrupted_restore(shop):
     expect_total(shop)
     for owner, step in (
         (restore, "_write_tables"),
-        (execute, "remove_stores"),
+        (lockout, "remove_stores"),
         (restore, "build_rescale_state"),
     ):
         shop.before(owner, step, interrupt)

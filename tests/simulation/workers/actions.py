@@ -22,10 +22,11 @@ from onceflow.operate.rescale.planning import (
     check_rescale_allowed,
     plan_rescale,
 )
-from onceflow.operate.reset.execute import RESET_WRITER_NAME, collect_app_state, execute_reset
+from onceflow.operate.reset.execute import collect_app_state, execute_reset
 from onceflow.operate.reset.planning import ResetRequest, plan_reset
 from onceflow.operate.state.table_reader import find_table_changelog
 from onceflow.operate.state_edit import apply_state_edit, plan_state_edit
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase

@@ -24,12 +24,8 @@ from onceflow.operate.rescale.planning import (
     plan_rescale,
 )
 from onceflow.operate.reset.execute import collect_app_state, execute_reset
-from onceflow.operate.reset.planning import (
-    ResetRequest,
-    ResetStartPosition,
-    TableResetMode,
-    plan_reset,
-)
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, plan_reset
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.key_order import Run, key_order

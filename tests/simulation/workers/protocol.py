@@ -16,7 +16,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     parse_marker,
 )
 from onceflow.ids import BranchId, Incarnation, Partition
-from onceflow.operate.reset.execute import RESET_WRITER_NAME
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
 from onceflow.simulation.sinks import SimulatedDatabase

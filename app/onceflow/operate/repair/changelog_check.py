@@ -28,8 +28,10 @@ from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
-from onceflow.operate.reset.execute import find_store_directories
-from onceflow.operate.reset.planning import ResetPlan, StoppedAppState, TableResetMode
+from onceflow.operate.reset.planning import ResetPlan
+from onceflow.operate.stopped_app.inspection import find_store_directories
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
+from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.state.checkpoint_file import read_checkpoints
 
 

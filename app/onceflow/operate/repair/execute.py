@@ -39,10 +39,11 @@ from onceflow.operate.repair.planning import (
     read_last_owners,
     read_store,
 )
-from onceflow.operate.reset.execute import RESET_WRITER_NAME, find_store_directories
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.changelog_writer import Batches, ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchStore, group_into_batches
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
+from onceflow.operate.stopped_app.inspection import find_store_directories
 
 _Row = tuple[bytes, bytes | None]
 

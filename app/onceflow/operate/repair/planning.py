@@ -36,8 +36,8 @@ from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import ADMIN_S_MAX, STORE_MEMORY_BYTES_MIN
 from onceflow.operate.lag import open_admin_clients
 from onceflow.operate.repair.changelog_check import ChangelogSurvey, survey_changelogs
-from onceflow.operate.reset.execute import find_store_directories
-from onceflow.operate.reset.planning import strip_offset_guard
+from onceflow.operate.stopped_app.guards import strip_offset_guard
+from onceflow.operate.stopped_app.inspection import find_store_directories
 from onceflow.state.checkpoint_file import read_checkpoints
 from onceflow.state.rocksdb_database import RocksDatabase, StoreMemoryBudget
 from onceflow.state.store_directory import StoreDirectory, StoreMetadata, decode_metadata

@@ -29,9 +29,9 @@ from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.reset.planning import PreservedOffsetMetadata, ResetPlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.scratch_store import ScratchStore
+from onceflow.operate.stopped_app.lockout_plan import LockoutPlan, PreservedOffsetMetadata
 from onceflow.schemas.registered_schema import VALUE_HEADER, prepend_header_schema_ids
 from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key
 
@@ -60,7 +60,7 @@ def _get_watermark(at: PreservedOffsetMetadata) -> MarkerWatermark | None:
 
 
 def collect_old_inputs(
-    plan: ResetPlan, backups: Mapping[Partition, OffsetBackupRecord], before: int
+    plan: LockoutPlan, backups: Mapping[Partition, OffsetBackupRecord], before: int
 ) -> dict[str, list[OldInput]]:
     """Return where the first ``before`` partitions of each topic stand."""
     inputs: dict[str, list[OldInput]] = {}
@@ -75,7 +75,7 @@ def collect_old_inputs(
 
 
 def merge_watermarks(
-    plan: ResetPlan,
+    plan: LockoutPlan,
     old: OldPartitionTimes,
     backups: Mapping[Partition, OffsetBackupRecord],
     unread: Collection[Partition],

@@ -23,12 +23,9 @@ from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
-from onceflow.kafka.committed_offsets import (
-    OffsetReadConsistency,
-)
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
-from onceflow.operate.lag import fetch_last_rescale, open_admin_clients
+from onceflow.limits import OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
+from onceflow.operate.lag import fetch_last_rescale
 from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.rescale.executor import (
     ImportFunction,
@@ -60,32 +57,9 @@ from onceflow.operate.rescale.row_migration import (
 )
 from onceflow.operate.rescale.shuffle import ShuffleExecutor
 from onceflow.operate.rescale.unread_records import TopicBacklog, UnreadRecords, get_sort_state
-from onceflow.operate.reset import execute
-from onceflow.operate.reset.planning import (
-    ResetRequest,
-    ResetStartPosition,
-    StoppedAppState,
-    TableResetMode,
-    strip_offset_guard,
-)
+from onceflow.operate.stopped_app.inspection import read_app_state
+from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.sinks.gid import Scope
-
-
-async def has_unfinished_command(app: Any) -> bool:
-    """Return whether a command, such as a rescale or a restore, has locked out the workers.
-
-    The command may still be running, or may have been killed.
-
-    If the result is True, the caller need not look for sink transactions that are in doubt.
-    There were none when the command began, and no worker has started since.
-    """
-    config = get_runtime(app).clients.config
-    async with open_admin_clients(config) as (admin, offsets):
-        all_partitions = await admin.list_partitions()
-        found = await offsets.fetch_committed(
-            app.conf.id, all_partitions, OffsetReadConsistency.LATEST, ADMIN_S_MAX
-        )
-    return any(strip_offset_guard(at.metadata) != at.metadata for at in found.values())
 
 
 def _map_outbox_sinks(app: Any) -> dict[str, Any]:
@@ -110,8 +84,7 @@ async def collect_rescale_facts(
     """
     runtime = get_runtime(app)
     config = runtime.clients.config
-    reset_request = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
-    state = await execute.collect_app_state(app, reset_request, [*in_doubt])
+    state = await read_app_state(app, [*in_doubt])
     read = {each.topic for each in state.bounds if not each.topic.endswith(LEADER_SUFFIX)}
     internal_topics = {e for e in read if e in state.between or e.endswith(REPARTITION_SUFFIX)}
     sinks = _map_outbox_sinks(app)

@@ -69,25 +69,23 @@ from onceflow.operate.rescale.preconditions import (
     is_outer_join_timer_table,
 )
 from onceflow.operate.rescale.row_migration import RowPartitionMover, select_record_key_converters
-from onceflow.operate.reset.execute import (
-    RESET_WRITER_NAME,
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
+from onceflow.operate.state.changelog_writer import ChangelogRowWriter
+from onceflow.operate.state.scratch_store import ScratchStore
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
+from onceflow.operate.stopped_app.guards import RESCALE_GUARD, strip_offset_guard
+from onceflow.operate.stopped_app.lockout import (
     WorkerLockoutGuard,
     build_offset_backup_records,
     remove_stores,
     take_over_reset_transactional_id,
 )
-from onceflow.operate.reset.planning import (
-    RESCALE_GUARD,
+from onceflow.operate.stopped_app.lockout_plan import (
     CommittedOffsetChange,
-    DuplicatedOutputs,
+    LockoutPlan,
     PreservedOffsetMetadata,
-    ResetPlan,
     TableResetMode,
-    strip_offset_guard,
 )
-from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
-from onceflow.operate.state.changelog_writer import ChangelogRowWriter
-from onceflow.operate.state.scratch_store import ScratchStore
 
 ImportFunction = Callable[[str], Any]
 """A callable that takes a ``module:name`` string and returns the imported object."""
@@ -286,8 +284,8 @@ class RescaleExecutor:
                 "state was moved. Stop all workers, and run the command again."
             )
 
-    def _build_reset_plan(self) -> ResetPlan:
-        """Return the offsets at which workers resume after the rescale, as a `ResetPlan`.
+    def _build_reset_plan(self) -> LockoutPlan:
+        """Return the offsets at which workers resume after the rescale, as a `LockoutPlan`.
 
         A rescale reuses the code of ``onceflow reset`` to commit the offsets. The plan keeps all
         table contents.
@@ -320,21 +318,15 @@ class RescaleExecutor:
             known = None if at is None else at.offset  # of an interrupted run, or of a reset
             after = self._get_resume_offset(each, starts[each] if known is None else known)
             moves.append(CommittedOffsetChange(each, known, after))
-        return ResetPlan(
-            self.plan.app_id,
-            moves,
-            (),
-            (),
-            (),
-            (),
-            is_unfinished=True,
+        return LockoutPlan(
+            app_id=self.plan.app_id,
+            moves=moves,
             stays=preserved,
             tables=TableResetMode.KEPT,
             topic_ids=state.topic_ids,
-            again=DuplicatedOutputs(),
         )
 
-    def _build_final_plan(self) -> ResetPlan:
+    def _build_final_plan(self) -> LockoutPlan:
         """Return the offsets and markers that replace the lockout."""
         return self._build_reset_plan()
 

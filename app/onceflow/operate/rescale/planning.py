@@ -30,13 +30,12 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import TopicDescription
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
-from onceflow.operate.reset.planning import (
-    RESCALE_GUARD,
-    StoppedAppState,
+from onceflow.operate.stopped_app.conditions import (
     find_state_change_blockers,
     iter_unfinished_blockers,
-    strip_offset_guard,
 )
+from onceflow.operate.stopped_app.guards import RESCALE_GUARD, strip_offset_guard
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 SAME_AS_RECORD_KEY = "same"
 """The value of ``--record-key`` that means "table keys need no conversion".

@@ -39,8 +39,8 @@ from onceflow.operate.rescale.event_time_merge import (
 )
 from onceflow.operate.rescale.executor import RescaleExecutor
 from onceflow.operate.rescale.unread_records import UnreadRecords
-from onceflow.operate.reset.execute import WorkerLockoutGuard
-from onceflow.operate.reset.planning import ResetPlan
+from onceflow.operate.stopped_app.lockout import WorkerLockoutGuard
+from onceflow.operate.stopped_app.lockout_plan import LockoutPlan
 
 _RECORD_BYTES_MAX: Final = 1_000_000
 """Kafka's default limit, which a backlog topic exceeds only if one of its records does."""
@@ -152,7 +152,7 @@ class ShuffleExecutor(RescaleExecutor):
         # Until now, the input may have received misplaced records.
         return replace(self.rescale, stage=RescaleStage.DONE, owners=owners, since_ms=wall_ms())
 
-    def _build_final_plan(self) -> ResetPlan:
+    def _build_final_plan(self) -> LockoutPlan:
         plan = super()._build_final_plan()
         copied = self.rescale.copied
         unread = {each.partition for each in plan.moves if each.after < 0}

@@ -43,7 +43,8 @@ from onceflow.limits import (
     RESTORE_POLL_RECORDS,
     RESTORE_POLL_S,
 )
-from onceflow.operate.reset.planning import StoppedAppState, strip_offset_guard
+from onceflow.operate.stopped_app.guards import strip_offset_guard
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 _CLOCK_SKEW_MS: Final = 60_000
 """A timestamp that is further in the future says nothing about when its record was written."""

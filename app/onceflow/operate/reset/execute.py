@@ -1,232 +1,33 @@
 """Executes ``onceflow reset``, and collects the facts that are needed to plan it.
 
-Collecting the facts changes nothing. The reset's steps are ordered so that the command
-can be killed at any time:
-
-1. Fence the worker instances that did not release their partitions. A suspended worker
-   then cannot write when it resumes.
-2. Lock out workers by committing a *guard*, which is offset metadata that no worker
-   accepts. Kafka allows this commit only while the group has no members. From now on, a
-   worker that starts exits with code 4. The guard is also written to the offset backup,
-   because Kafka deletes offsets after a week.
-3. Empty the tables, unless the reset keeps them. Each entry gets a tombstone in its
-   changelog. In a table of sets, each member gets a "discard" record.
-4. Write the new offsets to the offset backup, and delete the topic metadata that is
-   stored there. Remove this machine's local stores and the saved topic ids
-   (``topics.json``).
-5. Replace the guard with the new offsets, in one request.
-
-All steps are idempotent, so an interrupted reset is simply run again. A restore and an import
-use the same sequence, `lock_out_workers`, with another step 3.
-
-A reset may be suspended while a second reset starts. To detect this, each reset puts a
-unique id in its guard. A reset stops as soon as it finds that its own guard is gone.
+The reset runs under `lock_out_workers`, so it can be killed at any time and run again. It empties
+the tables, unless it keeps them. Each entry gets a tombstone in its changelog. In a table of sets,
+each member gets a "discard" record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Any
-from uuid import uuid4
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
-from onceflow.decisions.replay_checkpoints import encode_reset_checkpoint
-from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
-from onceflow.engine.clients.rescale_state_storage import (
-    RESCALE_KEY,
-    RESCALE_PARTITION,
-    encode_rescale_state,
-)
-from onceflow.engine.clients.worker_context import (
-    offset_backup_topic_name,
-    replay_checkpoint_topic,
-    wall_ms,
-)
-from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.topology_description import describe_topology
-from onceflow.engine.stores.topic_id_check import FILE_NAME
-from onceflow.errors import DataAtRisk, OnceflowError
-from onceflow.ids import Partition
-from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import open_reader_pool
-from onceflow.kafka.cli_transaction_writer import (
-    CliTransactionWriter,
-    OutgoingPartitionBatch,
-    OutgoingRecord,
-    choose_bulk_batch_bytes,
-)
-from onceflow.kafka.committed_offsets import (
-    CommittedOffsetReader,
-    OffsetReadConsistency,
-    commit_as_non_member,
-)
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.producer import fence_transactional_id
-from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX
-from onceflow.operate.lag import (
-    fetch_committed_offsets,
-    fetch_last_rescale,
-    load_offset_backup,
-    open_admin_clients,
-)
 from onceflow.operate.progress_reporting import PrintLine
-from onceflow.operate.reset.planning import (
-    EMPTYING_SUFFIX,
-    ChangelogInfo,
-    OffsetBounds,
-    ResetPlan,
-    ResetRequest,
-    ResetStartPosition,
-    StoppedAppState,
-    TableResetMode,
-)
+from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchStore
-from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
+from onceflow.operate.stopped_app.inspection import read_app_state
+from onceflow.operate.stopped_app.lockout import GuardedWriter, lock_out_workers
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 
 async def collect_app_state(
-    app: Any, request: ResetRequest, in_doubt: Sequence[str], inputs: Iterable[str] = ()
+    app: Any, request: ResetRequest, in_doubt: Sequence[str]
 ) -> StoppedAppState:
-    """Return the facts for a plan. ``inputs`` adds topics that the application has yet to read."""
-    runtime = get_runtime(app)
-    config = runtime.clients.config
-    async with open_admin_clients(config) as (admin, offsets):
-        await app.tables.add_leftover_outer_join_timers(admin)
-        all_partitions = await admin.list_partitions()
-        backup = await load_offset_backup(config, admin, app.conf.id, all_partitions)
-        found, is_pending = await fetch_committed_offsets(
-            offsets, app.conf.id, all_partitions, OFFSETS_S_MAX, ADMIN_S_MAX
-        )
-        topics = _list_input_topics(app) | {each.topic for each in backup.positions} | {*inputs}
-        committed = {
-            partition: at
-            for partition, at in found.items()
-            if at.offset is not None or partition.topic in topics
-        }
-        existing = [each for each in committed if each in all_partitions]
-        changelogs = {
-            each.name: each.changelog_topic_name
-            for each in runtime.state_registry.list_state_sources()
-        }
-        own = sorted(each for each in all_partitions if each.topic in changelogs.values())
-        spans = {
-            p: watermarks.high - watermarks.low
-            for p, watermarks in (await admin.fetch_watermarks(own)).items()
-        }
-        partitions = {
-            topic: [each for each in own if each.topic == topic] for topic in changelogs.values()
-        }
-        written = {*changelogs.values(), *topics, offset_backup_topic_name(app.conf.id)}
-        return StoppedAppState(
-            committed,
-            await _fetch_offset_bounds(admin, existing, request),
-            (await describe_group(admin, app.conf.id)).members,
-            await _find_open_transactions(admin, own),
-            is_pending,
-            in_doubt,
-            [
-                ChangelogInfo(
-                    table, topic, partitions[topic], sum(spans[p] for p in partitions[topic])
-                )
-                for table, topic in sorted(changelogs.items())
-            ],
-            find_store_directories(app),
-            backup.positions,
-            backup.topic_ids,
-            runtime.state_registry.materialized_topics,
-            frozenset(runtime.context.topology.repartition_topics),
-            frozenset(
-                str(topic)
-                for join in runtime.state_registry.table_joins
-                if join.left.materialized_topics or join.right.materialized_topics
-                for topic in join.topics
-            ),
-            describe_topology(runtime),
-            backup.made_again,
-            backup.known_topics,
-            Partition(replay_checkpoint_topic(app.conf.id), 0) in all_partitions,
-            backup.metadata,
-            await _find_compacted_topics(admin, {each.topic for each in existing}),
-            await fetch_last_rescale(config, admin, app.conf.id),
-            await choose_bulk_batch_bytes(admin, written & {p.topic for p in all_partitions}),
-        )
-
-
-async def _find_compacted_topics(admin: KafkaAdmin, topics: set[str]) -> frozenset[str]:
-    configs: Mapping[str, Mapping[str, str]] = {}
-    with suppress(OnceflowError):  # A warning must not require another ACL or broker feature.
-        configs = await admin.fetch_topic_configs(topics)
-    return frozenset(
-        n for n, each in configs.items() if "compact" in each.get("cleanup.policy", "")
-    )
-
-
-def _list_input_topics(app: Any) -> frozenset[str]:
-    """Return the topics that the app's agents subscribe to by name.
-
-    The topics come from the app's code, so they include topics without committed offsets.
-    """
-    channels = [agent.channel for agent in app.agents.values()]
-    return frozenset(
-        topic for channel in channels if hasattr(channel, "topics") for topic in channel.topics
-    )
-
-
-async def _find_open_transactions(
-    admin: KafkaAdmin, partitions: list[Partition]
-) -> list[Partition]:
-    # In this order, an append between the two requests looks like an open transaction. In the other
-    # order, an open transaction could be missed.
-    stable = await admin.last_stable_offsets(partitions)
-    ends = await admin.fetch_end_offsets(partitions)
-    return [each for each in partitions if stable[each] < ends[each]]
-
-
-async def _fetch_offset_bounds(
-    admin: KafkaAdmin, partitions: Sequence[Partition], request: ResetRequest
-) -> Mapping[Partition, OffsetBounds]:
-    watermarks = await admin.fetch_watermarks(partitions)
-    at_time: dict[Partition, int | None] = {}
-    if request.start_at is ResetStartPosition.TIME and request.time_ms is not None:
-        at_time = await admin.offsets_for_times(dict.fromkeys(partitions, request.time_ms))
-    return {p: OffsetBounds(m.low, m.high, at_time.get(p)) for p, m in watermarks.items()}
-
-
-def find_store_directories(app: Any) -> list[Path]:
-    """Return the state store directories of all of the application's workers on this machine."""
-    own = Path(app.conf.appdir)
-    datadir = Path(app.conf.datadir)
-    candidates = [own / "onceflow"]
-    if own.is_relative_to(datadir):
-        inner = own.relative_to(datadir)
-        # A supervisor gives each of its workers the folder worker-<number>.
-        candidates += [each / inner / "onceflow" for each in sorted(datadir.glob("worker-*"))]
-    return [each for each in candidates if each.is_dir()]
-
-
-RESET_WRITER_NAME = "reset"
-"""The name from which the transactional id of a reset or rescale is built.
-
-All resets and rescales of an application share this id, so a later command fences an earlier one.
-"""
-
-
-def fence_earlier_reset(app: Any) -> None:
-    """Abort the open transaction of a killed reset, so that it does not block readers.
-
-    This call does blocking I/O.
-    """
-    fence_transactional_id(
-        get_runtime(app).clients.config,
-        transactional_id(app.conf.id, RESET_WRITER_NAME),
-        FENCE_S_MAX,
-    )
+    """Return the facts for the plan of a reset. Nothing is changed."""
+    time_ms = request.time_ms if request.start_at is ResetStartPosition.TIME else None
+    return await read_app_state(app, in_doubt, time_ms=time_ms)
 
 
 def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int]:
@@ -238,120 +39,16 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
         OutcomeUnknown, Unreachable: Kafka did not respond. Run the command again.
     """
     with lock_out_workers(app, plan, report) as writer:
-        return _empty_changelogs(app, writer, report)
+        return _empty_changelogs(app, plan, writer, report)
 
 
-@contextmanager
-def lock_out_workers(app: Any, plan: ResetPlan, report: PrintLine) -> Generator[GuardedWriter]:
-    """Keep workers from running while the block writes state, and then commit the plan's offsets.
-
-    If the block raises, the workers stay locked out. This call does blocking I/O.
-    """
-    config = get_runtime(app).clients.config
-    for incarnation in plan.to_fence:
-        # The guard will replace the markers that name these incarnations, so fence them first.
-        report(f"fencing worker instance {incarnation}, which did not release its partitions")
-        for each in transactional_ids(plan.app_id, incarnation):
-            fence_transactional_id(config, each, FENCE_S_MAX)
-    report("locking the committed offsets, so that no worker can start meanwhile")
-    guard = WorkerLockoutGuard(config, plan, f"{plan.guard} ({uuid4()})")
-    guard.install()
-    writer_id = transactional_id(plan.app_id, RESET_WRITER_NAME)
-    with CliTransactionWriter(config, writer_id, plan.batch_bytes) as kafka:
-        writer = GuardedWriter(plan, guard, kafka)
-        # Needed even without rows: it fences another reset that was suspended in the middle.
-        take_over_reset_transactional_id(kafka, guard)
-        writer.write(build_offset_backup_records(plan, guard.build_guard_metadata))
-        yield writer
-        plan = writer.plan
-        writer.write([*_iter_final_records(plan)])
-    guard.check_still_held()
-    for directory in plan.directories:
-        report(f"removing the state stores in {directory}")
-        remove_stores(directory)
-    for directory in find_store_directories(app):
-        (directory / FILE_NAME).unlink(missing_ok=True)
-    report("committing the new offsets")
-    guard.check_still_held()
-    moved = {move.partition: (move.after, plan.stays[move.partition].marker) for move in plan.moves}
-    commit_as_non_member(config, plan.app_id, moved)
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerLockoutGuard:
-    """Keeps workers from starting while a reset or rescale is in progress.
-
-    Before a worker processes a partition, it reads the metadata of the committed offset. The
-    guard commits metadata that every worker rejects.
-
-    The metadata begins with ``text``. The reset or rescale later looks for this prefix, to
-    check that no other command has replaced the metadata.
-    """
-
-    config: ClientConfig
-    plan: ResetPlan
-    text: str
-
-    def build_guard_metadata(self, partition: Partition) -> str:
-        """Return the offset metadata that keeps workers from processing a partition."""
-        is_emptying = self.plan.tables is TableResetMode.EMPTIED
-        return (
-            f"{self.text} {EMPTYING_SUFFIX if is_emptying else self.plan.stays[partition].marker}"
-        )
-
-    def install(self) -> None:
-        """Commit offset metadata that no worker accepts, so that workers cannot start."""
-        at = {m.partition: m.after if m.before is None else m.before for m in self.plan.moves}
-        guarded = {p: (offset, self.build_guard_metadata(p)) for p, offset in at.items()}
-        commit_as_non_member(self.config, self.plan.app_id, guarded)
-
-    def check_still_held(self) -> None:
-        """Raise `DataAtRisk` if another reset or rescale has started since this command did.
-
-        This command keeps workers from running by committing special offset metadata, the
-        *guard*. Another reset or rescale overwrites the guard with its own.
-        """
-        partitions = frozenset(move.partition for move in self.plan.moves)
-        with closing(CommittedOffsetReader(self.config)) as offsets:
-            found = offsets.read_blocking(
-                self.plan.app_id, partitions, OffsetReadConsistency.LATEST, ADMIN_S_MAX
-            )
-        if not all(each.metadata.startswith(self.text) for each in found.values()):
-            raise DataAtRisk(
-                f"Another reset or rescale of {self.plan.app_id} started after this command, so "
-                "this command has stopped. Let the other command finish, and then check the "
-                "application's offsets with 'onceflow lag MODULE:APP'. If the other command is no "
-                "longer running, run this command again with --execute."
-            )
-
-
-@dataclass(slots=True)
-class GuardedWriter:
-    """Writes transactions for a command that has locked out the workers.
-
-    The command may replace ``plan``, whose offsets and notes are written last.
-    """
-
-    plan: ResetPlan
-    guard: WorkerLockoutGuard
-    transactions: CliTransactionWriter
-
-    @property
-    def config(self) -> ClientConfig:
-        return self.guard.config
-
-    def write(self, records: Iterable[OutgoingRecord | OutgoingPartitionBatch]) -> None:
-        """Commit one transaction, unless a later command has taken over."""
-        if not self.transactions.holds_transactional_id:
-            take_over_reset_transactional_id(self.transactions, self.guard)
-        self.transactions.write(records)
-
-
-def _empty_changelogs(app: Any, writer: GuardedWriter, report: PrintLine) -> dict[str, int]:
+def _empty_changelogs(
+    app: Any, plan: ResetPlan, writer: GuardedWriter, report: PrintLine
+) -> dict[str, int]:
     sources = {each.name: each for each in get_runtime(app).state_registry.list_state_sources()}
     emptied: dict[str, int] = {}
     with ScratchStore() as scratch, open_reader_pool(writer.config) as pool:
-        for table, topic, partitions, _ in writer.plan.changelogs:
+        for table, topic, partitions, _ in plan.changelogs:
             report(f"emptying {table} ({topic})")
             rows = ChangelogRowAccessor.for_source(sources[table], report)
             changelog = ChangelogRowWriter(rows, writer.write, report)
@@ -359,80 +56,3 @@ def _empty_changelogs(app: Any, writer: GuardedWriter, report: PrintLine) -> dic
                 changelog.replace(pool, each.number, (), scratch).deleted for each in partitions
             )
     return emptied
-
-
-def _iter_final_records(plan: ResetPlan) -> Iterator[OutgoingRecord]:
-    yield from build_offset_backup_records(plan, lambda partition: plan.stays[partition].marker)
-    yield from _forget_old_partition_times(plan)
-    # Without topic ids, the application has no offset backup topic.
-    for note in plan.notes if plan.topic_ids else ():
-        yield OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *note)
-
-
-def _forget_old_partition_times(plan: ResetPlan) -> Iterator[OutgoingRecord]:
-    """Yield the record that keeps an earlier shuffle from making reprocessed records late."""
-    if plan.tables is TableResetMode.EMPTIED and plan.rescale and plan.rescale.old_times:
-        topic = offset_backup_topic_name(plan.app_id)
-        value = encode_rescale_state(replace(plan.rescale, old_times=()))
-        yield OutgoingRecord(topic, RESCALE_PARTITION, RESCALE_KEY, value)
-
-
-def build_offset_backup_records(
-    plan: ResetPlan, metadata_of: Callable[[Partition], str]
-) -> Iterator[OutgoingRecord]:
-    """Yield the records that a reset or rescale writes to onceflow's own metadata topics.
-
-    The records do three things:
-
-    - Mark the end of the state history, if ``plan.has_past`` is set.
-    - Delete the saved metadata about ``plan.known_topics``, so that the next worker accepts
-      these topics as they are. Only their first topic ids are preserved.
-    - Back up each partition's new offset, with the metadata that ``metadata_of`` returns.
-    """
-    # This checkpoint marks the end of the state history.
-    if plan.has_past:
-        yield OutgoingRecord(
-            replay_checkpoint_topic(plan.app_id), 0, None, encode_reset_checkpoint(wall_ms())
-        )
-    for record in plan.first_id_records:
-        yield OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *record)
-    # Delete the saved metadata about topics, so that the next worker accepts them as they are.
-    for name in sorted(plan.known_topics):
-        yield OutgoingRecord(
-            offset_backup_topic_name(plan.app_id), 0, *kinds.TOPIC.encode(name, None)
-        )
-    for partition, _, offset in plan.moves:
-        if (topic_id := plan.topic_ids.get(partition.topic)) is not None:
-            kept, metadata = plan.stays[partition], metadata_of(partition)
-            backup = OffsetBackupRecord(
-                topic_id, offset, metadata, is_last=True, tables=kept.tables
-            )
-            backup = replace(backup, delay_ms=kept.delay_ms, held_ms=kept.held_ms)
-            yield OutgoingRecord(
-                offset_backup_topic_name(plan.app_id), 0, *kinds.POSITION.encode(partition, backup)
-            )
-
-
-def take_over_reset_transactional_id(
-    writer: CliTransactionWriter, guard: WorkerLockoutGuard
-) -> None:
-    """Fence earlier reset and rescale commands, so that they can no longer write.
-
-    All resets and rescales of an application use the same transactional id, so taking over
-    the id fences the earlier commands.
-
-    This command has already locked out workers by committing special offset metadata, the
-    ``guard``. Raise `DataAtRisk` if a newer reset or rescale has overwritten the guard.
-    """
-    # If another reset has set its guard, end here without fencing that reset.
-    guard.check_still_held()
-    writer.take_over()
-    # A reset that sets its guard after this check takes over the id later too, and fences this one.
-    guard.check_still_held()
-
-
-def remove_stores(directory: Path) -> None:
-    """Remove the state stores and ``topics.json`` in a directory, but no other files."""
-    for path in sorted(each.parent for each in directory.glob(f"*/{MARKER_NAME}")):
-        StoreDirectory(path).remove()
-    (directory / FILE_NAME).unlink(missing_ok=True)

@@ -8,13 +8,9 @@ from typing import TYPE_CHECKING
 
 from onceflow.engine.metadata.compatibility_records import find_release_history
 from onceflow.engine.metadata.first_topic_ids import UNKNOWN_FIRST_IDS, iter_first_id_records
-from onceflow.operate.reset.planning import (
-    ResetPlan,
-    ResetRequest,
-    ResetStartPosition,
-    StoppedAppState,
-    TableResetMode,
-)
+from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime

@@ -11,7 +11,8 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_version_info
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.ids import Partition
-from onceflow.operate.reset.planning import ResetPlan, ResetRequest, StoppedAppState
+from onceflow.operate.reset.planning import ResetPlan, ResetRequest
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 
 class InputLossCause(StrEnum):

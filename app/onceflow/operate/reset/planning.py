@@ -18,31 +18,43 @@ time. The plan lists the affected topics and sinks.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from pathlib import Path
 from typing import NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import (
     NO_COMMIT_EPOCH,
     CommitMarker,
-    OffsetBackupRecord,
     PartitionReleaseState,
-    parse_marker,
 )
 from onceflow.decisions.order.sort_state import SortState
-from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
-from onceflow.engine.metadata.records import MetadataRecord
-from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
-from onceflow.engine.runtime.topology_description import EdgeKind, Topology, find_reachable_nodes
+from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
-from onceflow.ids import BACKLOG_OFFSET_MAX, Incarnation, Partition
-from onceflow.kafka.admin import GroupMember
-from onceflow.kafka.cli_transaction_writer import SAFE_BATCH_BYTES
+from onceflow.ids import BACKLOG_OFFSET_MAX, Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.operate.stopped_app.conditions import (
+    find_guards,
+    find_state_change_blockers,
+    find_worker_instances_to_fence,
+    iter_unfinished_blockers,
+)
+from onceflow.operate.stopped_app.guards import (
+    EMPTYING_SUFFIX,
+    IMPORT_GUARD,
+    RESET_GUARD,
+    RESTORE_GUARD,
+    parse_marker_or_none,
+)
+from onceflow.operate.stopped_app.lockout_plan import (
+    CommittedOffsetChange,
+    LockoutPlan,
+    PreservedOffsetMetadata,
+    TableResetMode,
+)
+from onceflow.operate.stopped_app.state import ChangelogInfo, OffsetBounds, StoppedAppState
 
 
 class DuplicatedOutputs(NamedTuple):
@@ -65,53 +77,6 @@ class DuplicatedOutputs(NamedTuple):
     sink_labels: tuple[str, ...] = ()
 
 
-RESET_GUARD = "unfinished onceflow reset: run it again with --execute"
-"""The prefix of the offset metadata that keeps workers from starting during a reset.
-
-Workers reject offset metadata that they did not write, and show it in their error message.
-
-The complete metadata has three parts:
-
-1. This prefix.
-2. A unique id of the reset, in parentheses.
-3. `EMPTYING_SUFFIX` if the reset empties the tables. Otherwise the offset's original metadata, so
-   that a repeated reset can restore it.
-"""
-
-RESCALE_GUARD = "unfinished onceflow rescale: run it again with --execute"
-"""The prefix of the offset metadata that locks out workers while a rescale moves rows.
-
-See `RESET_GUARD` for the format.
-"""
-
-RESTORE_GUARD = "unfinished onceflow restore: run 'savepoint restore' again with --execute"
-"""The prefix that locks out workers while a savepoint is restored; see `RESET_GUARD`."""
-
-IMPORT_GUARD = "unfinished onceflow import: run 'state import' again with --execute"
-"""The prefix that locks out workers while a file is imported; see `RESET_GUARD`."""
-
-_UNFINISHED_ADVICE: Mapping[str, str] = {
-    RESET_GUARD: "a reset was interrupted: run it again to complete it",
-    RESCALE_GUARD: "a rescale has moved only part of the state: finish it with 'onceflow rescale'",
-    RESTORE_GUARD: "a restore has written only part of the state: finish it with 'onceflow "
-    "savepoint restore'",
-    IMPORT_GUARD: "an import has written only part of its file: finish it with 'onceflow state "
-    "import'",
-}
-
-EMPTYING_SUFFIX = "emptying tables"
-"""The suffix that marks a reset as one that empties the tables.
-
-While a reset runs, it locks out workers by committing special offset metadata. The
-suffix is the last part of that metadata; see `RESET_GUARD`.
-"""
-
-_OPEN_TRANSACTION_ADVICE = (
-    "wait for the transaction to time out (30 s by default). If it stays open, it is a hanging "
-    "transaction: run 'onceflow txn end-forgotten MODULE:APP'"
-)
-
-
 class ResetStartPosition(StrEnum):
     """The position from which the application reads its input after a reset."""
 
@@ -120,13 +85,6 @@ class ResetStartPosition(StrEnum):
     TIME = "time"
     KEPT = "kept"
     """Resume at the committed offsets, or at their backed-up copies if they have expired."""
-
-
-class TableResetMode(StrEnum):
-    """Whether the reset empties the tables."""
-
-    EMPTIED = "emptied"
-    KEPT = "kept"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,154 +104,26 @@ class ResetRequest:
     tables: TableResetMode = TableResetMode.EMPTIED
 
 
-class OffsetBounds(NamedTuple):
-    """The range within which a reset can set a partition's committed offset.
-
-    ``low`` and ``high`` are the start and end offsets. ``at_time`` is the first offset at or after
-    the time that the user requested, or None.
-    """
-
-    low: int
-    high: int
-    at_time: int | None = None
-
-
-class CommittedOffsetChange(NamedTuple):
-    """A partition's committed offset before and after a reset."""
-
-    partition: Partition
-    before: int | None
-    after: int
-
-
-class ChangelogInfo(NamedTuple):
-    """The name, partitions and size of a table's changelog topic.
-
-    ``offsets`` is the size: end offset minus start offset, summed over all partitions.
-    ``partitions`` is empty if the topic does not exist.
-    """
-
-    table: str
-    topic: str
-    partitions: Sequence[Partition]
-    offsets: int
-
-
-@dataclass(frozen=True, slots=True)
-class StoppedAppState:
-    """The current state of a stopped application, from which a reset is planned.
-
-    Attributes:
-        committed: The consumer group's committed offsets and their metadata. Input
-            partitions are included even if they have no offset.
-        bounds: The start and end offsets of the partitions that still exist.
-        open_on: The changelog partitions that have an open transaction.
-        is_pending: Whether an open transaction includes offsets of the consumer group.
-        directories: The directories on this machine that contain state stores.
-        kept: The backup of each partition's committed offset, from the offset backup topic.
-        topic_ids: The current Kafka id of each topic. Empty if the application has no offset
-            backup topic.
-        followed: The topics that are materialized into tables.
-        between: The internal repartition topics that can be found without running the
-            application.
-        of_followers: The internal topics of joins that involve a materialized table.
-        made_again: The partitions whose saved offset is obsolete, because their topic was
-            deleted and recreated.
-        known_topics: The topics that the application has used, according to the offset
-            backup topic.
-        has_past: Whether the application has a state history, that is, a topic of replay
-            checkpoints.
-        metadata: All records of the offset backup topic.
-        compacted: The input topics that are compacted.
-    """
-
-    committed: Mapping[Partition, OffsetAndMetadata]
-    bounds: Mapping[Partition, OffsetBounds]
-    members: Sequence[GroupMember] = ()
-    open_on: Sequence[Partition] = ()
-    is_pending: bool = False
-    in_doubt: Sequence[str] = ()
-    changelogs: Sequence[ChangelogInfo] = ()
-    directories: Sequence[Path] = ()
-    kept: Mapping[Partition, OffsetBackupRecord] = field(
-        default_factory=dict["Partition", "OffsetBackupRecord"]
-    )
-    topic_ids: Mapping[str, str] = field(default_factory=dict[str, str])
-    followed: frozenset[str] = frozenset()
-    between: frozenset[str] = frozenset()
-    of_followers: frozenset[str] = frozenset()
-    topology: Topology | None = None
-    made_again: frozenset[Partition] = frozenset()
-    known_topics: frozenset[str] = frozenset()
-    has_past: bool = False
-    metadata: MetadataRecords = NO_METADATA
-    compacted: frozenset[str] = frozenset()
-    rescale: RescaleState | None = None
-    batch_bytes: int = SAFE_BATCH_BYTES
-
-
-class PreservedOffsetMetadata(NamedTuple):
-    """The metadata that is kept for a partition when a reset does not empty the tables.
-
-    Fields:
-        marker: The encoded offset metadata (commit marker), which includes the watermark. ""
-            if no metadata is known.
-        tables: The materialized tables that have received all records of the partition so
-            far, or None if unknown. The names come from the ``OffsetBackupRecord``.
-        delay_ms, held_ms: See ``OffsetBackupRecord``. A reset does not keep them.
-    """
-
-    marker: str = ""
-    tables: tuple[str, ...] | None = None
-    delay_ms: int | None = None
-    held_ms: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class ResetPlan:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResetPlan(LockoutPlan):
     """The changes that a reset will make, and any reasons that block the reset.
 
     Attributes:
-        moves: The changes of committed offsets, sorted by partition.
-        directories: The directories on this machine whose state stores are removed.
-        to_fence: The worker instances that must be fenced, because they did not release their
-            partitions.
         refusals: The reasons that block the reset, each with advice for the user.
         is_unfinished: Whether an earlier reset was interrupted. This reset then repeats all steps.
-        topic_ids: The current Kafka id of each topic. Empty if the application has no offset backup
-            topic.
         again: The topics and sinks that will receive the same results a second time.
-        known_topics: The topics that have a metadata record in the offset backup topic.
-        has_past: Whether the application has a state history.
-        notes: Additional (key, value) records to write to the offset backup topic.
         obsolete_letters: The number of dead-letter records that can no longer be replayed from the
             DLQ, because the reset reprocesses the original records.
-        first_id_records: The records that preserve the topic ids on which idempotency keys depend.
-        guard: The guard prefix of the command that executes this plan.
         applied_twice: The topics whose offsets move back although the tables are kept.
         uncertain: The topics for which kept tables may include more than the offset backup shows.
         skipped: The topics whose offsets move forward although the tables are kept.
     """
 
-    app_id: str
-    moves: Sequence[CommittedOffsetChange]
     changelogs: Sequence[ChangelogInfo]
-    directories: Sequence[Path]
-    to_fence: Sequence[Incarnation]
     refusals: Sequence[str]
     is_unfinished: bool
-    stays: Mapping[Partition, PreservedOffsetMetadata]
-    tables: TableResetMode
-    topic_ids: Mapping[str, str]
     again: DuplicatedOutputs
-    known_topics: frozenset[str] = frozenset()
-    has_past: bool = False
-    notes: Sequence[tuple[bytes, bytes | None]] = ()
     obsolete_letters: int = 0
-    first_id_records: Sequence[MetadataRecord] = ()
-    rescale: RescaleState | None = None
-    batch_bytes: int = SAFE_BATCH_BYTES
-    guard: str = RESET_GUARD
     applied_twice: Sequence[str] = ()
     uncertain: Sequence[str] = ()
     skipped: Sequence[str] = ()
@@ -323,31 +153,31 @@ def plan_reset(
     ]
     resumed = {p: to for p, _, to in moves if keeps_state}
     return ResetPlan(
-        app_id,
-        moves,
-        [
+        app_id=app_id,
+        moves=moves,
+        changelogs=[
             each
             for each in state.changelogs
             if each.offsets and request.tables is TableResetMode.EMPTIED
         ],
-        state.directories if request.tables is TableResetMode.EMPTIED else (),
-        find_worker_instances_to_fence(state),
-        [
+        directories=state.directories if request.tables is TableResetMode.EMPTIED else (),
+        to_fence=find_worker_instances_to_fence(state),
+        refusals=[
             *find_state_change_blockers(app_id, state),
             *_find_unfinished_run_blockers(request, state, guard),
         ],
-        any(each.startswith(guard) for each in find_guards(state)),
-        {
+        is_unfinished=any(each.startswith(guard) for each in find_guards(state)),
+        stays={
             p: _get_preserved_metadata(p, state)
             if request.tables is TableResetMode.KEPT
             else PreservedOffsetMetadata()
             for p in state.bounds
         },
-        request.tables,
-        state.topic_ids,
-        _find_duplicated_outputs(moves, known, state),
-        state.known_topics,
-        state.has_past,
+        tables=request.tables,
+        topic_ids=state.topic_ids,
+        again=_find_duplicated_outputs(moves, known, state),
+        known_topics=state.known_topics,
+        has_past=state.has_past,
         rescale=state.rescale,
         batch_bytes=state.batch_bytes,
         guard=guard,
@@ -383,17 +213,6 @@ def _discard_rewound_offsets(state: StoppedAppState) -> StoppedAppState:
         if (backup := state.kept.get(partition)) and backup.is_rewound_to(at.offset)
     }
     return replace(state, committed={**state.committed, **rewound})
-
-
-def find_worker_instances_to_fence(state: StoppedAppState) -> list[Incarnation]:
-    """Return the worker instances that still own partitions, and so may still write."""
-    markers = [
-        _parse_marker_or_none(each.metadata)
-        for each in (*state.kept.values(), *state.committed.values())
-    ]
-    return sorted(
-        {m.incarnation for m in markers if m and m.released is PartitionReleaseState.HELD}
-    )
 
 
 def _find_duplicated_outputs(
@@ -484,7 +303,7 @@ def _find_last_commit(
     """Return a partition's committed offset and marker, or those of its offset backup."""
     committed, backup = state.committed[partition], state.kept.get(partition)
     last = committed if committed.offset is not None or backup is None else backup
-    return last.offset, _parse_marker_or_none(last.metadata)
+    return last.offset, parse_marker_or_none(last.metadata)
 
 
 def _find_sort_state(partition: Partition, state: StoppedAppState) -> SortState | None:
@@ -530,27 +349,6 @@ def _check_start_offsets(
         raise ConfigError(f"{'; '.join(problems)}. Nothing was changed. {advice}")
 
 
-def strip_offset_guard(metadata: str) -> str:
-    """Return offset metadata without its guard prefix, if it has one.
-
-    A command adds the prefix to keep workers from starting until the operation has
-    finished. See `RESET_GUARD` for the format.
-    """
-    is_guarded = metadata.startswith(tuple(_UNFINISHED_ADVICE))
-    return metadata.partition(") ")[2] if is_guarded else metadata
-
-
-def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
-    """Parse offset metadata as onceflow's `CommitMarker`, or return None if it is not one.
-
-    Invalid metadata is not an error here, because a reset overwrites it.
-    """
-    try:
-        return parse_marker(strip_offset_guard(metadata))
-    except DataAtRisk:
-        return None
-
-
 def _get_preserved_metadata(
     partition: Partition, state: StoppedAppState
 ) -> PreservedOffsetMetadata:
@@ -583,48 +381,6 @@ def release_marker(marker: CommitMarker) -> CommitMarker:
         with_participants=NO_COMMIT_EPOCH,
         participants=(),
     )
-
-
-def find_state_change_blockers(app_id: str, state: StoppedAppState) -> Iterable[str]:
-    """Yield the reasons that block any change to an application's state, each with advice."""
-    if state.members:
-        who = ", ".join(f"{each.client_id}@{each.host}" for each in state.members)
-        yield (
-            f"active members are in the group {app_id} ({who}): stop all workers. A killed worker "
-            "leaves the consumer group after its session timeout (10 s by default)"
-        )
-    if state.is_pending:
-        yield (
-            "an open transaction includes offsets of the consumer group, so the committed offsets "
-            f"are not known yet: {_OPEN_TRANSACTION_ADVICE}"
-        )
-    if state.open_on:
-        names = ", ".join(f"{each.topic}[{each.number}]" for each in state.open_on)
-        yield f"a transaction is open on {names}: {_OPEN_TRANSACTION_ADVICE}"
-    if state.in_doubt:
-        yield (
-            f"transactions of two-phase-commit sinks are in doubt ({len(state.in_doubt)} in total, "
-            f"including {', '.join(state.in_doubt[:5])}): start a worker, which resolves them, and "
-            "stop it again, or use 'onceflow txn list --app MODULE:APP' and 'onceflow txn resolve "
-            "MODULE:APP TRANSACTION OUTCOME'"
-        )
-
-
-def find_guards(state: StoppedAppState) -> set[str]:
-    """Return the guards of interrupted commands, also if Kafka has expired the offsets."""
-    found = {p: at.metadata for p, at in state.kept.items()}
-    found |= {p: at.metadata for p, at in state.committed.items() if at.metadata}
-    return {each for each in found.values() if strip_offset_guard(each) != each}
-
-
-def iter_unfinished_blockers(
-    state: StoppedAppState, finishes: Collection[str] = ()
-) -> Iterator[str]:
-    """Yield a reason for each interrupted command whose guard prefix is not in ``finishes``."""
-    guards = find_guards(state)
-    for prefix, advice in _UNFINISHED_ADVICE.items():
-        if prefix not in finishes and any(each.startswith(prefix) for each in guards):
-            yield advice
 
 
 def _find_unfinished_run_blockers(

@@ -41,15 +41,7 @@ from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.progress_reporting import PrintLine, pluralize
 from onceflow.operate.repair.changelog_check import add_repairs_to_reset_plan
-from onceflow.operate.reset.execute import GuardedWriter, collect_app_state, lock_out_workers
-from onceflow.operate.reset.missing_topics import create_missing_topics
-from onceflow.operate.reset.planning import (
-    RESTORE_GUARD,
-    OffsetBounds,
-    ResetRequest,
-    StoppedAppState,
-    plan_reset,
-)
+from onceflow.operate.reset.planning import plan_reset
 from onceflow.operate.savepoint.files import Savepoint
 from onceflow.operate.savepoint.manifest import InputKind
 from onceflow.operate.savepoint.restore_matching import match_tables_and_topics
@@ -71,6 +63,11 @@ from onceflow.operate.savepoint.restore_resent import plan_resent_records
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchStore
+from onceflow.operate.stopped_app.guards import RESTORE_GUARD
+from onceflow.operate.stopped_app.inspection import read_app_state
+from onceflow.operate.stopped_app.lockout import GuardedWriter, lock_out_workers
+from onceflow.operate.stopped_app.missing_topics import create_missing_topics
+from onceflow.operate.stopped_app.state import OffsetBounds, StoppedAppState
 from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
 from onceflow.output_name_suffix import has_name_suffix
 
@@ -108,7 +105,7 @@ async def _collect_state(
 ) -> StoppedAppState:
     changelogs = {each.changelog_topic_name for each in runtime.state_registry.list_state_sources()}
     inputs = (plan.counts.keys() - changelogs) | {*plan.topics.values()}
-    state = await collect_app_state(runtime.app, ResetRequest(), in_doubt, inputs)
+    state = await read_app_state(runtime.app, in_doubt, inputs)
     partitions = [Partition(name, n) for name in inputs for n in range(plan.counts[name])]
     return replace(
         state,

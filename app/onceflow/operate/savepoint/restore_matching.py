@@ -24,9 +24,9 @@ from onceflow.engine.topology.code_hints import may_call
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.operate.reset.missing_topics import predict_topics
 from onceflow.operate.savepoint.manifest import InputKind
 from onceflow.operate.savepoint.restore_plan import RestorePlan
+from onceflow.operate.stopped_app.missing_topics import predict_topics
 from onceflow.output_name_suffix import add_name_suffix
 
 if TYPE_CHECKING:

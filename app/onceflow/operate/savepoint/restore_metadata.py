@@ -21,10 +21,11 @@ from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import ReaderPool
-from onceflow.operate.reset.planning import PreservedOffsetMetadata, release_marker
+from onceflow.operate.reset.planning import release_marker
 from onceflow.operate.savepoint.anchors import iter_hashed_records
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
 from onceflow.operate.savepoint.restore_records import RecordAdapter
+from onceflow.operate.stopped_app.lockout_plan import PreservedOffsetMetadata
 
 V = TypeVar("V")
 

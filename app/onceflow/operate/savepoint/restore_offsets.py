@@ -19,12 +19,7 @@ from onceflow.ids import Offset, Partition, is_same_topic
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import ReaderPool
 from onceflow.operate.progress_reporting import PrintLine
-from onceflow.operate.reset.planning import (
-    RESTORE_GUARD,
-    ResetRequest,
-    ResetStartPosition,
-    find_guards,
-)
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition
 from onceflow.operate.savepoint.anchors import (
     Anchor,
     hash_records,
@@ -33,6 +28,8 @@ from onceflow.operate.savepoint.anchors import (
 )
 from onceflow.operate.savepoint.manifest import InputKind, SavedInput
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
+from onceflow.operate.stopped_app.conditions import find_guards
+from onceflow.operate.stopped_app.guards import RESTORE_GUARD
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime

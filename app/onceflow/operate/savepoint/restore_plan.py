@@ -10,9 +10,10 @@ from typing import NamedTuple
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
-from onceflow.operate.reset.planning import ResetPlan, ResetStartPosition, StoppedAppState
+from onceflow.operate.reset.planning import ResetPlan, ResetStartPosition
 from onceflow.operate.savepoint.files import Savepoint
 from onceflow.operate.savepoint.manifest import SavedInput
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 
 @dataclass(frozen=True, slots=True)

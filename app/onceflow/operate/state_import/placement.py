@@ -24,7 +24,7 @@ from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import open_reader_pool, read_to_end
 from onceflow.kafka.partitioner import PARTITIONERS
-from onceflow.operate.reset.planning import StoppedAppState
+from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.serialization.tables.key_equality import encode_canonical_key, encode_key_json
 from onceflow.state.window_key_codec import to_record_key
 

@@ -22,17 +22,11 @@ from onceflow.engine.runtime.topology_description import (
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition
 from onceflow.limits import ADMIN_S_MAX
-from onceflow.operate.reset.planning import (
-    IMPORT_GUARD,
-    ResetPlan,
-    ResetRequest,
-    ResetStartPosition,
-    StoppedAppState,
-    TableResetMode,
-    find_guards,
-    plan_reset,
-    strip_offset_guard,
-)
+from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition, plan_reset
+from onceflow.operate.stopped_app.conditions import find_guards
+from onceflow.operate.stopped_app.guards import IMPORT_GUARD, strip_offset_guard
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 
 @dataclass(frozen=True, slots=True)

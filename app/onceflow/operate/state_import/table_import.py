@@ -29,14 +29,7 @@ from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, Outgoing
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.progress_reporting import PrintLine, pluralize, throttle_lines
 from onceflow.operate.repair.changelog_check import survey_changelogs
-from onceflow.operate.reset.execute import RESET_WRITER_NAME, collect_app_state, lock_out_workers
-from onceflow.operate.reset.missing_topics import create_missing_topics, predict_topics
-from onceflow.operate.reset.planning import (
-    ResetPlan,
-    ResetRequest,
-    ResetStartPosition,
-    StoppedAppState,
-)
+from onceflow.operate.reset.planning import ResetPlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchRows, ScratchStore
@@ -57,6 +50,11 @@ from onceflow.operate.state_import.staging import (
     sample_rows,
 )
 from onceflow.operate.state_import.start_offsets import ExportEnd, StartPlanner
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
+from onceflow.operate.stopped_app.inspection import read_app_state
+from onceflow.operate.stopped_app.lockout import lock_out_workers
+from onceflow.operate.stopped_app.missing_topics import create_missing_topics, predict_topics
+from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.public_names import repr_error
 from onceflow.state.window_key_codec import to_record_key
 
@@ -114,8 +112,8 @@ class TableImport:
         self.plan: ResetPlan
 
     def _collect_state(self, in_doubt: Sequence[str]) -> StoppedAppState:
-        request = ResetRequest(ResetStartPosition.TIME, self._request.end.time_ms)
-        return asyncio.run(collect_app_state(self._app, request, in_doubt, self._read))
+        time_ms = self._request.end.time_ms
+        return asyncio.run(read_app_state(self._app, in_doubt, self._read, time_ms))
 
     def prepare(self) -> None:
         """Validate every row, and plan the changes."""

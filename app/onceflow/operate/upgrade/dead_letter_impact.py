@@ -42,7 +42,9 @@ from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
-from onceflow.operate.reset.planning import ResetPlan, StoppedAppState, TableResetMode
+from onceflow.operate.reset.planning import ResetPlan
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
+from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade_version_history import (
     AppVersionFamily,
     find_standby_copy_blockers,

@@ -66,7 +66,8 @@ from onceflow.operate.dlq.dead_letters import (
     receipt_topic_name,
 )
 from onceflow.operate.progress_reporting import pluralize
-from onceflow.operate.reset.planning import StoppedAppState, find_worker_instances_to_fence
+from onceflow.operate.stopped_app.conditions import find_worker_instances_to_fence
+from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade.dead_letter_impact import read_agent_failures
 from onceflow.operate.upgrade.sink_cleanup import (
     delete_bookkeeping,

@@ -42,13 +42,9 @@ from onceflow.operate.dlq.dead_letters import (
 )
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
 from onceflow.operate.progress_reporting import create_progress_reporter
-from onceflow.operate.reset.planning import (
-    ChangelogInfo,
-    CommittedOffsetChange,
-    DuplicatedOutputs,
-    ResetPlan,
-    TableResetMode,
-)
+from onceflow.operate.reset.planning import DuplicatedOutputs, ResetPlan
+from onceflow.operate.stopped_app.lockout_plan import CommittedOffsetChange, TableResetMode
+from onceflow.operate.stopped_app.state import ChangelogInfo
 
 
 @pytest.mark.parametrize(
@@ -218,12 +214,12 @@ def test_a_reset_of_many_partitions_is_summarized_by_topic(capsys):
 def test_a_reset_is_printed_readably_and_its_json_is_complete(capsys):
     orders = Partition("orders", 0)
     plan = ResetPlan(
-        "shop",
-        [CommittedOffsetChange(orders, None, 4)],
-        [ChangelogInfo("totals", "c", [Partition("c", 0)], 9)],
-        [Path("data/v1/onceflow")],
-        ["w"],
-        [],
+        app_id="shop",
+        moves=[CommittedOffsetChange(orders, None, 4)],
+        changelogs=[ChangelogInfo("totals", "c", [Partition("c", 0)], 9)],
+        directories=[Path("data/v1/onceflow")],
+        to_fence=["w"],
+        refusals=[],
         is_unfinished=True,
         stays={},
         tables=TableResetMode.EMPTIED,

@@ -30,7 +30,7 @@ from onceflow.operate.lag import (
     may_offsets_have_expired,
     resolve_start_offset,
 )
-from onceflow.operate.reset.planning import RESET_GUARD
+from onceflow.operate.stopped_app.guards import RESET_GUARD
 from onceflow.operate.target_app import CommandTarget
 
 IN_0 = Partition("in", 0)

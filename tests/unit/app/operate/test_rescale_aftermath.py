@@ -8,7 +8,7 @@ from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, Rescale
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.rescale_aftermath import iter_cutover_blockers, iter_reset_warnings
-from onceflow.operate.reset.planning import CommittedOffsetChange
+from onceflow.operate.stopped_app.lockout_plan import CommittedOffsetChange
 
 INPUTS = {"in": [OldInput(1, 100, 100), OldInput(1, 900, 900)]}
 RESCALE = RescaleState(

@@ -18,7 +18,8 @@ from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.engine.clients import offset_backup
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.ids import Partition
-from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.sinks import SQLite
 from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import MemoryAdmin, PendingRecord

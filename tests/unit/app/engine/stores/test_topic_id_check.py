@@ -6,7 +6,7 @@ import pytest
 from onceflow.engine.stores.topic_id_check import FILE_NAME, TopicIdGuard
 from onceflow.errors import DataAtRisk, StorageFailed
 from onceflow.kafka.admin import TopicDescription
-from onceflow.operate.reset.execute import remove_stores
+from onceflow.operate.stopped_app.lockout import remove_stores
 
 
 def described(topic_id: str = "id-1", partition_count: int = 4) -> dict[str, TopicDescription]:

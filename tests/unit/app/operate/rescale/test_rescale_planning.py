@@ -28,7 +28,8 @@ from onceflow.operate.rescale.planning import (
     plan_rescale,
     select_topics_to_grow,
 )
-from onceflow.operate.reset.planning import RESCALE_GUARD, StoppedAppState, strip_offset_guard
+from onceflow.operate.stopped_app.guards import RESCALE_GUARD, strip_offset_guard
+from onceflow.operate.stopped_app.state import StoppedAppState
 
 MARKER = CommitMarker(Incarnation("one"), CommitEpoch(1), released=PartitionReleaseState.RELEASED)
 ORDERS = {"orders": RescaledTopic("id", 2, 6, 2)}

@@ -8,7 +8,8 @@ from harness.commands.in_memory import RestartableApp, feed, topic
 from onceflow.decisions.replay_checkpoints import decode_checkpoint
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.errors import DataAtRisk
-from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 
 ANEW = ResetRequest()
 KEPT = ResetRequest(ResetStartPosition.KEPT)

@@ -20,19 +20,16 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import GroupMember
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
-from onceflow.operate.reset.execute import remove_stores
 from onceflow.operate.reset.planning import (
-    RESET_GUARD,
-    ChangelogInfo,
-    CommittedOffsetChange,
-    OffsetBounds,
     ResetRequest,
     ResetStartPosition,
-    StoppedAppState,
-    TableResetMode,
     check_reset_allowed,
     plan_reset,
 )
+from onceflow.operate.stopped_app.guards import RESET_GUARD
+from onceflow.operate.stopped_app.lockout import remove_stores
+from onceflow.operate.stopped_app.lockout_plan import CommittedOffsetChange, TableResetMode
+from onceflow.operate.stopped_app.state import ChangelogInfo, OffsetBounds, StoppedAppState
 from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
 ORDERS = Partition("orders", 0)
