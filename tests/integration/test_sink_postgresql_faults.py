@@ -325,3 +325,11 @@ def test_slots_for_prepared_transactions_are_needed_and_counted(unique):
             sink.open(scope)
     finally:
         server.process.remove()
+
+
+def test_a_connection_that_still_awaits_a_response_is_replaced(opened):
+    sink = opened()
+    prepare(sink)
+    # The state in which psycopg leaves a connection if it sees a socket error before libpq does.
+    sink._session.get_connection().pgconn.send_query(b"SELECT 1")
+    assert sink.commit(FIRST) is FinishOutcome.DONE

@@ -297,7 +297,12 @@ class PostgreSQLSession(SqlSession[psycopg.Error]):
             self.disconnect()
 
     def is_lost(self) -> bool:
-        return self._connection is None or self._connection.broken or self._connection.closed
+        # psycopg can see a socket error before libpq does. libpq then awaits the response forever,
+        # and rejects all further commands.
+        return self._connection is None or self._connection.pgconn.transaction_status in (
+            pq.TransactionStatus.ACTIVE,
+            pq.TransactionStatus.UNKNOWN,
+        )
 
 
 def _describe_host(attempt: Mapping[str, object]) -> str:
