@@ -79,7 +79,7 @@ SOURCES = {
         ],
         "`dlq replay`": [
             "cli.record_formatting:build_redrive_document",
-            "operate.dlq.dead_letters:LateDeadLetterSummary",
+            "operate.dlq.late_records:LateDeadLetterSummary",
             "operate.dlq.redrive:RedriveStatus",
         ],
         "`savepoint restore`": ["cli.savepoint_restore:_build_document"],

@@ -252,7 +252,9 @@ def replay(
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Replay (redrive) dead-letter records to the partitions that they came from.
+    """Replay (redrive) dead-letter records to the topics that they came from.
+
+    A record goes to its key's current partition.
 
     Deploy the fix first. Workers can keep running. The command is a dry run
     unless you pass --execute.
@@ -267,7 +269,11 @@ def replay(
         format_late_record_warnings,
         print_redrive_result,
     )
-    from onceflow.operate.dlq.dead_letters import RedriveReceipt, find_late_dead_letters
+    from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.operate.dlq.dead_letters import RedriveReceipt
+    from onceflow.operate.dlq.key_placement import find_key_placements
+    from onceflow.operate.dlq.late_records import find_late_dead_letters
     from onceflow.operate.dlq.redrive import (
         RedriveStatus,
         build_cutover_in_progress_error,
@@ -285,7 +291,9 @@ def replay(
         raise build_cutover_in_progress_error(dlq.routing.family.active)
     plan, is_truncated = _plan_redrive(application, dlq, chosen, selected_ids, limit)
     ready = [each.letter for each in plan if each.standing is RedriveStatus.READY]
-    late = asyncio.run(find_late_dead_letters(application, ready, chosen.time_ms))
+    placements = asyncio.run(find_key_placements(application, dlq, ready))
+    load_stored_topology(get_runtime(application))
+    late = asyncio.run(find_late_dead_letters(application, ready, chosen.time_ms, placements))
     for line in format_late_record_warnings(late):
         print_message(line)
     sent = 0
@@ -297,7 +305,9 @@ def replay(
         dlq = asyncio.run(ensure_receipt_topic(application, dlq))
         receipt = RedriveReceipt(now_ms(), f"{chosen.by}@{socket.gethostname()}")
         oldest_ms = asyncio.run(fetch_max_record_ages_ms(dlq.config, ready))
-        sent = redrive_dead_letters(dlq, ready, receipt, report_progress, chosen.time_ms, oldest_ms)
+        sent = redrive_dead_letters(
+            dlq, ready, receipt, report_progress, chosen.time_ms, oldest_ms, placements
+        )
     document = build_redrive_document(dlq, plan, late, execute, sent, is_truncated)
     print_result(document, output, partial(print_redrive_result, is_each=is_each))
     _report_unreplayed_dead_letters(document, selected_ids)

@@ -28,10 +28,9 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
     DeadLetterQueue,
-    LateRecordOutcome,
-    LateRedriveReport,
     RedriveReceipt,
 )
+from onceflow.operate.dlq.late_records import LateRecordOutcome, LateRedriveReport
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.records.in_memory_app_runner import (

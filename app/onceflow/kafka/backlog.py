@@ -22,7 +22,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.records import RecordRun
+from onceflow.kafka.records import Headers, RecordRun
 
 ORIGIN_HEADER: Final = "onceflow-origin"
 """The first header of a backlog record: ``<partition> <offset>`` of its original."""
@@ -49,6 +49,16 @@ def find_origin(run: RecordRun, index: int) -> tuple[int, int]:
         number, offset = map(int, (headers[0][1] or b"").split())
         return number, offset
     return run.number, offset
+
+
+def get_original_headers(run: RecordRun, index: int) -> Headers:
+    """Return the headers with which a record was produced.
+
+    ``deduplicate()`` has a header of the same name as the backlog's, which must be kept.
+    """
+    headers = (run.headers[index] if run.headers else None) or []
+    is_copy = run.get_log_offset(index) < 0 and headers and headers[0][0] == ORIGIN_HEADER
+    return headers[1:] if is_copy else headers
 
 
 class BacklogReader:

@@ -18,8 +18,8 @@ from onceflow.operate.dlq import redrive
 from onceflow.operate.dlq.dead_letters import (
     DeadLetterQueue,
     RedriveReceipt,
-    find_late_dead_letters,
 )
+from onceflow.operate.dlq.late_records import find_late_dead_letters
 from onceflow.operate.dlq.redrive import RedriveStatus
 from onceflow.operate.reset import execute
 from onceflow.operate.reset.planning import check_reset_allowed, plan_reset

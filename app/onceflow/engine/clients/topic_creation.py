@@ -123,6 +123,12 @@ def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
     return _plans.setdefault(app, {})
 
 
+def find_input_of_pending_topic(app: AppT, topic: str) -> str | None:
+    """Return the input whose records a pending topic holds; None for any other topic."""
+    plan = get_topic_plans(app).get(topic) if topic.endswith(PENDING_SUFFIX) else None
+    return plan.like[0] if plan and plan.like else None
+
+
 def format_source_name(topics: Iterable[str]) -> str:
     """Return the part of a repartition topic's name that stands for its source topics."""
     first, *others = sorted({*topics})

@@ -36,7 +36,7 @@ from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.errors import SerializationError
 from onceflow.ids import OnRetriesExhausted, Partition
-from onceflow.kafka.backlog import ORIGIN_HEADER, find_origin
+from onceflow.kafka.backlog import find_origin, get_original_headers
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.limits import DEAD_LETTER_HEADER_BYTES_MAX
 from onceflow.observe import metric_definitions
@@ -524,11 +524,10 @@ class DeadLetterWriter(EpochListener):
             offset = self._row_offset = max(self._row_offset + 1, NO_OFFSET + wall_ms() * 1000)
         headers = build_dead_letter_headers(Partition(run.topic, number), offset, who, error.reason)
         stack = (STACK, encode_utf8(error.stack, slice(-DEAD_LETTER_HEADER_BYTES_MAX, None)))
-        original = run.headers[index] if run.headers is not None else None
         topic = self.context.dead_letter_topic
         transaction = self.clients.transaction
         key, value = run.keys[index], run.values[index]
-        whole = [*(each for each in original or () if each[0] != ORIGIN_HEADER), *headers, stack]
+        whole = [*get_original_headers(run, index), *headers, stack]
         fits = self.rejected_sends.can_send_full_dead_letter(topic, culprit)
         delivered = self.rejected_sends.build_dead_letter_callback(topic, culprit)
         produce = partial(self.sender.produce, transaction, topic, on_delivery=delivered)

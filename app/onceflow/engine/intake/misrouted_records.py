@@ -10,6 +10,9 @@ rescale` waits for that, but a producer may have been suspended or may cache met
 A misrouted record is forwarded to the correct partition in the transaction that commits its offset.
 It therefore takes effect exactly once, even if a worker is killed. Each application that reads the
 topic forwards a separate copy.
+
+A pending topic gets its records in the partition that they have in the input, where misrouted ones
+have been forwarded already. Only a replayed dead letter can be misrouted there.
 """
 
 from __future__ import annotations
@@ -19,13 +22,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.rescale_plan import RescaledTopic
-from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
+from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, find_input_of_pending_topic
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.output_timestamp_policy import prepare_resend_time
 from onceflow.engine.failures.dead_letters import (
     add_readers_header,
     find_records_with_recipients,
+    get_addressed_agents,
     is_for_other_app,
 )
 from onceflow.kafka.partitioner import find_count_of_placement, partition_for
@@ -85,11 +89,11 @@ class MisroutedRecordHandler:
             yield slice_record_run(run, start, len(run))
 
     def _find_special_records(self, run: RecordRun) -> list[int]:
-        rescaled = _get_rescale(self.context, run)
+        rescaled = _get_rescale(self.context, run.topic, run.number)
         found = (
             find_records_with_recipients(self.context.accepted_app_ids, run) if run.headers else []
         )
-        if rescaled is not None:
+        if rescaled is not None and not run.topic.endswith(PENDING_SUFFIX):
             places = [compute_correct_partition(key, run.number, rescaled) for key in run.keys]
             misrouted = [index for index, place in enumerate(places) if place != run.number]
             found = sorted({*found, *misrouted})
@@ -108,10 +112,7 @@ class MisroutedRecordHandler:
             return None
         if run.headers and is_for_other_app(self.context.accepted_app_ids, run):
             return _FORWARDED
-        rescaled = _get_rescale(self.context, run)
-        if rescaled is None:
-            return None
-        target = compute_correct_partition(run.keys[0], run.number, rescaled)
+        target = _find_correct_partition(self.context, run, 0)
         return None if target == run.number else target
 
     def forward_record(self, batch: InFlightBatch) -> None:
@@ -147,31 +148,37 @@ class MisroutedRecordHandler:
                 meaning="the record's producer still used the old partition count, so the record "
                 "is forwarded to the correct partition. It is processed once, but possibly after "
                 "later records with the same key; consumers that do not use onceflow see it twice",
-                action="restart producers that still use the old partition count. After a reset "
-                "or a replay of dead letters, this is expected",
+                action="restart producers that still use the old partition count. After a reset, "
+                "or if dead letters were replayed during the rescale, this is expected",
             )
 
 
-def _get_rescale(context: WorkerContext, run: RecordRun) -> RescaledTopic | None:
-    """Return the old and new partition counts if ``run`` may contain misrouted records.
+def _get_rescale(context: WorkerContext, topic: str, number: int) -> RescaledTopic | None:
+    """Return the old and new partition counts if a partition may contain misrouted records.
 
     A misrouted record was partitioned with the count from before a rescale. Return None if
     the topic was not rescaled. Also return None if a split added this partition,
     because a producer that uses the old count never writes to it.
     """
     rescale = context.rescale
-    at = None if rescale is None else rescale.completed_topics.get(run.topic)
-    if at is None or at.count in context.topology.earlier_counts.get(run.topic, ()):
+    at = None if rescale is None else rescale.completed_topics.get(topic)
+    if at is None or at.count in context.topology.earlier_counts.get(topic, ()):
         return None  # A topic can outgrow its rescale only if no state depends on it.
-    if run.topic.endswith(PENDING_SUFFIX):
-        return None  # Its records are placed by their input partition, not by their key.
-    return at if at.is_shuffled or run.number < at.before else None
+    return at if at.is_shuffled or number < at.before else None
+
+
+def _find_correct_partition(context: WorkerContext, run: RecordRun, index: int) -> int:
+    at = _get_rescale(context, run.topic, run.number)
+    if at is not None and (source := find_input_of_pending_topic(context.app, run.topic)):
+        of_input = _get_rescale(context, source, run.number)
+        is_replayed = bool(get_addressed_agents(run, index))
+        at = of_input if is_replayed and of_input and of_input.count == at.count else None
+    return run.number if at is None else compute_correct_partition(run.keys[index], run.number, at)
 
 
 def is_misrouted(context: WorkerContext, run: RecordRun, index: int) -> bool:
     """Return whether a record will be forwarded to another partition instead of being processed."""
-    at, number = _get_rescale(context, run), run.number
-    return at is not None and compute_correct_partition(run.keys[index], number, at) != number
+    return _find_correct_partition(context, run, index) != run.number
 
 
 def route_shuffled_record(key: bytes | None, number: int, topic: RescaledTopic) -> tuple[int, int]:

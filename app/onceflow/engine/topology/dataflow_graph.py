@@ -487,6 +487,13 @@ class DataflowGraph:
         self.refresh()
         return self._polled_topics
 
+    def predict_feedback_topics(self, read: frozenset[str]) -> frozenset[str]:
+        """Return the topics at which sends lead back into a cycle, once agents ``read`` these."""
+        tables = {e.name: self._describe_table(e) for e in self._state.list_state_sources()}
+        return Dataflow(
+            self.map_edges_to_origins(), tables, read, self.flow.origins
+        ).feedback_topics
+
     def predict_order(self, repartitions: Mapping[str, Collection[str]]) -> OrderPlan:
         """Return what `order` will be once agents have opened these repartition topics."""
         edges, origins = self.map_edges_to_origins(), {**self.flow.origins}

@@ -1,4 +1,4 @@
-"""Reads an application's dead-letter queue, and predicts which replays would be late.
+"""Reads an application's dead-letter queue.
 
 A *dead letter* is a copy of a failed record. onceflow adds headers that say where the record came
 from and why it failed. A dead letter without these headers was written by another program. Such a
@@ -10,27 +10,19 @@ compacted topic ``<app>-dead-letter-replayed``. A receipt's key has the dead let
 partition and offset, so old receipts do not match a recreated topic. Committed offsets could not
 replace receipts: they cannot mark individual records, and they expire after a week in an empty
 group.
-
-A replayed record is *late* if its windows have already closed. This module predicts that from the
-watermarks that are stored with the committed offsets. Watermarks keep advancing on idle partitions,
-so the actual replay may have more late records than predicted.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from enum import StrEnum
 from functools import cached_property
 from typing import Any, NamedTuple
 
 import orjson
 
-from onceflow.decisions.event_time.window_closing_rules import compute_closed_window_bounds
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
-from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.failures import dead_letters as named
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.cross_version_dead_letters import (
@@ -39,29 +31,11 @@ from onceflow.engine.metadata.cross_version_dead_letters import (
 )
 from onceflow.engine.metadata.upgrade_records import find_manifest, find_standby_plan
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
-from onceflow.engine.runtime.topology_description import (
-    EdgeKind,
-    TopologyEdge,
-    describe_topology,
-    find_reachable_nodes,
-)
-from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
-from onceflow.engine.tables.deduplication_table import DeduplicationTable
-from onceflow.engine.tables.timers import Timers
-from onceflow.engine.tables.versioned_table import VersionedTable
-from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
-from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import Headers, RecordRun
-from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX
-from onceflow.operate.lag import (
-    fetch_committed_offsets,
-    open_admin_clients,
-    try_parse_commit_marker,
-)
 from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
 
 
@@ -189,13 +163,15 @@ def get_source_partition(dead_letter: DeadLetter) -> Partition | None:
 class RedriveReceipt(NamedTuple):
     """A stored note of when a dead letter was replayed, and by whom.
 
-    ``offset`` is the offset of the replayed copy of the record. It is stored only if the
-    application has several versions, as in a blue/green upgrade.
+    ``offset`` and ``partition`` locate the replayed copy of the record. They are stored only if the
+    application has several versions, as in a blue/green upgrade. Releases up to 0.5.0 store no
+    ``partition``, and use that of the original.
     """
 
     unix_ms: int
     by: str
     offset: int | None = None
+    partition: int | None = None
 
 
 @dataclass(frozen=True)
@@ -282,7 +258,7 @@ class RedriveVersionRouter:
         The dead letter is returned unchanged if it needs no redirection, or cannot be redirected.
         """
         origin = dead_letter.origin
-        topic = None if origin is None else self._repartition_topic_map.get(origin.topic)
+        topic = None if origin is None else self.repartition_topic_map.get(origin.topic)
         if origin is None or topic is None or self.get_recipient_version(dead_letter) == self.owner:
             return dead_letter
         # Most of onceflow's headers are valid only in the original topic.
@@ -297,7 +273,7 @@ class RedriveVersionRouter:
         return replace(dead_letter, origin=origin._replace(topic=topic), readers=readers)
 
     @cached_property
-    def _repartition_topic_map(self) -> dict[str, str]:
+    def repartition_topic_map(self) -> dict[str, str]:
         """Maps the old version's repartition topics to those of the active version.
 
         A record may fail in the old version (``owner``), and be replayed after a blue/green
@@ -428,7 +404,10 @@ class DeadLetterQueue:
                     elif is_own and value is not None:
                         fields = orjson.loads(value)
                         receipt = RedriveReceipt(
-                            fields["unix_ms"], fields["by"], fields.get("offset")
+                            fields["unix_ms"],
+                            fields["by"],
+                            fields.get("offset"),
+                            fields.get("partition"),
                         )
                         receipts[DeadLetterId(number, offset)] = receipt
         return receipts
@@ -465,236 +444,3 @@ async def open_dlq_of_version(
         replayed_topic in found,
         RedriveVersionRouter(family, version),
     )
-
-
-class LateRecordOutcome(StrEnum):
-    """The outcome for a record that arrives too late for a table or for timers."""
-
-    LATE_TOPIC = "late_topic"
-    """The late record is sent to the topic that the table has configured for late records."""
-    ONLY_COUNTED = "only_counted"
-    """The late record is dropped, and only counted in a metric.
-
-    This happens if the table has no topic for late records.
-    """
-    FIRES_AT_ONCE = "fires_at_once"
-    """The record sets timers for a time that has passed, so they fire immediately."""
-    EXPIRES_AT_ONCE = "expires_at_once"
-    """The record is older than the table's TTL, so the entry of its own time has expired."""
-
-
-class LateDeadLetterSummary(NamedTuple):
-    """The dead letters that one table would treat as late records if they were replayed.
-
-    ``letters`` is their number, and ``fate`` says what would happen to them. ``late_topic``
-    is the table's topic for late records, or None.
-    """
-
-    table: str
-    letters: int
-    fate: LateRecordOutcome
-    late_topic: str | None
-
-
-class LateRedriveReport(NamedTuple):
-    """Lists the dead letters that a table would treat as late if they were replayed now.
-
-    Attributes:
-        letters: Maps each dead letter to the names of the tables for which it would be late.
-        tables: For each such table, the number of late dead letters and what would happen to
-            them.
-    """
-
-    letters: Mapping[DeadLetterId, tuple[str, ...]]
-    tables: Sequence[LateDeadLetterSummary]
-
-
-async def find_late_dead_letters(
-    app: Any, dead_letters: Sequence[DeadLetter], time_ms: int | None = None
-) -> LateRedriveReport:
-    """Predict which dead letters would be late if replayed now, and for which tables.
-
-    ``time_ms``, if given, replaces the event time of every record.
-    """
-    runtime = get_runtime(app)
-    sources = {
-        str(each.name): each
-        for each in runtime.state_registry.list_state_sources()
-        if each.follows_clock and not isinstance(each, VersionedTable | DeduplicationTable)
-    }
-    if not sources or not dead_letters:
-        return LateRedriveReport({}, ())
-    topology = describe_topology(runtime)
-    async with open_admin_clients(runtime.clients.config) as (admin, offsets):
-        known = await admin.list_partitions()
-        read = [each for each in known if each.topic in topology.read_topics]
-        committed, _ = await fetch_committed_offsets(
-            offsets, app.conf.id, read, OFFSETS_S_MAX, ADMIN_S_MAX
-        )
-    # Records that an agent sends explicitly get the current time, so they cannot be late.
-    forwarding = {
-        f"agent:{each.name}"
-        for each in app.agents.values()
-        if each.referenced_objects.has_derived_streams or each._sinks  # noqa: SLF001 - Faust has no other way
-    }
-    edges = [e for e in topology.edges if e.kind is not EdgeKind.SENDS or e.start in forwarding]
-    partitions = Counter(each.topic for each in known)
-    checker = _LateRedriveChecker(
-        edges, sources, partitions, _parse_committed_watermarks(committed)
-    )
-    late = {
-        each.place: checker.find_late_tables(
-            each,
-            _get_event_time_ms(each, runtime.topic_registry.time_extractors)
-            if time_ms is None
-            else time_ms,
-        )
-        for each in dead_letters
-    }
-    counts = Counter(name for names in late.values() for name in names)
-    return LateRedriveReport(
-        {dead_letter_id: names for dead_letter_id, names in late.items() if names},
-        [
-            _summarize_late_dead_letters(sources[name], count)
-            for name, count in sorted(counts.items())
-        ],
-    )
-
-
-def _get_event_time_ms(
-    dead_letter: DeadLetter, extractors: Mapping[str, TimestampExtractor]
-) -> int | None:
-    """Return the event time that a worker would assign to the replayed record; None if unknown."""
-    origin = dead_letter.origin
-    if origin is None or origin.timestamp_ms is None:
-        return None
-    if origin.topic in extractors and not dead_letter.is_whole:
-        return None
-    record = [origin.offset], [dead_letter.key], [dead_letter.value], [origin.timestamp_ms]
-    run = RecordRun(Partition(origin.topic, origin.partition), *record, [dead_letter.headers], 0, 0)
-    assign_event_times(run, extractors)
-    return None if run.untimed else run.event_times[0]
-
-
-def _summarize_late_dead_letters(source: Any, count: int) -> LateDeadLetterSummary:
-    if isinstance(source, Timers):
-        return LateDeadLetterSummary(source.name, count, LateRecordOutcome.FIRES_AT_ONCE, None)
-    if get_ttl_ms(source) is not None:
-        return LateDeadLetterSummary(source.name, count, LateRecordOutcome.EXPIRES_AT_ONCE, None)
-    outcome = (
-        LateRecordOutcome.ONLY_COUNTED if source.late is None else LateRecordOutcome.LATE_TOPIC
-    )
-    return LateDeadLetterSummary(source.name, count, outcome, source.late)
-
-
-def _parse_committed_watermarks(
-    committed: Mapping[Partition, OffsetAndMetadata],
-) -> dict[Partition, int]:
-    """Return each partition's watermark, parsed from its committed offset's metadata.
-
-    Partitions whose metadata has no watermark are omitted.
-    """
-    watermarks: dict[Partition, int] = {}
-    for partition, at in committed.items():
-        marker, _ = try_parse_commit_marker(at.metadata)
-        if marker is not None and marker.clock is not None:
-            watermarks[partition] = marker.clock.clock_ms
-    return watermarks
-
-
-@dataclass(frozen=True, slots=True)
-class _LateRedriveChecker:
-    """Predicts whether a dead letter would be too late for a table if it were replayed.
-
-    A replayed record normally keeps its event time, while the watermarks have moved on.
-    """
-
-    ways: Sequence[TopologyEdge]
-    sources: Mapping[str, Any]
-    counts: Mapping[str, int]
-    clocks: Mapping[Partition, int]
-
-    def find_late_tables(self, dead_letter: DeadLetter, at_ms: int | None) -> tuple[str, ...]:
-        """Return the names of the tables for which a dead letter would be late if replayed.
-
-        ``at_ms`` is the record's event time. Only the tables that the replayed record could
-        reach are checked. The result is empty if the record's event time or origin is unknown.
-        """
-        origin = dead_letter.origin
-        if origin is None or at_ms is None:
-            return ()
-        agents = self._find_recipient_agents(dead_letter)
-        tables = {f"table:{name}": name for name in self.sources}
-        found = find_reachable_nodes(agents, self.ways)
-        return tuple(
-            name
-            for node, name in sorted(tables.items())
-            if node in found
-            and at_ms
-            < self._find_late_threshold_ms(
-                name, self._find_table_partition(node, agents, origin.partition)
-            )
-        )
-
-    def _find_recipient_agents(self, dead_letter: DeadLetter) -> list[str]:
-        """Return the agents that would receive a dead letter's record if it were replayed.
-
-        Workers apply the same rule in `pop_readers_header`.
-        """
-        topic = "" if dead_letter.origin is None else dead_letter.origin.topic
-        readers = {
-            edge.end
-            for edge in self.ways
-            if edge.kind is EdgeKind.READS and edge.start == f"topic:{topic}"
-        }
-        named = orjson.loads(dead_letter.readers or "[null]")[1:]
-        return sorted(readers.intersection([f"agent:{name}" for name in named]) or readers)
-
-    def _find_table_partition(self, table: str, agents: Collection[str], number: int) -> int | None:
-        """Return the table partition that input partition ``number`` feeds, or None if unknown."""
-        edges = [each for each in self.ways if each.start in agents]
-        users = {each.start for each in edges if each.end == table and each.kind is EdgeKind.USES}
-        # A record that is repartitioned on the way could reach any partition.
-        is_repartitioned = any(e.kind is EdgeKind.REPARTITIONS and e.start in users for e in edges)
-        return number if users and not is_repartitioned else None
-
-    def _find_late_threshold_ms(self, name: str, number: int | None) -> float:
-        """Return the earliest event time that is not late for the table ``name``.
-
-        ``number`` is a partition of the table. If it is None, use the partition with the highest
-        watermark, which has the strictest threshold. The result is minus infinity if no watermark
-        is known.
-        """
-        source = self.sources[name]
-        count = self.counts.get(source.changelog_topic_name, 0)
-        users = {e.start for e in self.ways if e.kind is EdgeKind.USES and e.end == f"table:{name}"}
-        feeding = {e.start for e in self.ways if e.kind is EdgeKind.READS and e.end in users}
-        slowest_ms: dict[int, int] = {}
-        for partition, watermark_ms in self.clocks.items():
-            topic, at = partition
-            if f"topic:{topic}" in feeding and self.counts[topic] == count:
-                slowest_ms[at] = min(watermark_ms, slowest_ms.get(at, watermark_ms))
-        watermarks_ms = [at_ms for at, at_ms in slowest_ms.items() if number in {None, at}]
-        return (
-            compute_late_threshold_ms(source, max(watermarks_ms))
-            if watermarks_ms
-            else float("-inf")
-        )
-
-
-def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
-    """Return the earliest event time that is not late, given the watermark.
-
-    ``source`` is a table or a `Timers` object. For a windowed table, a record is late if any of its
-    windows has closed.
-    """
-    if isinstance(source, Timers):
-        return watermark_ms
-    if (ttl_ms := get_ttl_ms(source)) is not None:
-        return watermark_ms - ttl_ms + 1
-    if isinstance(source, WindowedAggregate):
-        spec, closed_ms = source.spec, watermark_ms - (source.spec.grace_ms or 0)
-        if spec.gap_ms is not None:
-            return closed_ms - spec.gap_ms
-        return compute_closed_window_bounds(closed_ms, spec.size_ms, spec.step_ms).until_ms
-    return source.kind.window_type.late_before_ms(source.grace, watermark_ms)

@@ -1,12 +1,12 @@
-"""Replays (redrives) dead letters to their original partitions, each exactly once.
+"""Replays (redrives) dead letters to their original topics, each exactly once.
 
 Each batch of records is sent in one Kafka transaction, together with one receipt per record. A
 receipt marks a dead letter as replayed. All replay commands of an application share a transactional
 id. So a new command fences an earlier command and aborts its open transaction. A command can
 therefore be killed, restarted or run twice, and nothing is sent twice.
 
-A replayed record is appended to its original partition. It keeps its key, value and headers. It
-also keeps its timestamp, unless that is overridden. The replay adds these headers:
+A replayed record is appended to the partition that `key_placement` chooses. It keeps its key, value
+and headers. It also keeps its timestamp, unless that is overridden. The replay adds these headers:
 
 - The position of the dead letter.
 - The application and the agents that failed, so that other readers of the topic do not process the
@@ -52,6 +52,7 @@ from onceflow.operate.dlq.dead_letters import (
     RedriveReceipt,
     get_source_partition,
 )
+from onceflow.operate.dlq.key_placement import KeyPlacement, find_destination
 from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.operate.upgrade_version_history import AppVersionFamily
 
@@ -252,6 +253,7 @@ def redrive_dead_letters(
     on_progress: Callable[[int, int], None],
     time_ms: int | None = None,
     max_ages_ms: Mapping[str, int | None] | None = None,
+    placements: Mapping[str, KeyPlacement] | None = None,
 ) -> int:
     """Send dead letters back to their original topics, and return how many were sent.
 
@@ -265,6 +267,7 @@ def redrive_dead_letters(
         on_progress: receives the numbers of sent and of remaining dead letters.
         time_ms: if given, replaces the event time of every record.
         max_ages_ms: how old a record's timestamp may be, by topic; see `fetch_max_record_ages_ms`.
+        placements: the topics whose keys have moved; see `find_key_placements`.
 
     Raises:
         OutcomeUnknown, Unreachable: Kafka did not respond. A retry is safe, because it skips the
@@ -283,7 +286,9 @@ def redrive_dead_letters(
                 remaining = [each for each in remaining if each.place not in receipts]
                 continue
             batch = take_next_transaction_batch(remaining)
-            copies = dict(_build_replayed_records(dlq, batch, time_ms, max_ages_ms or {}))
+            copies = dict(
+                _build_replayed_records(dlq, batch, time_ms, max_ages_ms or {}, placements or {})
+            )
             if dlq.shared_routing is None:
                 writer.write(
                     [
@@ -329,8 +334,9 @@ def _commit_redrive_unless_cutting_over(
         ):
             writer.take_over()  # This aborts the transaction, which would block consumers.
             raise build_cutover_in_progress_error(family.active)
-        for dead_letter_id, offset in zip(copies, offsets, strict=True):
-            yield _build_receipt_record(dlq, dead_letter_id, receipt._replace(offset=offset))
+        for (place, copy), offset in zip(copies.items(), offsets, strict=True):
+            located = receipt._replace(offset=offset, partition=copy.number)
+            yield _build_receipt_record(dlq, place, located)
 
     writer.write(deliver_and_yield_receipts())
 
@@ -375,6 +381,7 @@ def _build_replayed_records(
     batch: Iterable[DeadLetter],
     time_ms: int | None,
     max_ages_ms: Mapping[str, int | None],
+    placements: Mapping[str, KeyPlacement],
 ) -> Iterator[tuple[DeadLetterId, OutgoingRecord]]:
     for dead_letter in batch:
         original = recover_original_record(dlq.config, dead_letter)
@@ -397,4 +404,8 @@ def _build_replayed_records(
             headers = add_readers_header(
                 routing.get_recipient_header_id(dead_letter), topic, headers, routing.owner
             )
-        yield dead_letter.place, original._replace(headers=headers, timestamp_ms=at_ms)
+        _, number = find_destination(placements, Partition(topic, original.number), original.key)
+        yield (
+            dead_letter.place,
+            original._replace(number=number, headers=headers, timestamp_ms=at_ms),
+        )

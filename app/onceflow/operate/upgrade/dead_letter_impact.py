@@ -107,7 +107,12 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
     receipts = await _read_redrive_receipts(runtime, family, standby) if lacking else {}
     # The standby would drop a replayed copy if it became active before processing the copy.
     copies = [
-        (each.source, offset)
+        (
+            each.source
+            if replay.partition is None
+            else Partition(each.source.topic, replay.partition),
+            offset,
+        )
         for each in lacking
         if (replay := receipts.get(DeadLetterId(*each.place)))
         and (offset := replay.offset) is not None

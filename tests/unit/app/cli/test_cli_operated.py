@@ -35,10 +35,12 @@ from onceflow.operate.dlq.dead_letters import (
     DeadLetterId,
     DeadLetterQueue,
     FailedRecordOrigin,
+    RedriveReceipt,
+)
+from onceflow.operate.dlq.late_records import (
     LateDeadLetterSummary,
     LateRecordOutcome,
     LateRedriveReport,
-    RedriveReceipt,
 )
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
 from onceflow.operate.progress_reporting import create_progress_reporter

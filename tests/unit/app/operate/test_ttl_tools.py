@@ -18,7 +18,7 @@ from onceflow.engine.runtime.status_collector import _build_node_details
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.http.query_api import StateQuery
 from onceflow.ids import Partition
-from onceflow.operate.dlq.dead_letters import LateRecordOutcome
+from onceflow.operate.dlq.late_records import LateRecordOutcome
 from onceflow.operate.replay import state_comparison
 from onceflow.operate.rescale.preconditions import explain_why_producers_must_stop
 from onceflow.operate.reset.planning import ResetRequest

@@ -11,7 +11,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.tables.table import WINDOW_TYPES
 from onceflow.engine.upgrade.manifest import build_table_definitions
-from onceflow.operate.dlq.dead_letters import compute_late_threshold_ms
+from onceflow.operate.dlq.late_records import compute_late_threshold_ms
 from onceflow.operate.upgrade.table_comparison import get_window_lookback_ms, select_row_decoder
 from onceflow.testing import TopologyDriver
 

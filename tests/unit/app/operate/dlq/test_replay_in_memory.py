@@ -7,7 +7,7 @@ import operator
 import pytest
 
 from harness.commands.in_memory import RestartableApp, topic
-from onceflow.operate.dlq.dead_letters import LateDeadLetterSummary, LateRecordOutcome
+from onceflow.operate.dlq.late_records import LateDeadLetterSummary, LateRecordOutcome
 
 broken = set()
 """Agents that fail."""
@@ -207,3 +207,37 @@ async def test_a_replay_overrides_the_time_in_the_value(tmp_path, monkeypatch):
     assert world.replay(1_210_000)
     await world.live(("rides", {"n": 3, "at": 1400}, 5000), advance=6)
     assert world.values("told") == [2]
+
+
+def behind_a_send(app, *, is_retry):
+    """Count a ledger in windows. With ``is_retry``, the failing agent leads back in a cycle."""
+    ledger, source = topic(app, "ledger"), topic(app, "retries" if is_retry else "prices")
+    takings = app.Table("takings", default=int, late="too-late").tumbling(60, grace=0)
+
+    @app.agent(source, name="book")
+    async def book(stream):
+        async for value in stream:
+            await ledger.send(key=checked(value), value=0 if is_retry else value)
+
+    @app.agent(ledger, name="add", uses=[takings, source] if is_retry else [takings])
+    async def add(stream):
+        async for value in stream:
+            takings["k"] += 1
+            if is_retry and value == 1:
+                await app.topic("retries", value_serializer="json").send(value=value)
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+async def test_a_record_is_predicted_to_be_late_behind_a_send_if_it_then_is(
+    tmp_path, monkeypatch, is_retry
+):
+    monkeypatch.setenv("ONCEFLOW_RETRIES_MAX", "0")
+    world = RestartableApp(tmp_path, monkeypatch, lambda app: behind_a_send(app, is_retry=is_retry))
+    broken.add(1)
+    first = "ledger" if is_retry else "prices"
+    await world.live((first, 1, 1000), (first, 2, 1200), advance=6)
+    broken.clear()
+    assert [*(await world.late()).letters.values()] == ([] if is_retry else [("takings",)])
+    assert world.replay() == 1
+    await world.live(advance=6)
+    assert world.values("too-late") == ([] if is_retry else [1])
