@@ -30,6 +30,7 @@ from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
+    from onceflow.engine.runtime.topology_description import SinkNode
     from onceflow.operate.reset.lost_input import LostInput
     from onceflow.operate.reset.planning import DuplicatedOutputs, ResetPlan, ResetRequest
 
@@ -187,7 +188,9 @@ def reset(
     for line in (
         *iter_reset_warnings(rescale, plan.moves),
         *(each.format_warning() for each in lost),
-        *format_duplicate_output_warnings(plan.again),
+        *format_duplicate_output_warnings(
+            plan.again, state.topology.sinks if state.topology else ()
+        ),
         *iter_key_warnings(plan, request, state),
         *_iter_kept_table_warnings(plan, is_dry_run=not execute),
     ):
@@ -305,21 +308,22 @@ def build_reset_document(
     }
 
 
-def format_duplicate_output_warnings(duplicated: DuplicatedOutputs) -> Iterator[str]:
+def format_duplicate_output_warnings(
+    duplicated: DuplicatedOutputs, sinks: Sequence[SinkNode] = ()
+) -> Iterator[str]:
     """Yield warnings about topics and sinks that would receive duplicates after a reset.
 
     If a command-line option can prevent the duplicates, the warning names the option.
     """
+    from onceflow.operate.reset.planning import describe_repeated_rows
+
     if duplicated.topics:
         yield (
             f"Results will be sent again to {', '.join(duplicated.topics)}, in addition to the "
             "records that are already there."
         )
-    if duplicated.sink_labels:
-        yield (
-            f"The rows in {', '.join(duplicated.sink_labels)} will be written again. Rows with a "
-            "key replace the existing rows; rows without a key are duplicated."
-        )
+    repeated = [each for each in sinks if each.name in duplicated.sinks]
+    yield from describe_repeated_rows("The rows of reprocessed records", repeated)
     if duplicated.read_twice:
         options = " ".join(f"--at-end {topic}" for topic in duplicated.read_twice)
         yield (

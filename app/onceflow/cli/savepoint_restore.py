@@ -237,7 +237,14 @@ def _build_document(plan: RestorePlan, *, is_executed: bool) -> dict[str, Any]:
             if name not in plan.foreign_tables
         ],
         "dropped": sorted(manifest.tables.keys() - plan.tables.keys()),
-        "again": {"topics": [*plan.repeated_topics], "sinks": plan.repeated_sinks},
+        "again": {
+            "topics": [*plan.repeated_topics],
+            "sinks": [e.called for e in plan.repeated_sinks],
+        },
+        "discard": [
+            {"topic": topic, "partition": number, "start": start, "end": end, "is_exact": is_exact}
+            for (topic, number), start, end, is_exact in plan.superseded
+        ],
         "untouched": UNCHANGED_BY_RESET,
     }
 
@@ -263,4 +270,16 @@ def _print_plan(document: Mapping[str, Any], *, is_each: bool) -> None:
         print_table(summarize_offset_changes(moves))
         print_message("Add --all to list every partition.")
     print_table(document["tables"], title="tables to replace")
+    if document["discard"]:
+        print_table(
+            (
+                {
+                    "partition": f"{each['topic']}[{each['partition']}]",
+                    "from offset": each["start"],
+                    "before offset": each["end"],
+                }
+                for each in document["discard"]
+            ),
+            title="earlier results that consumers must discard",
+        )
     print_text(f"not changed by a restore: {', '.join(document['untouched'])}")

@@ -8,7 +8,16 @@ import pytest
 
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
-from simulation.advice import imports, offsets, refusals, rescales, restores, topics, upgrades  # noqa: F401
+from simulation.advice import (  # noqa: F401
+    imports,
+    offsets,
+    refusals,
+    repeats,
+    rescales,
+    restores,
+    topics,
+    upgrades,
+)
 from simulation.advice.shop import SCENARIOS, Shop
 
 

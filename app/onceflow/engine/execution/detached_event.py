@@ -50,6 +50,7 @@ class DetachedEvent(RecordEvent[Any]):
     """The event that `faust.current_event()` returns in an agent with ``in_order="key"``.
 
     Attributes:
+        earlier_offset: The offset that the record had before a restore, if any.
         find_buffered: Returns an entry that a finished record is about to write, if any.
         is_owned: Returns whether this worker has the record's partition at the moment.
         reject: Ends the run, because it attempts an operation that cannot be buffered.
@@ -57,6 +58,7 @@ class DetachedEvent(RecordEvent[Any]):
     """
 
     agent: str
+    earlier_offset: int | None = None
     effects: BufferedEffects
     find_buffered: Callable[[EntryId], TableEntry | None]
     is_owned: Callable[[], bool]
@@ -66,6 +68,12 @@ class DetachedEvent(RecordEvent[Any]):
     def ack(self) -> bool:
         """Do nothing: the record is finished when the agent asks for the next one."""
         return False
+
+    def _format_record_id(self, origin: tuple[int, int]) -> str:
+        earlier = self.earlier_offset
+        return super()._format_record_id(
+            origin if earlier is None else (self.batch.number, earlier)
+        )
 
     def get_effects(self, effect: str) -> BufferedEffects:
         """Return the buffer for ``effect``, unless the record has finished."""

@@ -32,7 +32,11 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
     find_delivered_range,
 )
-from onceflow.engine.execution.topic_subscription import SubscribedTopic, build_message
+from onceflow.engine.execution.topic_subscription import (
+    RESTORE_HEADER,
+    SubscribedTopic,
+    build_message,
+)
 from onceflow.engine.execution.uncommitted_writes import SpeculativeLookups
 from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.engine.serde.key_codecs import KEY_HEADER
@@ -60,6 +64,7 @@ _NOT_INHERITED = (
     DELIVERY_HEADER,
     KEY_HEADER,
     ORIGIN_HEADER,
+    RESTORE_HEADER,
     EVENT_TIME,
 )
 """The headers that are not copied from an input record to its output records.

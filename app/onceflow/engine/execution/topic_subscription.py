@@ -52,6 +52,12 @@ def is_default_faust_schema(schema: Any) -> bool:
     return all(getattr(cls, name) is getattr(Schema, name) for name in _SCHEMA_METHODS)
 
 
+RESTORE_HEADER = "onceflow-restored-from"
+"""Marks a record that a restore has appended to its topic again. It has the original's position."""
+
+_NOT_FORWARDED = KEY_HEADER, ORIGIN_HEADER, RESTORE_HEADER
+
+
 def build_message(app: AppT, run: RecordRun, index: int) -> Message:
     """Build Faust's message object for one record of a `RecordRun`."""
     headers = run.headers[index] if run.headers is not None else ()
@@ -63,9 +69,7 @@ def build_message(app: AppT, run: RecordRun, index: int) -> Message:
         0,
         cast(
             "HeadersArg",
-            [each for each in headers if each[0] not in (KEY_HEADER, ORIGIN_HEADER)]
-            if headers
-            else [],
+            [each for each in headers if each[0] not in _NOT_FORWARDED] if headers else [],
         ),
         run.keys[index],
         run.values[index],

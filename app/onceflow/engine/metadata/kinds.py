@@ -104,6 +104,12 @@ HOLD = Kind(
 )
 """The pause in which a savepoint finds its cut. It expires."""
 
+KEPT_PENDING = Kind(
+    "manifest kept pending ", keys.PARTITION, values.json(list[tuple[int, int]]),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""Until when, and from which offsets, savepoints need a pending topic; see `earlier_offsets`."""
+
 IDLE_NOTICE = Kind(
     "manifest idle ", keys.PARTITION, values.json(IdleNotice),
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,

@@ -26,6 +26,7 @@ from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
 from onceflow.engine.execution.topic_subscription import explain_decode_error
 from onceflow.engine.failures.failure_options import resolve_retry_after_s
 from onceflow.engine.intake.call_pacing import CallPacer, TimedCallThrottle
+from onceflow.engine.pending.earlier_offsets import take_earlier_offset
 from onceflow.engine.pending.pending_record import (
     KeyOrderedAgent,
     PendingPartition,
@@ -284,6 +285,8 @@ class KeyOrderRunner:
         event.agent, event.effects, event.unknown_fields = self.name, BufferedEffects(), {}
         event.find_buffered = partial(self.applier.find_buffered, run.number)
         event.is_owned = work.at.owned.is_set
+        prefix = self._context.record_id_prefixes.get(run.topic, run.topic)
+        event.earlier_offset = take_earlier_offset(self.agent.finished, event, prefix)
         return event
 
     async def _take_instance(self, event: DetachedEvent) -> AgentInstance | None:

@@ -21,9 +21,12 @@ from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
+from onceflow.engine.metadata import kinds
+from onceflow.engine.pending.earlier_offsets import find_first_kept_offset
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.key_order_rollout import (
@@ -638,6 +641,9 @@ class EngineRuntime(EngineComponents):
             for partition, offset in self.inbox.machine.committed_offsets.items()
             if partition.topic in self.context.topology.repartition_topics and offset > 0
         }
+        for partition, kept in self.offset_backup.store.scan(kinds.KEPT_PENDING).items():
+            if partition in done:
+                done[partition] = find_first_kept_offset(kept, done[partition], wall_ms())
         done = {each: offset for each, offset in done.items() if offset >= 0}  # not in a backlog
         if done:
             task = asyncio.ensure_future(self.replay_checkpointer.delete_processed_records(done))

@@ -266,7 +266,7 @@ class RedriveVersionRouter:
         if (
             not dead_letter.is_whole
             or dead_letter.readers is None
-            or own_headers - {"onceflow-replay-of"}
+            or own_headers - {"onceflow-replay-of", "onceflow-restored-from"}
         ):
             return dead_letter
         readers = orjson.dumps([topic, *orjson.loads(dead_letter.readers)[1:]]).decode()

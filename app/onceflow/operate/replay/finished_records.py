@@ -7,6 +7,7 @@ from itertools import chain
 from typing import Any
 
 from onceflow.engine.execution.batch_slicing import slice_record_run
+from onceflow.engine.pending.earlier_offsets import is_earlier_offset
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.ids import Partition
@@ -37,8 +38,9 @@ def read_finished_offsets(
             marks |= fold_changelog_to_rows(table.layout, run.keys, run.values)
             marks = {key: row for key, row in marks.items() if row is not None}
         for key in marks:
-            topic, number, offset = decoder.format_key(decoder.split_key(key).inner).rsplit("-", 2)
-            found.setdefault(Partition(topic, int(number)), set()).add(int(offset))
+            if not is_earlier_offset(text := decoder.format_key(decoder.split_key(key).inner)):
+                topic, number, offset = text.rsplit("-", 2)
+                found.setdefault(Partition(topic, int(number)), set()).add(int(offset))
     return found
 
 

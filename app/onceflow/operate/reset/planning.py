@@ -18,7 +18,7 @@ time. The plan lists the affected topics and sinks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import NamedTuple
@@ -31,7 +31,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
-from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
+from onceflow.engine.runtime.topology_description import EdgeKind, SinkNode, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
@@ -238,6 +238,20 @@ def _find_duplicated_outputs(
         tuple(sorted(topology.read_topics.intersection(topics, unread))),
         tuple(each.called for each in sinks),
     )
+
+
+def describe_repeated_rows(subject: str, sinks: Sequence[SinkNode]) -> Iterator[str]:
+    """Yield what happens in ``sinks`` to the rows that are written again."""
+    if tables := ", ".join(each.called for each in sinks if each.kind != "Kafka"):
+        yield (
+            f"{subject} will be written again to {tables}. Rows with a key replace the existing "
+            "rows; rows without a key are duplicated."
+        )
+    if topics := ", ".join(each.called for each in sinks if each.kind == "Kafka"):
+        yield (
+            f"{subject} will be written again to {topics}. A Kafka sink appends them, so its "
+            "consumers get duplicates, also of records with a key."
+        )
 
 
 def _choose_start_offset(

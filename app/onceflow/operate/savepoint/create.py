@@ -1,6 +1,6 @@
 """Implements ``onceflow savepoint create``: finds a cut, and writes the state at it to files.
 
-The command writes only a probe and the hold, which expires. So it can be killed at any time.
+The command writes only a probe and requests that expire. So it can be killed at any time.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from onceflow.engine.clients.rescale_state_storage import encode_rescale_state
 from onceflow.engine.execution.batch_slicing import filter_record_run
 from onceflow.engine.intake.sort_buffer import to_rows
 from onceflow.engine.metadata.fates import select_saved_records
+from onceflow.engine.pending.earlier_offsets import is_earlier_offset
 from onceflow.engine.pending.pending_record import compute_mark
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.environment import env
@@ -36,6 +37,7 @@ from onceflow.operate.savepoint.anchors import read_anchors
 from onceflow.operate.savepoint.cut import Cut, CutFinder
 from onceflow.operate.savepoint.files import SavepointWriter
 from onceflow.operate.savepoint.follower import StateFollower
+from onceflow.operate.savepoint.idempotency_keys import keep_pending_records
 from onceflow.operate.savepoint.manifest import (
     InputKind,
     Manifest,
@@ -105,6 +107,7 @@ async def _try_create(
     """Write all files but the manifest; return None if the cut does not cover the right topics."""
     rescale = await _read_finished_rescale(runtime)
     sources = await find_sources(runtime, await runtime.offset_backup.read_stable_metadata())
+    await keep_pending_records(runtime, sources, report)
     with closing(await _start_follower(runtime, sources, scratch, report)) as follower:
         generations, began_s = await _check_changelogs(runtime), env.monotonic()
         report(f"reading the changelogs of {pluralize(len(sources.tables), 'table')}")
@@ -201,7 +204,8 @@ class _StateSaver:
     """Writes what the follower has read to files, with blocking I/O.
 
     ``marks`` maps each pending topic to the changelog that marks its finished records. Marks refer
-    to offsets, which a restore changes. So neither they nor their records are saved.
+    to offsets, which a restore changes. So neither they nor their records are saved, but only the
+    table's `earlier_offsets`.
     """
 
     writer: SavepointWriter
@@ -229,6 +233,10 @@ class _StateSaver:
     ) -> Iterator[RowBatch[bytes]]:
         """Yield the rows of a partition, but put its metadata rows into ``metadata``."""
         if table.topic in self.marks.values():
+            for batch in self.follower.rows[Partition(table.topic, number)].iter_batches():
+                rows = zip(batch.keys, batch.values, strict=True)
+                if kept := {k: v for k, v in rows if is_earlier_offset(table.shape.format_key(k))}:
+                    yield RowBatch([*kept], [*kept.values()])
             return
         metadata_keys, count = table.get_metadata_keys(), 0
         for batch in self.follower.rows[Partition(table.topic, number)].iter_batches():

@@ -32,7 +32,7 @@ from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.agent_behaviors import build_choice_records
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
-from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
+from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, is_same_topic
@@ -41,8 +41,13 @@ from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.progress_reporting import PrintLine, pluralize
 from onceflow.operate.repair.changelog_check import add_repairs_to_reset_plan
+from onceflow.operate.replay.finished_records import list_key_orders
 from onceflow.operate.reset.planning import plan_reset
 from onceflow.operate.savepoint.files import Savepoint
+from onceflow.operate.savepoint.idempotency_keys import (
+    find_topics_with_new_keys,
+    iter_earlier_offset_rows,
+)
 from onceflow.operate.savepoint.manifest import InputKind
 from onceflow.operate.savepoint.restore_matching import match_tables_and_topics
 from onceflow.operate.savepoint.restore_metadata import (
@@ -52,8 +57,8 @@ from onceflow.operate.savepoint.restore_metadata import (
     iter_metadata_records,
 )
 from onceflow.operate.savepoint.restore_offsets import StartOffsetChooser
+from onceflow.operate.savepoint.restore_output import find_repeated_output, iter_output_warnings
 from onceflow.operate.savepoint.restore_plan import (
-    OffsetSource,
     RestorePlan,
     RestoreRequest,
     check_restore_allowed,
@@ -69,7 +74,6 @@ from onceflow.operate.stopped_app.lockout import GuardedWriter, lock_out_workers
 from onceflow.operate.stopped_app.missing_topics import create_missing_topics
 from onceflow.operate.stopped_app.state import OffsetBounds, StoppedAppState
 from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
-from onceflow.output_name_suffix import has_name_suffix
 
 
 async def plan_restore(
@@ -95,7 +99,7 @@ async def plan_restore(
         await plan_resent_records(runtime, plan, family, pool, report)
         await asyncio.to_thread(check_initial_loads, plan, pool)
     plan.refusals[:0] = plan.reset.refusals
-    await _find_repeated_output(runtime, plan)
+    await find_repeated_output(runtime, plan)
     plan.warnings += [*_iter_state_warnings(runtime, plan), *_iter_effect_warnings(runtime, plan)]
     return plan
 
@@ -132,29 +136,6 @@ def _iter_unfinished_changes(
         yield "a rescale is in progress: finish it, and use a savepoint from after it"
 
 
-async def _find_repeated_output(runtime: EngineRuntime, plan: RestorePlan) -> None:
-    if has_name_suffix() and not any(at.metadata for at in plan.state.committed.values()):
-        return  # The copy has its own outputs, which are empty.
-    topology, admin = describe_topology(runtime), runtime.clients.admin
-    names = [e.name for e in topology.topics if TopicRole.OUTPUT in e.roles and not e.is_own]
-    plan.repeated_sinks = [each.called for each in topology.sinks]
-    if not plan.is_same_cluster:
-        plan.repeated_topics = dict.fromkeys(names)
-        return
-    for name, topic in sorted((await admin.describe_topics(names)).items()):
-        ends = await admin.fetch_end_offsets(
-            [Partition(name, n) for n in range(topic.partition_count)]
-        )
-        saved = [
-            each
-            for each in plan.savepoint.manifest.outputs
-            if each.topic == name and is_same_topic(each.topic_id, topic.topic_id)
-        ]
-        gained = sum(ends.values()) - sum(each.end for each in saved)
-        if gained or not all(each.is_exact for each in saved):
-            plan.repeated_topics[name] = gained if saved and gained > 0 else None
-
-
 def _iter_state_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[str]:
     state, topology = plan.state, describe_topology(runtime)
     declared, deployed = {each.name for each in topology.tables}, state.metadata.get(kinds.MANIFEST)
@@ -189,19 +170,8 @@ def _iter_state_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[
 
 
 def _iter_effect_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[str]:
-    if plan.repeated_topics:
-        names = [
-            name if count is None else f"{name} (up to {pluralize(count, 'record')})"
-            for name, count in plan.repeated_topics.items()
-        ]
-        yield f"The results since the cut will be sent again to {', '.join(names)}."
-    if plan.repeated_sinks:
-        yield (
-            f"The rows since the cut will be written again to {', '.join(plan.repeated_sinks)}. "
-            "Rows with a key replace the existing rows; rows without a key are duplicated."
-        )
-    sources = OffsetSource.ANCHOR, OffsetSource.END
-    if moved := sorted({p.topic for p, at in plan.inputs.items() if at.source in sources}):
+    yield from iter_output_warnings(plan)
+    if moved := find_topics_with_new_keys(runtime, plan):
         yield (
             f"The records of {', '.join(moved)} get new idempotency keys. A service cannot "
             "recognize those that it has received since the cut."
@@ -298,6 +268,7 @@ def _write_tables(
     }
     adapters = dict.fromkeys(outer_joins, adapter.adapt_join_buffer)
     adapters |= dict.fromkeys(outer_joins.values(), adapter.adapt_join_timers)
+    marks = {each.finished.name for each in list_key_orders(runtime.app)}
     with ScratchStore() as scratch:
         for source in [each for each in sources if each.name not in plan.foreign_tables]:
             table, name = (
@@ -310,6 +281,8 @@ def _write_tables(
                 batches = plan.savepoint.iter_rows(name, number) if name else ()
                 if adapt := adapters.get(source.name):
                     batches = adapt(batches)
+                elif source.name in marks:
+                    batches = iter_earlier_offset_rows(runtime, plan, pool, source, number)
                 rows.replace(pool, number, batches, scratch)
 
 

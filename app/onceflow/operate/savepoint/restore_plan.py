@@ -7,12 +7,13 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.engine.runtime.topology_description import SinkNode
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.operate.reset.planning import ResetPlan, ResetStartPosition
 from onceflow.operate.savepoint.files import Savepoint
-from onceflow.operate.savepoint.manifest import SavedInput
+from onceflow.operate.savepoint.manifest import InputKind, SavedInput
 from onceflow.operate.stopped_app.state import StoppedAppState
 
 
@@ -65,6 +66,15 @@ class RestoredInput(NamedTuple):
         return in_flight.rows if in_flight and self.source is OffsetSource.END else 0
 
 
+class SupersededRange(NamedTuple):
+    """The offsets of an output partition that have results from after the cut, without ``end``."""
+
+    partition: Partition
+    start: int
+    end: int
+    is_exact: bool
+
+
 @dataclass
 class RestorePlan:
     """The changes that a restore will make. The steps of `plan_restore` fill it in.
@@ -94,7 +104,8 @@ class RestorePlan:
     topic_ids: dict[str, str] = field(default_factory=dict[str, str])
     inputs: dict[Partition, RestoredInput] = field(default_factory=dict[Partition, RestoredInput])
     repeated_topics: dict[str, int | None] = field(default_factory=dict[str, int | None])
-    repeated_sinks: list[str] = field(default_factory=list[str])
+    repeated_sinks: list[SinkNode] = field(default_factory=list[SinkNode])
+    superseded: list[SupersededRange] = field(default_factory=list[SupersededRange])
     withdrawn_receipts: list[OutgoingRecord] = field(default_factory=list[OutgoingRecord])
     state: StoppedAppState = field(init=False)
     reset: ResetPlan = field(init=False)
@@ -111,6 +122,11 @@ class RestorePlan:
     @property
     def new_names(self) -> dict[str, str]:
         return {old: new for new, old in self.request.renamed.items()}
+
+    def repeats_records_in(self, partition: Partition) -> bool:
+        """Return whether other consumers already have the records in flight of an input."""
+        saved = self.inputs[partition].saved
+        return saved.kind is InputKind.LOOP and saved.partition == partition
 
     def refuse(self, reason: str) -> None:
         if reason not in self.refusals:

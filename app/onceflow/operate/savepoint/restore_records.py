@@ -20,17 +20,24 @@ from onceflow.decisions.order.sort_state import (
     pack_sort_key,
 )
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME
+from onceflow.engine.execution.topic_subscription import RESTORE_HEADER
 from onceflow.engine.failures.dead_letters import READERS
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
-from onceflow.kafka.records import RecordRun
+from onceflow.kafka.records import Headers, RecordRun
 from onceflow.operate.savepoint.restore_plan import RestorePlan
 
 _TIMER_NAME: Final = re.compile(rb'"(left|right)/([^/"]+)/([-0-9.]+)"')
 """The name of an outer join's timer: the side, topic and offset of its record."""
 
 _Rows = tuple[Sequence[bytes], Sequence[bytes]]
+
+
+def _mark_as_copy(run: RecordRun, offset: int, headers: Headers | None) -> Headers:
+    """Put the header first, because a sort key must be last."""
+    others = [each for each in headers or () if each[0] != RESTORE_HEADER]
+    return [(RESTORE_HEADER, f"{run.topic}/{run.number}/{offset}".encode()), *others]
 
 
 class RecordAdapter:
@@ -60,6 +67,8 @@ class RecordAdapter:
             ]
             for each in found
         ]
+        if self._plan.repeats_records_in(target):
+            headers = [_mark_as_copy(run, *each) for each in zip(run.offsets, headers, strict=True)]
         columns = zip(run.keys, run.values, run.kafka_timestamps, headers, strict=True)
         return [OutgoingRecord(*target, *each) for each in columns]
 

@@ -81,6 +81,7 @@ EXAMPLES = {
     "VERSION_INFO": (None, values.AppVersionInfo("v1", frozenset("ba"), {"new": "old"})),
     "UPGRADE_REPORT": ("w", values.WorkerUpgradeReport("i", 3, True, ("a",), CLOSED)),
     "STANDBY_RESETS": (None, 1),
+    "KEPT_PENDING": (P, [(5, 2)]),
     "IDLE_NOTICE": (P, values.IdleNotice("abc", 5)),
     "HOLD": (None, values.Hold(start_ms=5, length_ms=2)),
     "OBSOLETE_DEAD_LETTERS": (values.DeadLetterRange("v1", "q-1", 2, 5, 9), True),
