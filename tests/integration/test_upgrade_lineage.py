@@ -164,7 +164,7 @@ def test_a_dead_letter_counts_once_after_its_version_was_removed(bank):
     assert "--abandon" in bank.run(2, "upgrade finish APP", 2)
     bank.run(2, "upgrade cutover APP --execute")
     refusal = bank.run(2, "upgrade finish APP --execute", 4)
-    assert "its workers are running" in refusal
+    assert "active members are" in refusal
     assert "2 records not yet replayed" in refusal
 
     bank.run(2, f"dlq replay APP --of {bank.name} --all --execute")

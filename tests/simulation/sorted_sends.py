@@ -75,7 +75,9 @@ def hand_back_too_early(shop):
     shop.sleep(15)
     refusal = ""
     try:
-        shop.simulation.run_command(lambda: prepare_changelogs_for_faust(make_app()))
+        shop.simulation.run_command(
+            lambda: prepare_changelogs_for_faust(make_app(), lambda _: None)
+        )
     except ConfigError as error:
         refusal = str(error)
     assert "records of between" in refusal, refusal

@@ -158,6 +158,10 @@ def resume(
     Example: onceflow outbox resume shop:app --to latest --execute
     """
     from onceflow.operate.outbox import plan_resume
+    from onceflow.operate.stopped_app.inspection import inspect_stopped_app
+    from onceflow.operate.stopped_app.requirements import (
+        REQUIREMENTS,
+    )
 
     what = "partition offset (PARTITION=OFFSET, for example 0=1234)"
     pairs = [parse_argument_with_regex(each, r"([0-9]+)=([0-9]+)", what) for each in offsets or []]
@@ -167,6 +171,8 @@ def resume(
         names = ", ".join(each.sink.name for each in outboxes)
         raise ConfigError(f"--offset and --all need --sink, one of {names}. Nothing was changed.")
     plans = [(each, plan_resume(each, to, given, is_all=is_all)) for each in outboxes]
+    requirements = REQUIREMENTS["outbox resume"]
+    asyncio.run(inspect_stopped_app(runtime.app, requirements)).require(requirements, print_message)
     if not any(plan for _, plan in plans):
         print_message("All partitions have usable progress. Nothing was changed.")
         return

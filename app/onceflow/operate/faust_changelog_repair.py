@@ -25,11 +25,13 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_decoders import SET_LAYOUTS
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.configuration import ClientConfig, Isolation
+from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.repair.changelog_check import survey_changelogs
+from onceflow.operate.stopped_app.inspection import inspect_stopped_app
+from onceflow.operate.stopped_app.requirements import REQUIREMENTS
 from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import (
@@ -54,7 +56,7 @@ class ChangelogRepairResult(NamedTuple):
     records: int
 
 
-async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
+async def prepare_changelogs_for_faust(app: Any, report: PrintLine) -> list[ChangelogRepairResult]:
     """Repair an application's changelogs, so that stock Faust can restore its tables.
 
     Stock Faust misreads changelogs that were written in transactions; see the module
@@ -62,19 +64,13 @@ async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
     """
     runtime = get_runtime(app)
     config = runtime.clients.config
-    group = await describe_group(runtime.clients.admin, app.conf.id)
-    if group.members:
-        raise ConfigError(
-            f"Workers of {app.conf.id} are still running (members of the consumer group: "
-            f"{len(group.members)}). Nothing was changed, because their next transaction would "
-            "make the changelogs unreadable for Faust again. Stop all workers, and run the command "
-            "again."
-        )
     if obstacles := await find_standby_copy_blockers(runtime):
         raise ConfigError(
             f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
             "was changed. See 'onceflow docs blue-green'."
         )
+    requirements = REQUIREMENTS["handback"]
+    (await inspect_stopped_app(app, requirements)).require(requirements, report)
     await _require_nothing_held(runtime.clients, app.conf.id)
     (await survey_changelogs(app)).require_complete(app.conf.id)
     results: list[ChangelogRepairResult] = []

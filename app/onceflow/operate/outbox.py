@@ -32,7 +32,6 @@ from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.stores.topic_id_check import unpin_topics
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
@@ -63,7 +62,6 @@ class OutboxStatus:
     scope: Scope
     identity: str
     partitions: Mapping[int, OutboxPartitionStatus]
-    has_workers: bool
     has_offset_backup: bool
 
     def find_next_offset(self, number: int) -> int | str:
@@ -112,7 +110,6 @@ async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> Outbox
         marks = await admin.fetch_watermarks(
             [Partition(name, number) for number in range(topic.partition_count)]
         )
-        has_workers = bool((await describe_group(admin, app_id)).members)
     partitions = {
         each.number: OutboxPartitionStatus(
             OutboxPartitionBounds(topic.topic_id, mark.low, mark.high),
@@ -121,7 +118,7 @@ async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> Outbox
         )
         for each, mark in sorted(marks.items())
     }
-    return OutboxStatus(sink, name, scope, identity, partitions, has_workers, has_backup)
+    return OutboxStatus(sink, name, scope, identity, partitions, has_backup)
 
 
 def read_messages(
@@ -164,16 +161,7 @@ def plan_resume(
                 f"{status.topic}[{number}] has no offset {offset}. Nothing was changed. 'onceflow "
                 "outbox status' shows the partitions and their offsets."
             )
-    _require_no_workers(status)
     return dict(sorted(planned.items()))
-
-
-def _require_no_workers(status: OutboxStatus) -> None:
-    if status.has_workers:
-        raise DataAtRisk(
-            "The application has running workers. Nothing was changed. Stop all workers. A killed "
-            "worker leaves the consumer group after its session timeout (10 s by default)."
-        )
 
 
 def split_skipped_messages(

@@ -24,7 +24,7 @@ from contextlib import closing, suppress
 from typing import Any, NamedTuple, cast
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
-from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
+from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
@@ -48,18 +48,18 @@ from onceflow.kafka.committed_offsets import (
 )
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.producer import TransactionalProducer, fence_transactional_id
-from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX
+from onceflow.kafka.producer import TransactionalProducer
+from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.table_reader import TableChangelogSource, find_state_source
-from onceflow.operate.stopped_app.conditions import (
-    find_state_change_blockers,
-    find_worker_instances_to_fence,
-    iter_unfinished_blockers,
+from onceflow.operate.stopped_app.conditions import StoppedApp
+from onceflow.operate.stopped_app.fencing import (
+    RESET_WRITER_NAME,
+    fence_earlier_reset,
+    fence_former_workers,
 )
-from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME, fence_earlier_reset
-from onceflow.operate.stopped_app.state import StoppedAppState
+from onceflow.operate.stopped_app.requirements import REQUIREMENTS
 from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.stored_value import is_row_expired
@@ -282,7 +282,7 @@ def _check_table_not_standby_copy(app_id: str, table: str, metadata: MetadataRec
         )
 
 
-def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> None:
+def apply_state_edit(app: Any, change: StateEdit, stopped: StoppedApp) -> None:
     """Write a manual edit of a table entry to the changelog, in a transaction.
 
     This call does blocking I/O.
@@ -293,18 +293,14 @@ def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> Non
     """
     runtime, app_id = get_runtime(app), app.conf.id
     config = runtime.clients.config
-    blockers = [*find_state_change_blockers(app_id, state), *iter_unfinished_blockers(state)]
-    committed = {p: each for p, each in state.committed.items() if each.offset is not None}
+    stopped.require(REQUIREMENTS["state set"])
+    committed = {p: each for p, each in stopped.committed.items() if each.offset is not None}
     if not committed:
-        blockers.append("the application has no committed offsets yet: start it once")
-    if blockers:
         raise DataAtRisk(
-            f"The state of {app_id} cannot be changed now: {'; '.join(blockers)}. Nothing was "
-            "changed."
+            f"The state of {app_id} cannot be changed now: the application has no committed "
+            "offsets yet: start it once. Nothing was changed."
         )
-    for incarnation in find_worker_instances_to_fence(state):
-        for each in transactional_ids(app_id, incarnation):
-            fence_transactional_id(config, each, FENCE_S_MAX)
+    fence_former_workers(config, app_id, stopped.unreleased_owners)
     records = [OutgoingRecord(*change.partition, change.key, change.row)]
     if asyncio.run(_topic_exists(config, offset_backup_topic_name(app_id))):
         metadata = read_offset_backup_topic(config, app_id)

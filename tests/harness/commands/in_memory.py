@@ -25,7 +25,7 @@ from onceflow.operate.reset import execute
 from onceflow.operate.reset.planning import check_reset_allowed, plan_reset
 from onceflow.operate.state import table_reader
 from onceflow.operate.state.table_reader import TableChangelogSource, read_state_from_changelog
-from onceflow.operate.stopped_app import inspection, lockout
+from onceflow.operate.stopped_app import fencing, inspection, lockout
 from onceflow.operate.stopped_app.guards import RESET_GUARD
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import (
@@ -132,7 +132,7 @@ async def reset(app, log, directory, monkeypatch, wish, *, killed_in=None):
         memory.setattr(inspection, "describe_group", nobody)
         for module in (lag, lockout):
             memory.setattr(module, "CommittedOffsetReader", lambda _: BlockingOffsets(log))
-        memory.setattr(lockout, "fence_transactional_id", lambda *_: None)
+        memory.setattr(fencing, "fence_transactional_id", lambda *_: None)
         memory.setattr(lockout, "CliTransactionWriter", lambda *_: MemoryToolWriter(log))
         memory.setattr(lockout, "commit_as_non_member", commit)
         plan = plan_reset(app.conf.id, wish, await execute.collect_app_state(app, wish, []))

@@ -14,7 +14,7 @@ REPAIR = "state repair MODULE:APP --execute"
 CORRECT = "state set MODULE:APP balance card0 7 --execute"
 
 
-@follows("cannot be reset yet", "cannot be repaired while", "Kafka rejected the commit")
+@follows("cannot be reset yet", "cannot be repaired now", "Kafka rejected the commit")
 def reset_beside_a_worker(shop):
     shop.start()
     shop.pay()
@@ -46,7 +46,6 @@ def correction_beside_a_worker(shop):
     "unfinished onceflow reset",
     "offsets are locked by",
     "has already emptied some tables",
-    "was interrupted. No changelog was changed",
     "was interrupted: run it again",
     "do not accept the committed offset",
 )

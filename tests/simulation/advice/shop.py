@@ -158,8 +158,8 @@ class Shop:
         self.start(worker)
         return self.read_exit()
 
-    def run(self, line, code=0, on=None):
-        """Run a command on a machine, and return its messages. Its result is in ``output``."""
+    def try_to_run(self, line, on=None):
+        """Run a command on a machine, and return its exit code and its messages."""
         worker = on or self.worker
 
         def main():
@@ -169,6 +169,11 @@ class Shop:
             return run_command(*shlex.split(line))
 
         found, self.output, messages = self.simulation.run_command(lambda: asyncio.to_thread(main))
+        return found, messages
+
+    def run(self, line, code=0, on=None):
+        """Run a command on a machine, and return its messages. Its result is in ``output``."""
+        found, messages = self.try_to_run(line, on)
         assert found == code, (line, found, messages)
         self.metadata_writes.check()
         if code == 4:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogLoss, RecordFingerprint
-from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
+from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
@@ -29,8 +29,6 @@ from onceflow.kafka.cli_transaction_writer import (
     choose_bulk_batch_bytes,
 )
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.producer import fence_transactional_id
-from onceflow.limits import FENCE_S_MAX
 from onceflow.operate.repair.changelog_check import start_next_generation
 from onceflow.operate.repair.planning import (
     PartitionRepair,
@@ -42,7 +40,7 @@ from onceflow.operate.repair.planning import (
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.changelog_writer import Batches, ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchStore, group_into_batches
-from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME, fence_former_workers
 from onceflow.operate.stopped_app.inspection import find_store_directories
 
 _Row = tuple[bytes, bytes | None]
@@ -58,9 +56,7 @@ async def execute_repairs(app: Any, accepted: RepairSource | None) -> list[Parti
             "changed. Create it as 'onceflow topology MODULE:APP --resources' describes."
         )
     owners = await read_last_owners(app)
-    for owner in sorted({*owners.values()}):
-        for each in transactional_ids(app.conf.id, owner):
-            await asyncio.to_thread(fence_transactional_id, config, each, FENCE_S_MAX)
+    await asyncio.to_thread(fence_former_workers, config, app.conf.id, sorted({*owners.values()}))
     sources = {each.name: each for each in runtime.state_registry.list_state_sources()}
     written = [topic, *(each.changelog_topic_name for each in sources.values())]
     existing = await runtime.clients.admin.describe_topics(written)

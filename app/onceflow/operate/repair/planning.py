@@ -7,7 +7,6 @@ it has reached every checkpoint, and its last owner wrote the task's commit mark
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import StrEnum
@@ -24,20 +23,15 @@ from onceflow.decisions.changelog_loss import (
     describe_losses,
     may_miss_tombstones,
 )
-from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.engine.clients.changelog_inspection import compute_trusted_for_ms
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
-from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import DataAtRisk, TaskCorrupted
 from onceflow.ids import Incarnation, Partition
-from onceflow.kafka.admin import describe_group
-from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.limits import ADMIN_S_MAX, STORE_MEMORY_BYTES_MIN
-from onceflow.operate.lag import open_admin_clients
+from onceflow.limits import STORE_MEMORY_BYTES_MIN
 from onceflow.operate.repair.changelog_check import ChangelogSurvey, survey_changelogs
-from onceflow.operate.stopped_app.guards import strip_offset_guard
-from onceflow.operate.stopped_app.inspection import find_store_directories
+from onceflow.operate.stopped_app.inspection import find_store_directories, inspect_stopped_app
+from onceflow.operate.stopped_app.requirements import REQUIREMENTS
 from onceflow.state.checkpoint_file import read_checkpoints
 from onceflow.state.rocksdb_database import RocksDatabase, StoreMemoryBudget
 from onceflow.state.store_directory import StoreDirectory, StoreMetadata, decode_metadata
@@ -104,28 +98,10 @@ def read_store(path: Path) -> Generator[tuple[StoreReader, StoreMetadata]]:
 
 
 async def read_last_owners(app: Any) -> dict[Partition, Incarnation]:
-    """Return the last owner of each input partition. Raise `DataAtRisk` if workers are running."""
-    async with open_admin_clients(get_runtime(app).clients.config) as (admin, offsets):
-        if members := (await describe_group(admin, app.conf.id)).members:
-            raise DataAtRisk(
-                f"The changelogs of {app.conf.id} cannot be repaired while its consumer group has "
-                f"members ({len(members)}). Stop all workers, and run the command again. A worker "
-                "that has failed leaves the group after its session timeout (10 s by default)."
-            )
-        partitions = frozenset(await admin.list_partitions())
-        found = await asyncio.to_thread(
-            offsets.read_blocking,
-            app.conf.id,
-            partitions,
-            OffsetReadConsistency.LATEST,
-            ADMIN_S_MAX,
-        )
-    if any(strip_offset_guard(at.metadata) != at.metadata for at in found.values()):
-        raise DataAtRisk(
-            f"A reset, rescale, restore or import of {app.conf.id} was interrupted. No changelog "
-            "was changed. Run that command again to complete it."
-        )
-    return {p: last.incarnation for p, at in found.items() if (last := parse_marker(at.metadata))}
+    """Return the last owner of each input partition, if the application is stopped."""
+    stopped = await inspect_stopped_app(app, requirements := REQUIREMENTS["state repair"])
+    stopped.require(requirements)
+    return stopped.last_owners
 
 
 async def plan_repairs(app: Any, accepted: RepairSource | None) -> list[PartitionRepair]:

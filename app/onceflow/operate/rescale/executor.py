@@ -27,7 +27,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any
-from uuid import uuid4
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.rescale_plan import (
@@ -58,7 +57,6 @@ from onceflow.kafka.cli_transaction_writer import (
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetReadConsistency,
-    commit_as_non_member,
 )
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX
@@ -75,10 +73,8 @@ from onceflow.operate.state.scratch_store import ScratchStore
 from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
 from onceflow.operate.stopped_app.guards import RESCALE_GUARD, strip_offset_guard
 from onceflow.operate.stopped_app.lockout import (
-    WorkerLockoutGuard,
-    build_offset_backup_records,
-    remove_stores,
-    take_over_reset_transactional_id,
+    GuardedWriter,
+    lock_out_workers,
 )
 from onceflow.operate.stopped_app.lockout_plan import (
     CommittedOffsetChange,
@@ -174,66 +170,42 @@ class RescaleExecutor:
 
         Workers are locked out during the move. The local state stores are removed.
         """
-        guard = WorkerLockoutGuard(
-            self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})"
-        )
+        plan = self._build_lockout_plan()
         # Installing the guard commits the planned offsets, which would overwrite newer offsets.
         self._check_offsets_unchanged()
-        guard.install()
-        with self._create_transactional_writer() as writer:
+        with lock_out_workers(self.app, plan, self.report, self.config) as writer:
             if self.plan.way is RescaleDirection.BACK:
-                ended = self._move_rows_to_old_partitions(writer, guard)
+                ended = self._move_rows_to_old_partitions(writer)
             else:
-                ended = self._move_rows_to_new_partitions(writer, guard)
-            guard = replace(guard, plan=self._build_final_plan())
-            if not writer.holds_transactional_id:
-                take_over_reset_transactional_id(writer, guard)
+                ended = self._move_rows_to_new_partitions(writer)
             outdated = build_rescale_tombstones(self.facts.state.metadata)
-            done, preserved = self._update_progress_record(ended), guard.plan.stays
-            writer.write(
-                [
-                    *build_offset_backup_records(guard.plan, lambda each: preserved[each].marker),
-                    *(OutgoingRecord(self.backup_topic, 0, *each) for each in outdated),
-                    done,
-                ]
-            )
-        guard.check_still_held()
-        for directory in self.facts.state.directories:
-            self.report(f"removing the state stores in {directory}")
-            remove_stores(directory)
-        guard.check_still_held()
-        moves = guard.plan.moves
-        new = {each.partition: (each.after, preserved[each.partition].marker) for each in moves}
-        commit_as_non_member(self.config, self.plan.app_id, new)
+            writer.plan = replace(self._build_final_plan(), notes=outdated)
+            writer.final_records.append(self._update_progress_record(ended))
         return self.moved_rows
 
-    def _move_rows_to_new_partitions(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> RescaleState:
+    def _move_rows_to_new_partitions(self, writer: GuardedWriter) -> RescaleState:
         """Move table entries and unread records of internal topics to their new partitions.
 
         Return the final rescale state, which the caller must store.
         """
         self._increase_partition_counts(self.facts.topics)
-        take_over_reset_transactional_id(writer, guard)
+        writer.take_over()
         if self.rescale.stage is RescaleStage.SETTLING:
             topics, forms = self.facts.topics, self.plan.forms
             moving = replace(self.rescale, stage=RescaleStage.MOVING, topics=topics, forms=forms)
             writer.write([self._update_progress_record(moving)])
-        self._move_tables(writer, guard)
-        self._move_records(writer, guard)
-        markers = [parse_marker(metadata.marker) for metadata in guard.plan.stays.values()]
+        self._move_tables(writer)
+        self._move_records(writer)
+        markers = [parse_marker(metadata.marker) for metadata in writer.plan.stays.values()]
         owners = sorted({each.incarnation for each in markers if each is not None})
         return replace(self.rescale, stage=RescaleStage.DONE, owners=owners)
 
-    def _move_rows_to_old_partitions(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> RescaleState:
+    def _move_rows_to_old_partitions(self, writer: GuardedWriter) -> RescaleState:
         """Undo a rescale by moving table entries back to their old partitions.
 
         Return the final rescale state, which the caller must store.
         """
-        take_over_reset_transactional_id(writer, guard)
+        writer.take_over()
         was_interrupted = self.rescale.stage is RescaleStage.RETURNING
         writer.write(
             [self._update_progress_record(replace(self.rescale, stage=RescaleStage.RETURNING))]
@@ -249,26 +221,24 @@ class RescaleExecutor:
             at = self.rescale.topics[partition.topic]
             others = list_new_partitions_for_split(partition.number, at.before, at.count)
             mover = self._create_row_mover(sources[partition.topic])
-            changelog = self._create_row_writer(writer, guard, mover)
+            changelog = self._create_row_writer(writer, mover)
             if self.rescale.is_fully_copied(partition):
                 back = mover.iter_undo_rows(partition.number, was_interrupted=was_interrupted)
                 self.moved_rows += changelog.merge(partition.number, back)
                 self._write_with_progress(
-                    writer, guard, [], self.rescale.with_entries_moved_back(partition)
+                    writer, [], self.rescale.with_entries_moved_back(partition)
                 )
             with ScratchStore() as scratch:
                 for other in others:
                     changelog.replace(self.config, other, (), scratch)
-            self._write_with_progress(
-                writer, guard, [], self.rescale.without_copy_progress(partition)
-            )
-        self._resend_to_old_partitions(writer, guard)
+            self._write_with_progress(writer, [], self.rescale.without_copy_progress(partition))
+        self._resend_to_old_partitions(writer)
         # Commit the offsets first, because the progress from which they derive is about to be
         # cleared.
-        plan = self._build_reset_plan()
+        plan = self._build_lockout_plan()
         moved = [each._replace(before=each.after) for each in plan.moves]
-        guard.check_still_held()
-        replace(guard, plan=replace(plan, moves=moved)).install()
+        writer.guard.check_still_held()
+        replace(writer.guard, plan=replace(plan, moves=moved)).install()
         return replace(self.rescale, stage=RescaleStage.SETTLING, forms={}, copied={}, owners=())
 
     def _check_offsets_unchanged(self) -> None:
@@ -284,12 +254,8 @@ class RescaleExecutor:
                 "state was moved. Stop all workers, and run the command again."
             )
 
-    def _build_reset_plan(self) -> LockoutPlan:
-        """Return the offsets at which workers resume after the rescale, as a `LockoutPlan`.
-
-        A rescale reuses the code of ``onceflow reset`` to commit the offsets. The plan keeps all
-        table contents.
-        """
+    def _build_lockout_plan(self) -> LockoutPlan:
+        """Return the offsets at which workers resume after the rescale."""
         moves: list[CommittedOffsetChange] = []
         preserved: dict[Partition, PreservedOffsetMetadata] = {}
         state = self.facts.state
@@ -324,11 +290,15 @@ class RescaleExecutor:
             stays=preserved,
             tables=TableResetMode.KEPT,
             topic_ids=state.topic_ids,
+            directories=state.directories,
+            batch_bytes=state.batch_bytes,
+            guard=RESCALE_GUARD,
+            backs_up_guard=False,
         )
 
     def _build_final_plan(self) -> LockoutPlan:
         """Return the offsets and markers that replace the lockout."""
-        return self._build_reset_plan()
+        return self._build_lockout_plan()
 
     async def _fetch_log_starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
         with closing(KafkaAdmin(self.config)) as admin:
@@ -349,7 +319,7 @@ class RescaleExecutor:
             self.config, rows, form, self.plan.before, self.plan.count, self.facts.is_shuffle
         )
 
-    def _move_tables(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
+    def _move_tables(self, writer: GuardedWriter) -> None:
         sources = {
             str(each.name): each for each in self.runtime.state_registry.list_state_sources()
         }
@@ -360,18 +330,17 @@ class RescaleExecutor:
             self.report(f"moving the rows of {table}")
             all_partitions = [Partition(mover.rows.topic, number) for number in range(mover.before)]
             for partition, is_copied in [*iter_unfinished_partitions(self.rescale, all_partitions)]:
-                self._move_partition(writer, guard, mover, partition, is_copied=is_copied)
+                self._move_partition(writer, mover, partition, is_copied=is_copied)
 
     def _move_partition(
         self,
-        writer: CliTransactionWriter,
-        guard: WorkerLockoutGuard,
+        writer: GuardedWriter,
         mover: RowPartitionMover,
         partition: Partition,
         *,
         is_copied: bool,
     ) -> None:
-        number, changelog = partition.number, self._create_row_writer(writer, guard, mover)
+        number, changelog = partition.number, self._create_row_writer(writer, mover)
         if is_copied:
             end = self.rescale.copied[partition].end
             changelog.delete(number, mover.iter_moving_keys(number, end))
@@ -381,36 +350,31 @@ class RescaleExecutor:
                 for copies in mover.iter_copy_batches(number, self.rescale.copied.get(partition)):
                     self.moved_rows += len(copies.left)
                     rescale = self.rescale.with_copy_progress(partition, copies.copied)
-                    self._write_with_progress(writer, guard, copies.written, rescale)
+                    self._write_with_progress(writer, copies.written, rescale)
                     moved.update(copies.left, [b""] * len(copies.left))
                 changelog.delete(number, (each.keys for each in moved.iter_batches()))
         done = self.rescale.copied[partition]._replace(is_cleaned=True)
-        self._write_with_progress(
-            writer, guard, [], self.rescale.with_copy_progress(partition, done)
-        )
+        self._write_with_progress(writer, [], self.rescale.with_copy_progress(partition, done))
 
     def _create_row_writer(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard, mover: RowPartitionMover
+        self, writer: GuardedWriter, mover: RowPartitionMover
     ) -> ChangelogRowWriter:
         return ChangelogRowWriter(
             mover.rows,
-            lambda records: self._write_with_progress(writer, guard, records, self.rescale),
+            lambda records: self._write_with_progress(writer, records, self.rescale),
             self.report,
         )
 
     def _write_with_progress(
         self,
-        writer: CliTransactionWriter,
-        guard: WorkerLockoutGuard,
+        writer: GuardedWriter,
         records: Collection[OutgoingRecord | OutgoingPartitionBatch],
         rescale: RescaleState,
     ) -> None:
         """Write records and the updated rescale progress in one Kafka transaction."""
-        if not writer.holds_transactional_id:
-            take_over_reset_transactional_id(writer, guard)
         writer.write([*records, self._update_progress_record(rescale)])
 
-    def _move_records(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
+    def _move_records(self, writer: GuardedWriter) -> None:
         """Resend the unread records of internal topics, partitioned by the new count.
 
         A rescale moves the state of some keys to new partitions. Unread records with these keys
@@ -423,11 +387,9 @@ class RescaleExecutor:
                 if partition in self.rescale.copied or find_unread_record_with_moving_key(
                     self.config, start, self.plan.count
                 ):
-                    self._resend_partition(writer, guard, partition, self.plan.count)
+                    self._resend_partition(writer, partition, self.plan.count)
 
-    def _resend_to_old_partitions(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> None:
+    def _resend_to_old_partitions(self, writer: GuardedWriter) -> None:
         """Move unread records of internal topics back to the old partitions, to undo a rescale.
 
         The records are read from the new partitions, and appended to the old partitions.
@@ -435,16 +397,15 @@ class RescaleExecutor:
         before, count = self.plan.before, self.plan.count
         if not any(each.topic in self.facts.between for each in self.rescale.copied):
             return
-        self._move_records(writer, guard)  # Finish resending first, to keep each key's order.
+        self._move_records(writer)  # Finish resending first, to keep each key's order.
         for topic, number in sorted(self.rescale.copied):
             others = list_new_partitions_for_split(number, before, count) if number < before else ()
             for other in others:
-                self._resend_partition(writer, guard, Partition(topic, other), before)
+                self._resend_partition(writer, Partition(topic, other), before)
 
     def _resend_partition(
         self,
-        writer: CliTransactionWriter,
-        guard: WorkerLockoutGuard,
+        writer: GuardedWriter,
         partition: Partition,
         count: int,
     ) -> None:
@@ -463,7 +424,7 @@ class RescaleExecutor:
             rescale = self.rescale.with_copy_progress(
                 partition, PartitionCopyProgress(chunk.position, chunk.end)
             )
-            self._write_with_progress(writer, guard, records, rescale)
+            self._write_with_progress(writer, records, rescale)
 
     def _repartition_records(
         self, runs: Collection[Any], end: int, count: int

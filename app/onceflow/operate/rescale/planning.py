@@ -30,11 +30,8 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import TopicDescription
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
-from onceflow.operate.stopped_app.conditions import (
-    find_state_change_blockers,
-    iter_unfinished_blockers,
-)
 from onceflow.operate.stopped_app.guards import RESCALE_GUARD, strip_offset_guard
+from onceflow.operate.stopped_app.requirements import REQUIREMENTS, Condition
 from onceflow.operate.stopped_app.state import StoppedAppState
 
 SAME_AS_RECORD_KEY = "same"
@@ -274,8 +271,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
     rescale = facts.growth
     is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING
     # Rows do not move yet in the first of two runs. Workers restart, and resolve open transactions.
-    move_blockers = [*find_state_change_blockers(app_id, replace(facts.state, members=()))]
-    move_blockers += iter_unfinished_blockers(facts.state, (RESCALE_GUARD,))
+    move_blockers = _find_refusals(facts, Condition.OPEN_TRANSACTION, Condition.SINK_IN_DOUBT)
     if not is_moving:
         move_blockers += [
             *_find_unclean_stop_blockers(facts),
@@ -289,8 +285,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
         if each.placing is not None and each.placing.forms
     }
     rows = sum(each.placing.rows for each in facts.tables if each.placing is not None)
-    blockers = [*find_state_change_blockers(app_id, StoppedAppState({}, {}, facts.state.members))]
-    blockers += iter_unfinished_blockers(facts.state, (RESCALE_GUARD,))
+    blockers = _find_refusals(facts, Condition.RUNNING_WORKER, Condition.UNFINISHED_COMMAND)
     if not is_moving:
         blockers += [
             *_find_missing_offset_blockers(facts),
@@ -458,6 +453,10 @@ def _find_row_move_blockers(request: RescaleRequest, facts: RescaleFacts) -> Ite
         )
 
 
+def _find_refusals(facts: RescaleFacts, *conditions: Condition) -> list[str]:
+    return facts.state.find_refusals(REQUIREMENTS["rescale"], conditions, (RESCALE_GUARD,))
+
+
 def _plan_rescale_undo(
     app_id: str, request: RescaleRequest, facts: RescaleFacts, rescale: RescaleState
 ) -> RescalePlan:
@@ -466,8 +465,7 @@ def _plan_rescale_undo(
     The plan includes the reasons that block the undo.
     """
     before, count = next((each.before, each.count) for each in rescale.topics.values())
-    blockers = [*find_state_change_blockers(app_id, facts.state)]
-    blockers += iter_unfinished_blockers(facts.state, (RESCALE_GUARD,))
+    blockers = _find_refusals(facts, *Condition)
     markers = [
         parse_marker(strip_offset_guard(at.metadata))
         for partition, at in facts.state.committed.items()

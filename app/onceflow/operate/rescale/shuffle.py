@@ -28,7 +28,7 @@ from onceflow.engine.intake.initial_loads import read_initial_load
 from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
 from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.operate.rescale.event_time_merge import (
@@ -39,7 +39,7 @@ from onceflow.operate.rescale.event_time_merge import (
 )
 from onceflow.operate.rescale.executor import RescaleExecutor
 from onceflow.operate.rescale.unread_records import UnreadRecords
-from onceflow.operate.stopped_app.lockout import WorkerLockoutGuard
+from onceflow.operate.stopped_app.lockout import GuardedWriter
 from onceflow.operate.stopped_app.lockout_plan import LockoutPlan
 
 _RECORD_BYTES_MAX: Final = 1_000_000
@@ -84,8 +84,8 @@ class ShuffleExecutor(RescaleExecutor):
                         name, self.plan.count, replication_factor=replicas, config=config
                     )
 
-    def _move_tables(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
-        inputs = collect_old_inputs(guard.plan, self.facts.state.kept, self.plan.before)
+    def _move_tables(self, writer: GuardedWriter) -> None:
+        inputs = collect_old_inputs(writer.plan, self.facts.state.kept, self.plan.before)
         if not any(  # An interrupted run may have replaced the times already.
             each.count == self.plan.before and each.inputs.keys() & inputs
             for each in self.rescale.old_times
@@ -96,21 +96,19 @@ class ShuffleExecutor(RescaleExecutor):
             expiring = [each.name for each in registry.list_tables() if each.expires]
             expiring += [e.name for e in registry.aggregates if e.spec.expires_ms is not None]
             merged = merge_table_metadata(self.config, tables, expiring, inputs, self.rescale)
-            self._write_with_progress(writer, guard, *merged)
-        super()._move_tables(writer, guard)
+            self._write_with_progress(writer, *merged)
+        super()._move_tables(writer)
 
-    def _move_records(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
+    def _move_records(self, writer: GuardedWriter) -> None:
         for each in self._unread.backlogs:
             self.report(each.describe())
-            self._write_backlog(writer, guard, each.topic)
+            self._write_backlog(writer, each.topic)
 
-    def _write_backlog(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard, topic: str
-    ) -> None:
+    def _write_backlog(self, writer: GuardedWriter, topic: str) -> None:
         name, numbers = self._format_backlog_topic(topic), range(self.plan.count)
         starts, filled = asyncio.run(self._fetch_ends(name)), set[int | None]()
         for copies in self._unread.iter_copies(topic, name):
-            self._write_with_progress(writer, guard, copies, self.rescale)
+            self._write_with_progress(writer, copies, self.rescale)
             filled.update(each.number for each in copies)
         ends, rescale = asyncio.run(self._fetch_ends(name)), self.rescale
         for partition in (partitions := [Partition(topic, number) for number in numbers]):
@@ -121,7 +119,7 @@ class ShuffleExecutor(RescaleExecutor):
                 rescale = replace(rescale, backlogs={**rescale.backlogs, partition: backlog})
                 offset = backlog.to_input_offset(backlog.start)
             rescale = rescale.with_copy_progress(partition, PartitionCopyProgress(offset, offset))
-        self._write_with_progress(writer, guard, [*self._extend_initial_load(partitions)], rescale)
+        self._write_with_progress(writer, [*self._extend_initial_load(partitions)], rescale)
 
     async def _fetch_ends(self, topic: str) -> list[int]:
         partitions = [Partition(topic, number) for number in range(self.plan.count)]
@@ -145,10 +143,8 @@ class ShuffleExecutor(RescaleExecutor):
                 record = kinds.INITIAL_LOAD.encode(partition, end)
                 yield OutgoingRecord(self.backup_topic, 0, *record)
 
-    def _move_rows_to_new_partitions(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> RescaleState:
-        owners = super()._move_rows_to_new_partitions(writer, guard).owners
+    def _move_rows_to_new_partitions(self, writer: GuardedWriter) -> RescaleState:
+        owners = super()._move_rows_to_new_partitions(writer).owners
         # Until now, the input may have received misplaced records.
         return replace(self.rescale, stage=RescaleStage.DONE, owners=owners, since_ms=wall_ms())
 

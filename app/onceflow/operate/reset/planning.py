@@ -35,12 +35,6 @@ from onceflow.engine.runtime.topology_description import EdgeKind, SinkNode, fin
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
-from onceflow.operate.stopped_app.conditions import (
-    find_guards,
-    find_state_change_blockers,
-    find_worker_instances_to_fence,
-    iter_unfinished_blockers,
-)
 from onceflow.operate.stopped_app.guards import (
     EMPTYING_SUFFIX,
     IMPORT_GUARD,
@@ -54,7 +48,14 @@ from onceflow.operate.stopped_app.lockout_plan import (
     PreservedOffsetMetadata,
     TableResetMode,
 )
+from onceflow.operate.stopped_app.requirements import REQUIREMENTS
 from onceflow.operate.stopped_app.state import ChangelogInfo, OffsetBounds, StoppedAppState
+
+_REQUIREMENTS_BY_GUARD = {
+    RESET_GUARD: REQUIREMENTS["reset"],
+    RESTORE_GUARD: REQUIREMENTS["savepoint restore"],
+    IMPORT_GUARD: REQUIREMENTS["state import"],
+}
 
 
 class DuplicatedOutputs(NamedTuple):
@@ -161,12 +162,9 @@ def plan_reset(
             if each.offsets and request.tables is TableResetMode.EMPTIED
         ],
         directories=state.directories if request.tables is TableResetMode.EMPTIED else (),
-        to_fence=find_worker_instances_to_fence(state),
-        refusals=[
-            *find_state_change_blockers(app_id, state),
-            *_find_unfinished_run_blockers(request, state, guard),
-        ],
-        is_unfinished=any(each.startswith(guard) for each in find_guards(state)),
+        to_fence=state.unreleased_owners,
+        refusals=[*_iter_refusals(request, state, guard)],
+        is_unfinished=any(each.startswith(guard) for each in state.guards),
         stays={
             p: _get_preserved_metadata(p, state)
             if request.tables is TableResetMode.KEPT
@@ -397,14 +395,13 @@ def release_marker(marker: CommitMarker) -> CommitMarker:
     )
 
 
-def _find_unfinished_run_blockers(
-    request: ResetRequest, state: StoppedAppState, guard: str
-) -> Iterable[str]:
+def _iter_refusals(request: ResetRequest, state: StoppedAppState, guard: str) -> Iterable[str]:
+    requirements = _REQUIREMENTS_BY_GUARD[guard]
     if request.tables is TableResetMode.EMPTIED:
-        yield from iter_unfinished_blockers(state, (RESET_GUARD, RESTORE_GUARD, IMPORT_GUARD))
+        yield from state.find_refusals(requirements, finishes=_REQUIREMENTS_BY_GUARD)
         return
-    yield from iter_unfinished_blockers(state, (guard,))
-    if any(e.startswith(guard) and e.endswith(EMPTYING_SUFFIX) for e in find_guards(state)):
+    yield from state.find_refusals(requirements, finishes=(guard,))
+    if any(e.startswith(guard) and e.endswith(EMPTYING_SUFFIX) for e in state.guards):
         yield (
             "an interrupted reset has already emptied some tables: run the reset without "
             "--keep-tables"

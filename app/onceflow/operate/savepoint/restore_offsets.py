@@ -28,7 +28,6 @@ from onceflow.operate.savepoint.anchors import (
 )
 from onceflow.operate.savepoint.manifest import InputKind, SavedInput
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
-from onceflow.operate.stopped_app.conditions import find_guards
 from onceflow.operate.stopped_app.guards import RESTORE_GUARD
 
 if TYPE_CHECKING:
@@ -174,7 +173,7 @@ class StartOffsetChooser:
                 return saved.offset, OffsetSource.SAVEPOINT
         elif partition.topic not in plan.request.at_end and not (
             low <= since <= high
-            and any(each.startswith(RESTORE_GUARD) for each in find_guards(plan.state))
+            and any(each.startswith(RESTORE_GUARD) for each in plan.state.guards)
             and not await self._has_records(partition, since, saved)
         ):
             plan.refuse(

@@ -23,7 +23,6 @@ from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition, plan_reset
-from onceflow.operate.stopped_app.conditions import find_guards
 from onceflow.operate.stopped_app.guards import IMPORT_GUARD, strip_offset_guard
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -148,7 +147,7 @@ class StartPlanner:
         return position if is_same else start
 
     def _iter_other_imports(self, guard: str) -> Iterator[str]:
-        for other in sorted({each.partition(" (")[0] for each in find_guards(self._state)}):
+        for other in sorted({each.partition(" (")[0] for each in self._state.guards}):
             if other.startswith(IMPORT_GUARD) and other != guard:
                 yield f"the import into {other.split()[-1]} is unfinished: run that command again"
 

@@ -1,74 +1,156 @@
-"""The conditions under which an application does not count as stopped."""
+"""Decides which conditions hold for an application, and what that means for a command."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import Final
 
 from onceflow.decisions.commit.offset_metadata_codec import (
+    CommitMarker,
+    OffsetBackupRecord,
     PartitionReleaseState,
+    parse_marker,
 )
-from onceflow.ids import Incarnation
+from onceflow.ids import Incarnation, Partition
+from onceflow.kafka.admin import GroupMember
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.stopped_app.guards import (
     UNFINISHED_ADVICE,
     parse_marker_or_none,
     strip_offset_guard,
 )
-from onceflow.operate.stopped_app.state import StoppedAppState
+from onceflow.operate.stopped_app.requirements import Condition, Refuse, Requirements, Warn
 
-_OPEN_TRANSACTION_ADVICE = (
+_OPEN_TRANSACTION_ADVICE: Final = (
     "wait for the transaction to time out (30 s by default). If it stays open, it is a hanging "
     "transaction: run 'onceflow txn end-forgotten MODULE:APP'"
 )
 
 
-def find_worker_instances_to_fence(state: StoppedAppState) -> list[Incarnation]:
-    """Return the worker instances that still own partitions, and so may still write."""
-    markers = [
-        parse_marker_or_none(each.metadata)
-        for each in (*state.kept.values(), *state.committed.values())
-    ]
-    return sorted(
-        {m.incarnation for m in markers if m and m.released is PartitionReleaseState.HELD}
+@dataclass(frozen=True, slots=True)
+class StoppedApp:
+    """The evidence on whether an application is stopped.
+
+    Attributes:
+        committed: The consumer group's committed offsets and their metadata. Input
+            partitions are included even if they have no offset.
+        kept: The backup of each partition's committed offset, from the offset backup topic.
+        open_on: The changelog partitions that have an open transaction.
+        is_pending: Whether an open transaction includes offsets of the consumer group.
+        in_doubt: The transactions that sinks have prepared, or None if the sinks were not asked.
+    """
+
+    committed: Mapping[Partition, OffsetAndMetadata]
+    _: KW_ONLY
+    app_id: str
+    kept: Mapping[Partition, OffsetBackupRecord] = field(
+        default_factory=dict[Partition, OffsetBackupRecord]
     )
+    members: Sequence[GroupMember] = ()
+    open_on: Sequence[Partition] = ()
+    is_pending: bool = False
+    in_doubt: Sequence[str] | None = ()
 
+    @property
+    def guards(self) -> set[str]:
+        """The guards of interrupted commands, also if Kafka has expired the offsets."""
+        found = {p: at.metadata for p, at in self.kept.items()}
+        found |= {p: at.metadata for p, at in self.committed.items() if at.metadata}
+        return {each for each in found.values() if strip_offset_guard(each) != each}
 
-def find_state_change_blockers(app_id: str, state: StoppedAppState) -> Iterable[str]:
-    """Yield the reasons that block any change to an application's state, each with advice."""
-    if state.members:
-        who = ", ".join(f"{each.client_id}@{each.host}" for each in state.members)
-        yield (
-            f"active members are in the group {app_id} ({who}): stop all workers. A killed worker "
-            "leaves the consumer group after its session timeout (10 s by default)"
-        )
-    if state.is_pending:
-        yield (
-            "an open transaction includes offsets of the consumer group, so the committed offsets "
-            f"are not known yet: {_OPEN_TRANSACTION_ADVICE}"
-        )
-    if state.open_on:
-        names = ", ".join(f"{each.topic}[{each.number}]" for each in state.open_on)
-        yield f"a transaction is open on {names}: {_OPEN_TRANSACTION_ADVICE}"
-    if state.in_doubt:
-        yield (
-            f"transactions of two-phase-commit sinks are in doubt ({len(state.in_doubt)} in total, "
-            f"including {', '.join(state.in_doubt[:5])}): start a worker, which resolves them, and "
-            "stop it again, or use 'onceflow txn list --app MODULE:APP' and 'onceflow txn resolve "
-            "MODULE:APP TRANSACTION OUTCOME'"
-        )
+    @property
+    def last_owners(self) -> dict[Partition, Incarnation]:
+        """The worker instance that committed each offset. Other metadata raises `DataAtRisk`."""
+        markers = {p: parse_marker(at.metadata) for p, at in self.committed.items()}
+        return {p: marker.incarnation for p, marker in markers.items() if marker}
 
+    @property
+    def unreleased_owners(self) -> list[Incarnation]:
+        """The worker instances that did not release their partitions, and so may still write."""
+        return sorted({each.incarnation for each in self._iter_held_markers()})
 
-def find_guards(state: StoppedAppState) -> set[str]:
-    """Return the guards of interrupted commands, also if Kafka has expired the offsets."""
-    found = {p: at.metadata for p, at in state.kept.items()}
-    found |= {p: at.metadata for p, at in state.committed.items() if at.metadata}
-    return {each for each in found.values() if strip_offset_guard(each) != each}
+    def require(self, requirements: Requirements, report: PrintLine = lambda _: None) -> None:
+        """Raise the error of the first condition that refuses the command, or report warnings."""
+        warnings: list[str] = []
+        for condition, cell in requirements.cells.items():
+            reasons = [*self._describe(condition, ())]
+            if reasons and isinstance(cell, Refuse):
+                text = "; ".join(self.find_refusals(requirements))
+                raise cell.error(requirements.refusal.format(app_id=self.app_id, reasons=text))
+            if isinstance(cell, Warn):
+                warnings += [f"warning: {each}. {cell.consequence}" for each in reasons]
+        for each in warnings:
+            report(each)
 
+    def find_refusals(
+        self,
+        requirements: Requirements,
+        conditions: Iterable[Condition] = Condition,
+        finishes: Collection[str] = (),
+    ) -> list[str]:
+        """Return the reasons, each with advice, for which ``conditions`` refuse a command.
 
-def iter_unfinished_blockers(
-    state: StoppedAppState, finishes: Collection[str] = ()
-) -> Iterator[str]:
-    """Yield a reason for each interrupted command whose guard prefix is not in ``finishes``."""
-    guards = find_guards(state)
-    for prefix, advice in UNFINISHED_ADVICE.items():
-        if prefix not in finishes and any(each.startswith(prefix) for each in guards):
-            yield advice
+        ``finishes`` has the guard prefixes of the interrupted commands that this one completes.
+        """
+        refusing = [each for each in conditions if isinstance(requirements.cells[each], Refuse)]
+        return [reason for each in refusing for reason in self._describe(each, finishes)]
+
+    def _describe(self, condition: Condition, finishes: Collection[str]) -> Iterator[str]:
+        match condition:
+            case Condition.RUNNING_WORKER:
+                return self._describe_running_workers()
+            case Condition.OPEN_TRANSACTION:
+                return self._describe_open_transactions()
+            case Condition.SINK_IN_DOUBT:
+                return self._describe_sinks_in_doubt()
+            case Condition.UNFINISHED_COMMAND:
+                return self._describe_unfinished_commands(finishes)
+
+    def _describe_running_workers(self) -> Iterator[str]:
+        if self.members:
+            who = ", ".join(f"{each.client_id}@{each.host}" for each in self.members)
+            yield (
+                f"active members are in the group {self.app_id} ({who}): stop all workers. A "
+                "killed worker leaves the consumer group after its session timeout (10 s by "
+                "default)"
+            )
+
+    def _describe_open_transactions(self) -> Iterator[str]:
+        if self.is_pending:
+            yield (
+                "an open transaction includes offsets of the consumer group, so the committed "
+                f"offsets are not known yet: {_OPEN_TRANSACTION_ADVICE}"
+            )
+        if self.open_on:
+            names = ", ".join(f"{each.topic}[{each.number}]" for each in self.open_on)
+            yield f"a transaction is open on {names}: {_OPEN_TRANSACTION_ADVICE}"
+
+    def _describe_sinks_in_doubt(self) -> Iterator[str]:
+        if self.in_doubt:
+            yield (
+                f"transactions of two-phase-commit sinks are in doubt ({len(self.in_doubt)} in "
+                f"total, including {', '.join(self.in_doubt[:5])}): start a worker, which resolves "
+                "them, and stop it again, or use 'onceflow txn list --app MODULE:APP' and "
+                "'onceflow txn resolve MODULE:APP TRANSACTION OUTCOME'"
+            )
+        elif self.in_doubt is None and (
+            sinks := sorted({name for e in self._iter_held_markers() for name in e.participants})
+        ):
+            yield (
+                f"a worker did not stop gracefully, so transactions of {', '.join(sinks)} may be "
+                "in doubt: start a worker, which resolves them, and stop it again"
+            )
+
+    def _describe_unfinished_commands(self, finishes: Collection[str]) -> Iterator[str]:
+        guards = self.guards
+        for prefix, advice in UNFINISHED_ADVICE.items():
+            if prefix not in finishes and any(each.startswith(prefix) for each in guards):
+                yield advice
+
+    def _iter_held_markers(self) -> Iterator[CommitMarker]:
+        for each in (*self.kept.values(), *self.committed.values()):
+            marker = parse_marker_or_none(each.metadata)
+            if marker and marker.released is PartitionReleaseState.HELD:
+                yield marker

@@ -29,16 +29,38 @@ from onceflow.operate.lag import (
     load_offset_backup,
     open_admin_clients,
 )
-from onceflow.operate.stopped_app.guards import (
-    strip_offset_guard,
-)
+from onceflow.operate.stopped_app.conditions import StoppedApp
+from onceflow.operate.stopped_app.requirements import Condition, Ignore, Requirements
 from onceflow.operate.stopped_app.state import ChangelogInfo, OffsetBounds, StoppedAppState
+
+
+async def inspect_stopped_app(
+    app: Any, requirements: Requirements, version: str = ""
+) -> StoppedApp:
+    """Return the evidence that a command needs, on ``app`` or on another ``version`` of it.
+
+    This call waits for no transaction, and asks no sink. Unless open transactions matter, it
+    needs only the ACL to describe the consumer group.
+    """
+    runtime, app_id = get_runtime(app), version or str(app.conf.id)
+    async with open_admin_clients(runtime.clients.config) as (admin, offsets):
+        members = (await describe_group(admin, app_id)).members
+        partitions = await admin.list_partitions()
+        committed = await offsets.fetch_committed(
+            app_id, partitions, OffsetReadConsistency.LATEST, ADMIN_S_MAX
+        )
+        open_on: list[Partition] = []
+        if not isinstance(requirements.cells[Condition.OPEN_TRANSACTION], Ignore):
+            topics = runtime.state_registry.list_changelog_topics()
+            own = sorted(each for each in partitions if each.topic in topics)
+            open_on = await _find_open_transactions(admin, own)
+    return StoppedApp(committed, app_id=app_id, members=members, open_on=open_on, in_doubt=None)
 
 
 async def read_app_state(
     app: Any, in_doubt: Sequence[str], inputs: Iterable[str] = (), time_ms: int | None = None
 ) -> StoppedAppState:
-    """Return the facts for a plan.
+    """Return the facts for a plan. This call waits a while for transactions that include offsets.
 
     ``inputs`` adds topics that the application has yet to read, and ``time_ms`` is the time for
     `OffsetBounds.at_time`.
@@ -72,13 +94,12 @@ async def read_app_state(
             topic: [each for each in own if each.topic == topic] for topic in changelogs.values()
         }
         written = {*changelogs.values(), *topics, offset_backup_topic_name(app.conf.id)}
+        bounds = await _fetch_offset_bounds(admin, existing, time_ms)
+        members = (await describe_group(admin, app.conf.id)).members
+        open_on = await _find_open_transactions(admin, own)
         return StoppedAppState(
             committed,
-            await _fetch_offset_bounds(admin, existing, time_ms),
-            (await describe_group(admin, app.conf.id)).members,
-            await _find_open_transactions(admin, own),
-            is_pending,
-            in_doubt,
+            bounds,
             [
                 ChangelogInfo(
                     table, topic, partitions[topic], sum(spans[p] for p in partitions[topic])
@@ -86,7 +107,6 @@ async def read_app_state(
                 for table, topic in sorted(changelogs.items())
             ],
             find_store_directories(app),
-            backup.positions,
             backup.topic_ids,
             runtime.state_registry.materialized_topics,
             frozenset(runtime.context.topology.repartition_topics),
@@ -104,6 +124,12 @@ async def read_app_state(
             await _find_compacted_topics(admin, {each.topic for each in existing}),
             await fetch_last_rescale(config, admin, app.conf.id),
             await choose_bulk_batch_bytes(admin, written & {p.topic for p in all_partitions}),
+            app_id=app.conf.id,
+            kept=backup.positions,
+            members=members,
+            open_on=open_on,
+            is_pending=is_pending,
+            in_doubt=in_doubt,
         )
 
 
@@ -173,4 +199,4 @@ async def has_unfinished_command(app: Any) -> bool:
         found = await offsets.fetch_committed(
             app.conf.id, all_partitions, OffsetReadConsistency.LATEST, ADMIN_S_MAX
         )
-    return any(strip_offset_guard(at.metadata) != at.metadata for at in found.values())
+    return bool(StoppedApp(found, app_id=app.conf.id).guards)

@@ -24,14 +24,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.replay_checkpoints import encode_reset_checkpoint
-from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
+from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.rescale_state_storage import (
     RESCALE_KEY,
     RESCALE_PARTITION,
@@ -58,10 +58,9 @@ from onceflow.kafka.committed_offsets import (
     commit_as_non_member,
 )
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.producer import fence_transactional_id
-from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX
+from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.progress_reporting import PrintLine
-from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME
+from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME, fence_former_workers
 from onceflow.operate.stopped_app.guards import (
     EMPTYING_SUFFIX,
 )
@@ -74,29 +73,29 @@ from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
 
 @contextmanager
-def lock_out_workers(app: Any, plan: LockoutPlan, report: PrintLine) -> Generator[GuardedWriter]:
+def lock_out_workers(
+    app: Any, plan: LockoutPlan, report: PrintLine, config: ClientConfig | None = None
+) -> Generator[GuardedWriter]:
     """Keep workers from running while the block writes state, and then commit the plan's offsets.
 
-    If the block raises, the workers stay locked out. This call does blocking I/O.
+    If the block raises, the workers stay locked out. ``config`` replaces the application's client
+    settings. This call does blocking I/O.
     """
-    config = get_runtime(app).clients.config
-    for incarnation in plan.to_fence:
-        # The guard will replace the markers that name these incarnations, so fence them first.
-        report(f"fencing worker instance {incarnation}, which did not release its partitions")
-        for each in transactional_ids(plan.app_id, incarnation):
-            fence_transactional_id(config, each, FENCE_S_MAX)
+    config = config or get_runtime(app).clients.config
+    # The guard will replace the markers that name these instances, so fence them first.
+    fence_former_workers(config, plan.app_id, plan.to_fence, report)
     report("locking the committed offsets, so that no worker can start meanwhile")
     guard = WorkerLockoutGuard(config, plan, f"{plan.guard} ({uuid4()})")
     guard.install()
     writer_id = transactional_id(plan.app_id, RESET_WRITER_NAME)
     with CliTransactionWriter(config, writer_id, plan.batch_bytes) as kafka:
         writer = GuardedWriter(plan, guard, kafka)
-        # Needed even without rows: it fences another reset that was suspended in the middle.
-        take_over_reset_transactional_id(kafka, guard)
-        writer.write(build_offset_backup_records(plan, guard.build_guard_metadata))
+        if plan.backs_up_guard:
+            # Needed even without rows: it fences another command that was suspended in the middle.
+            writer.write(build_offset_backup_records(plan, guard.build_guard_metadata))
         yield writer
         plan = writer.plan
-        writer.write([*_iter_final_records(plan)])
+        writer.write([*_iter_final_records(plan), *writer.final_records])
     guard.check_still_held()
     for directory in plan.directories:
         report(f"removing the state stores in {directory}")
@@ -161,21 +160,27 @@ class WorkerLockoutGuard:
 class GuardedWriter:
     """Writes transactions for a command that has locked out the workers.
 
-    The command may replace ``plan``, whose offsets and notes are written last.
+    The command may replace ``plan``, whose offsets and notes are written last, in one transaction
+    with ``final_records``.
     """
 
     plan: LockoutPlan
     guard: WorkerLockoutGuard
     transactions: CliTransactionWriter
+    final_records: list[OutgoingRecord] = field(default_factory=list[OutgoingRecord])
 
     @property
     def config(self) -> ClientConfig:
         return self.guard.config
 
+    def take_over(self) -> None:
+        """Fence earlier commands, which aborts their transactions. `write` does so if needed."""
+        take_over_reset_transactional_id(self.transactions, self.guard)
+
     def write(self, records: Iterable[OutgoingRecord | OutgoingPartitionBatch]) -> None:
         """Commit one transaction, unless a later command has taken over."""
         if not self.transactions.holds_transactional_id:
-            take_over_reset_transactional_id(self.transactions, self.guard)
+            self.take_over()
         self.transactions.write(records)
 
 

@@ -65,6 +65,8 @@ class LockoutPlan:
         notes: Additional (key, value) records to write to the offset backup topic.
         first_id_records: The records that preserve the topic ids on which idempotency keys depend.
         guard: The guard prefix of the command that executes this plan.
+        backs_up_guard: Whether the guard is also written to the offset backup. A rescale needs the
+            old backup until its last step, and its progress record keeps workers out instead.
     """
 
     app_id: str
@@ -81,3 +83,4 @@ class LockoutPlan:
     rescale: RescaleState | None = None
     batch_bytes: int = SAFE_BATCH_BYTES
     guard: str = RESET_GUARD
+    backs_up_guard: bool = True

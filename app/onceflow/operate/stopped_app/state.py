@@ -7,16 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from onceflow.decisions.commit.offset_metadata_codec import (
-    OffsetBackupRecord,
-)
 from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.topology_description import Topology
 from onceflow.ids import Partition
-from onceflow.kafka.admin import GroupMember
 from onceflow.kafka.cli_transaction_writer import SAFE_BATCH_BYTES
-from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.operate.stopped_app.conditions import StoppedApp
 
 
 class OffsetBounds(NamedTuple):
@@ -45,17 +41,12 @@ class ChangelogInfo(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class StoppedAppState:
-    """The current state of a stopped application, from which a reset is planned.
+class StoppedAppState(StoppedApp):
+    """The current state of a stopped application, from which a command plans its changes.
 
     Attributes:
-        committed: The consumer group's committed offsets and their metadata. Input
-            partitions are included even if they have no offset.
         bounds: The start and end offsets of the partitions that still exist.
-        open_on: The changelog partitions that have an open transaction.
-        is_pending: Whether an open transaction includes offsets of the consumer group.
         directories: The directories on this machine that contain state stores.
-        kept: The backup of each partition's committed offset, from the offset backup topic.
         topic_ids: The current Kafka id of each topic. Empty if the application has no offset
             backup topic.
         followed: The topics that are materialized into tables.
@@ -72,17 +63,9 @@ class StoppedAppState:
         compacted: The input topics that are compacted.
     """
 
-    committed: Mapping[Partition, OffsetAndMetadata]
     bounds: Mapping[Partition, OffsetBounds]
-    members: Sequence[GroupMember] = ()
-    open_on: Sequence[Partition] = ()
-    is_pending: bool = False
-    in_doubt: Sequence[str] = ()
     changelogs: Sequence[ChangelogInfo] = ()
     directories: Sequence[Path] = ()
-    kept: Mapping[Partition, OffsetBackupRecord] = field(
-        default_factory=dict["Partition", "OffsetBackupRecord"]
-    )
     topic_ids: Mapping[str, str] = field(default_factory=dict[str, str])
     followed: frozenset[str] = frozenset()
     between: frozenset[str] = frozenset()

@@ -17,13 +17,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
-from onceflow.engine.clients.kafka_clients import transactional_ids
 from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
 from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.topic_creation import (
@@ -57,19 +56,18 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
-from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.kafka.producer import fence_transactional_id
-from onceflow.limits import FENCE_S_MAX, OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import (
     RedriveVersionRouter,
     open_dlq_of_version,
     receipt_topic_name,
 )
 from onceflow.operate.progress_reporting import pluralize
-from onceflow.operate.stopped_app.conditions import find_worker_instances_to_fence
-from onceflow.operate.stopped_app.state import StoppedAppState
+from onceflow.operate.stopped_app.fencing import fence_former_workers
+from onceflow.operate.stopped_app.inspection import inspect_stopped_app
+from onceflow.operate.stopped_app.requirements import REQUIREMENTS
 from onceflow.operate.upgrade.dead_letter_impact import read_agent_failures
 from onceflow.operate.upgrade.sink_cleanup import (
+    UnfinishedSinkWork,
     delete_bookkeeping,
     find_unfinished_sink_work,
     get_app_sinks,
@@ -82,6 +80,7 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _CHANGELOG_SUFFIX: Final = "-changelog"
+_REQUIREMENTS: Final = REQUIREMENTS["upgrade finish"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,16 +372,12 @@ async def _find_active_version_blockers(
 async def _find_removal_blockers(
     runtime: EngineRuntime, removal: VersionRemovalPlan, options: UpgradeFinishOptions
 ) -> list[str]:
-    clients, version, blockers = runtime.clients, removal.version, list[str]()
-    if members := (await clients.factories.describe_group(clients.admin, version)).members:
-        who = ", ".join(f"{each.client_id}@{each.host}" for each in members)
-        blockers.append(
-            f"its workers are running ({who}): stop them. A killed worker leaves the consumer "
-            "group after its session timeout (10 s by default)"
-        )
-    elif not removal.is_resumed:
+    version, sinks = removal.version, UnfinishedSinkWork([], [], [])
+    stopped = await inspect_stopped_app(runtime.app, _REQUIREMENTS, version)
+    if not (stopped.members or removal.is_resumed):
         sinks = await find_unfinished_sink_work(runtime, version)
-        blockers += sinks.unfinished + ([] if options.accept else sinks.unchecked)
+    blockers = replace(stopped, in_doubt=sinks.in_doubt).find_refusals(_REQUIREMENTS)
+    blockers += sinks.undelivered + ([] if options.accept else sinks.unchecked)
     if removal.dead_letters and not options.accept:
         blockers.append(
             f"its dead-letter queue has {pluralize(removal.dead_letters, 'record')} not yet "
@@ -462,7 +457,10 @@ async def _retire_versions(
     # Holding the role writer locks out cutovers while the plan is checked again.
     with await asyncio.to_thread(taking) as writer:
         for version in versions:
-            await _fence_workers(runtime, version, seen.notes[version], report)
+            stopped = await inspect_stopped_app(runtime.app, _REQUIREMENTS, version)
+            if not stopped.members:  # Otherwise the plan will be rejected.
+                owners = stopped.unreleased_owners
+                await asyncio.to_thread(fence_former_workers, config, version, owners, report)
         family = await read_version_family(
             runtime, *versions, read=partial(fetch_version_metadata, runtime)
         )
@@ -479,26 +477,6 @@ async def _retire_versions(
                 writer.write, await _build_retirement_records(runtime, family, retiring)
             )
     return current.removals
-
-
-async def _fence_workers(
-    runtime: EngineRuntime, version: str, metadata: MetadataRecords, report: Callable[[str], None]
-) -> None:
-    """Fence a version's killed or suspended workers, which aborts their transactions."""
-    clients = runtime.clients
-    if (await clients.factories.describe_group(clients.admin, version)).members:
-        return  # The plan will be rejected.
-    partitions = [
-        each for each in await clients.admin.list_partitions() if metadata.get(kinds.POSITION, each)
-    ]
-    with closing(clients.factories.offsets(clients.config)) as offsets:
-        committed = await offsets.fetch_committed(
-            version, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
-        )
-    for incarnation in find_worker_instances_to_fence(StoppedAppState(committed, {})):
-        report(f"Fencing worker instance {incarnation}, which did not release its partitions")
-        for each in transactional_ids(version, incarnation):
-            await asyncio.to_thread(fence_transactional_id, clients.config, each, FENCE_S_MAX)
 
 
 async def _build_retirement_records(

@@ -33,14 +33,14 @@ Sink: TypeAlias = Participant | OutboxSink
 class UnfinishedSinkWork(NamedTuple):
     """The problems in an old application version's sinks that block its removal.
 
-    Each item is a message with advice for the user.
-
     Attributes:
-        unfinished: Messages about in-doubt transactions and undelivered outbox rows.
+        in_doubt: The prepared transactions, each with its sink.
+        undelivered: Messages about undelivered outbox rows.
         unchecked: Messages about sinks that this command could not open and check.
     """
 
-    unfinished: list[str]
+    in_doubt: list[str]
+    undelivered: list[str]
     unchecked: list[str]
 
 
@@ -56,7 +56,7 @@ async def find_unfinished_sink_work(runtime: EngineRuntime, version: str) -> Unf
     admin, sinks, findings = (
         runtime.clients.admin,
         get_app_sinks(runtime),
-        UnfinishedSinkWork([], []),
+        UnfinishedSinkWork([], [], []),
     )
     scope = Scope.of(await admin.fetch_cluster_id(), version)
     outboxes = await admin.describe_topics(outbox_topic_name(version, name) for name in sinks)
@@ -64,32 +64,23 @@ async def find_unfinished_sink_work(runtime: EngineRuntime, version: str) -> Unf
         topic = outbox_topic_name(version, name)
         try:
             if isinstance(sink, Participant):
-                problem = await asyncio.to_thread(_describe_in_doubt_transactions, sink, scope)
+                findings.in_doubt.extend(await asyncio.to_thread(_list_in_doubt, sink, scope))
             elif topic in outboxes:
                 problem = await _describe_undelivered_rows(
                     runtime, sink, scope, version, outboxes[topic]
                 )
-            else:
-                continue
+                findings.undelivered.extend(filter(None, [problem]))
         except (ConfigError, Unreachable) as error:
             findings.unchecked.append(
                 f"its sink {name} cannot be checked ({error}): fix the cause, or add --accept"
             )
-        else:
-            findings.unfinished.extend(filter(None, [problem]))
     return findings
 
 
-def _describe_in_doubt_transactions(sink: Participant, scope: Scope) -> str:
+def _list_in_doubt(sink: Participant, scope: Scope) -> list[str]:
     with closing(sink):
         sink.open(scope)
-        count = len(sink.branches())
-    if not count:
-        return ""
-    return (
-        f"transactions of its sink {sink.name} are in doubt ({count:,}): start one of its workers, "
-        "which resolves them, and stop it again"
-    )
+        return [f"{e.commit_epoch}@{e.incarnation} in {sink.name}" for e in sink.branches()]
 
 
 async def _describe_undelivered_rows(

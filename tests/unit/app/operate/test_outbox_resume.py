@@ -20,5 +20,5 @@ from onceflow.sinks.gid import Scope
 )
 def test_a_resume_neither_repeats_nor_skips_what_a_progress_row_proves(row, to, planned):
     partitions = {0: OutboxPartitionStatus(OutboxPartitionBounds("t1", 10, 50), row, None)}
-    status = OutboxStatus(None, "o", Scope("s"), "db", partitions, False, True)
+    status = OutboxStatus(None, "o", Scope("s"), "db", partitions, True)
     assert plan_resume(status, to, {}, is_all=False) == planned

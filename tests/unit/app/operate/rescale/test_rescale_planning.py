@@ -40,7 +40,7 @@ STOPPED = replace(WISH, producers=InputProducerRunState.STOPPED)
 def facts(marker=MARKER, **known):
     committed = {Partition("orders", n): OffsetAndMetadata(5, marker.encode()) for n in range(2)}
     found = RescaleFacts(
-        StoppedAppState(committed, {}),
+        StoppedAppState(committed, {}, app_id="shop"),
         growth=None,
         earlier={},
         topics=ORDERS,

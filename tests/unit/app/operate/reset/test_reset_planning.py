@@ -52,7 +52,7 @@ def standing(**facts):
         MORE: OffsetBounds(0, 7, None),
         AGAIN: OffsetBounds(2, 3, 2),
     }
-    return StoppedAppState(**({"committed": committed, "bounds": bounds} | facts))
+    return StoppedAppState(app_id="shop", **({"committed": committed, "bounds": bounds} | facts))
 
 
 @pytest.mark.parametrize(
