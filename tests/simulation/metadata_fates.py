@@ -75,17 +75,11 @@ def upgrade_with_a_sink(shop):
     shop.run(RESET)
 
 
-def reset_and_restore_of_a_standby(shop):
-    """A restore accepts a standby only if the active version's metadata is gone."""
+def reset_of_a_standby(shop):
     run_briefly(shop)
-    restore = save(shop)
     shop.deploy(balances, 2, upgrade_from="shop")
     run_briefly(shop, shop.add_machine(2))
     shop.run(RESET)
-    run_briefly(shop)
-    shop.kafka.delete_topic("shop-onceflow-positions")
-    shop.deploy(balances, 2)
-    shop.run(restore)
 
 
 SCENARIOS = {
@@ -95,7 +89,7 @@ SCENARIOS = {
         reset_without_an_offset_backup,
         shuffle_during_an_initial_load,
         upgrade_with_a_sink,
-        reset_and_restore_of_a_standby,
+        reset_of_a_standby,
     )
 }
 

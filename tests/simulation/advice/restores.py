@@ -351,6 +351,22 @@ def restore_across_an_upgrade(shop):
     shop.work()
 
 
+@follows("so its workers cannot start")
+def restore_into_a_standby_whose_active_version_is_gone(shop):
+    shop.work()
+    command = save(shop)
+    shop.deploy(balances, 2, upgrade_from="shop")
+    shop.stop(shop.start(shop.add_machine(2)))
+    shop.kafka.delete_topic("shop-onceflow-positions")
+    for settings in ({}, {"upgrade_from": "shop"}):
+        shop.deploy(balances, 2, **settings)
+        assert "another id" in shop.run(command, 4)
+    shop.deploy(balances, 3)
+    shop.worker = shop.add_machine(3)
+    shop.run(command)
+    shop.work()
+
+
 @follows()
 def restore_of_a_deleted_changelog(shop):
     shop.work()

@@ -289,27 +289,27 @@ UPGRADE_REPORT = Kind(
 
 STANDBY_PLAN = Kind(
     "standby plan ", keys.SINGLE, values.json(StandbyPlan),
-    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.KEPT, Fate.DELETED_WITH_STANDBY,
+    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
 """How a standby builds its state. A later deactivation outdates it."""
 
 DEACTIVATION = Kind(
     "deactivation ", keys.SINGLE, values.json(Deactivation),
-    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.REWRITTEN, Fate.DELETED_WITH_STANDBY,
+    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.REWRITTEN, Fate.KEPT,
 )
 """The last cutover that made the version inactive."""
 
 COPY_POSITION = Kind(
     "copy ", keys.PARTITION, values.json(ChangelogCopyPosition),
-    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.REWRITTEN, Fate.DELETED_WITH_STANDBY,
+    Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.REWRITTEN, Fate.KEPT,
 )
 """How far a standby has copied a changelog partition of the active version."""
 
 STANDBY_RESETS = Kind(
     "standby resets ", keys.SINGLE, values.json(int),
-    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
-"""How often the version was reset as a standby. A restore counts as a reset."""
+"""How often the version was reset as a standby."""
 
 FORMER_VERSION = Kind(
     "former version ", keys.NAME, values.json(Mapping[str, str]),

@@ -63,7 +63,7 @@ class Fate(Enum):
     DELETED_WITH_TABLES = auto()
     """A reset deletes them unless it keeps the tables."""
     DELETED_WITH_STANDBY = auto()
-    """A reset or restore deletes them if it empties the tables of a standby version."""
+    """A reset deletes them if it empties the tables of a standby. A restore refuses a standby."""
     COPIED = auto()
     """A restore replaces all of them with the savepoint's."""
     MERGED = auto()
@@ -81,13 +81,7 @@ _IMPLEMENTED_FATES: Final[Mapping[Command, set[Fate]]] = {
     "reset": {Fate.DELETED, Fate.DELETED_WITH_TABLES, Fate.DELETED_WITH_STANDBY},
     "rescale": {Fate.DELETED},
     "cutover": {Fate.MERGED, Fate.MERGED_AT_FINISH},
-    "restore": {
-        Fate.DELETED,
-        Fate.DELETED_WITH_STANDBY,
-        Fate.COPIED,
-        Fate.MERGED,
-        Fate.MERGED_IF_SAME_ID,
-    },
+    "restore": {Fate.DELETED, Fate.COPIED, Fate.MERGED, Fate.MERGED_IF_SAME_ID},
 }
 """The fates that `fates` carries out in each column."""
 
@@ -134,10 +128,8 @@ class Kind(Generic[K, V]):
             if fate not in {Fate.KEPT, Fate.REWRITTEN, *_IMPLEMENTED_FATES[command]}:
                 raise ValueError(f"{self.prefix!r}: a {command} does not implement {fate.name}")
         # A restore writes the tombstones of a reset that empties the tables.
-        if self.restore not in (Fate.DELETED, Fate.COPIED) and (
-            self.reset in (Fate.DELETED, Fate.DELETED_WITH_TABLES)
-            or [self.reset, self.restore].count(Fate.DELETED_WITH_STANDBY) == 1
-        ):
+        is_deleted = self.reset in (Fate.DELETED, Fate.DELETED_WITH_TABLES)
+        if is_deleted and self.restore not in (Fate.DELETED, Fate.COPIED):
             raise ValueError(
                 f"{self.prefix!r}: a restore includes a reset, so {self.restore.name} cannot be "
                 f"combined with {self.reset.name}"

@@ -22,7 +22,7 @@ from dataclasses import replace
 from typing import Any
 
 from onceflow.decisions.rescale_plan import RescaleStage
-from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, STANDALONE_ROLE, UpgradeStage
 from onceflow.engine.clients.rescale_state_storage import (
     RESCALE_KEY,
     RESCALE_PARTITION,
@@ -31,6 +31,7 @@ from onceflow.engine.clients.rescale_state_storage import (
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.agent_behaviors import build_choice_records
+from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
@@ -121,13 +122,19 @@ async def _collect_state(
 def _iter_unfinished_changes(
     runtime: EngineRuntime, plan: RestorePlan, family: AppVersionFamily
 ) -> Iterator[str]:
-    role = plan.state.metadata.get(kinds.ROLE)
-    if (predecessor := runtime.context.settings.predecessor) and role is None:
+    role = find_role(plan.state.metadata)
+    if role.stage in SHADOW_STAGES and family.active == plan.app_id:
+        yield (
+            f"{plan.app_id} is a standby of {role.other}, which no longer exists, so its workers "
+            "cannot start: restore into an application with another id, such as a higher version=, "
+            "and without upgrade_from= or after="
+        )
+    elif (predecessor := runtime.context.settings.predecessor) and role is STANDALONE_ROLE:
         yield (
             f"{plan.app_id} would start as a new version of {predecessor}, and replace the "
             "restored state: remove upgrade_from= or after= from its settings"
         )
-    elif family.active != plan.app_id or (role and role.stage is not UpgradeStage.ACTIVE):
+    elif family.active != plan.app_id or role.stage is not UpgradeStage.ACTIVE:
         yield (
             f"{plan.app_id} is not the active version of its blue/green upgrade: finish the "
             "upgrade, and restore the active version"

@@ -139,6 +139,7 @@ def test_a_stored_record_keeps_its_meaning(name):
         ("rescale", Fate.DELETED_WITH_TABLES),
         ("cutover", Fate.DELETED),
         ("restore", Fate.MERGED_AT_FINISH),
+        ("restore", Fate.DELETED_WITH_STANDBY),
     ],
 )
 def test_a_fate_that_its_command_would_ignore_is_rejected(command, fate):
@@ -151,8 +152,6 @@ def test_a_fate_that_its_command_would_ignore_is_rejected(command, fate):
     [
         (Fate.DELETED, Fate.KEPT),
         (Fate.DELETED_WITH_TABLES, Fate.MERGED),
-        (Fate.DELETED_WITH_STANDBY, Fate.KEPT),
-        (Fate.KEPT, Fate.DELETED_WITH_STANDBY),
     ],
 )
 def test_a_restore_cannot_contradict_the_reset_that_it_includes(at_reset, at_restore):
