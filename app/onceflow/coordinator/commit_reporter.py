@@ -267,9 +267,11 @@ class CoordinatorReporter:
     ) -> None:
         """Queue the offsets that a transaction committed, to report them to the coordinator.
 
-        Offsets are sent about once a second. The coordinator uses them only for display.
+        Offsets are sent about once a second. The coordinator uses them only for display. It accepts
+        no negative offset, so a position in the backlog of a rescale is 0, as it is in Kafka.
         """
-        self._backlog.add_offsets(self._identity.incarnation, commit_epoch, marker, offsets)
+        shown = {partition: Offset(max(offset, 0)) for partition, offset in offsets.items()}
+        self._backlog.add_offsets(self._identity.incarnation, commit_epoch, marker, shown)
 
     async def find_orphaned_txns(self) -> dict[Incarnation, OrphanedTransactions]:
         """Return the open transactions of other workers that appear to be dead.

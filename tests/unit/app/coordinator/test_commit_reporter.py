@@ -76,7 +76,8 @@ async def test_worker_reports_appear_in_the_transaction_log(tmp_path):
         records.report_begun(second, PARTITIONS, ["pg"])
         records.report_aborted(lost)
         records.report_heuristic(lost, "pg", Finding.BRANCH_MISSING, "x" * 9_999)
-        records.report_offsets(8, "m8", {Partition("a", 0): 5})
+        in_backlog = {Partition("a", 2): -1_000_000}
+        records.report_offsets(8, "m8", {Partition("a", 0): 5, **in_backlog})
         records.start()
         async with CoordinatorClient(build_client_options(port)) as client:
             await until(lambda: records.is_connected and not records.waiting)
@@ -94,8 +95,8 @@ async def test_worker_reports_appear_in_the_transaction_log(tmp_path):
             assert shown.rows[0].transaction.heuristics[0].participant == "pg"
             assert [each.lease.worker for each in (await client.workers(SCOPE)).rows] == ["w-0"]
             await until(lambda: not records._backlog.has_offsets)
-            (offset,) = await client.fetch_offsets(SCOPE)
-            assert (offset.offset, offset.marker) == (5, "m8")
+            offsets = await client.fetch_offsets(SCOPE)
+            assert [(each.offset, each.marker) for each in offsets] == [(5, "m8"), (0, "m8")]
             await records.stop(PATIENCE_S)
             assert (await client.workers(SCOPE)).rows == []
     assert (records.dropped, records.rejected) == (0, 0)
