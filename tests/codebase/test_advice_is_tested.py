@@ -51,6 +51,7 @@ WITHOUT_EXIT_CODE_4 = (
     "operate.check",
     "operate.records",
     "operate.replay.runner._iter_callback_row_warnings",
+    "operate.rescale.next_steps",
     "operate.reset.lost_input.format_warning",
     "operate.reset.planning._check_start_offsets",
     "operate.savepoint.storage",

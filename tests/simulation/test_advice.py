@@ -5,10 +5,12 @@ import pytest
 from onceflow.simulation.runner import run_in_subprocesses
 from simulation.advice.run import SCENARIOS
 
+REGULAR = "grown_input", "late_payments_between_the_runs", "upgrade_with_the_old_default_count"
 LONG = [
     name
     for name, (run, _) in SCENARIOS.items()
     if run.__module__.endswith(("upgrades", "rescales")) or name.startswith("restore_")
+    if name not in REGULAR
 ]
 
 

@@ -54,6 +54,16 @@ class RescaleCliOptions:
             "partitions were added. This skips the settling time.",
         ),
     ] = False
+    settled: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--settled",
+            metavar="TOPIC",
+            help="Confirm that all producers of this topic use its present partition count, "
+            "because they were restarted after it grew, or the settling time has passed since. "
+            "If all growing inputs are settled at COUNT, the state moves in this run. Repeatable.",
+        ),
+    ] = None
     record_keys: Annotated[
         list[str] | None,
         typer.Option(
@@ -99,6 +109,7 @@ class RescaleCliOptions:
             else InputProducerRunState.RUNNING,
             keys,
             RescaleDirection.BACK if self.undo else RescaleDirection.FORWARD,
+            frozenset(self.settled or ()),
         )
 
 
@@ -127,11 +138,10 @@ def rescale(
     dry run.
 
     A rescale takes two runs, because producers need time to learn the new
-    partition count (the settling time, --settle). The first run adds the
-    partitions. Then start the workers, which process only the old partitions,
-    or no input at all if COUNT is no multiple of the current count.
-    When the settling time has passed, stop the workers and run the command
-    again to move the state. With --producers-stopped, one run does both steps.
+    partition count: the first run adds the partitions, and the second moves
+    the state. With --producers-stopped, or with --settled after another tool
+    has added the partitions, one run is enough. Each run ends with the steps
+    that are still due.
 
     The command changes nothing and exits with code 4 if workers are running, if
     unread records would be separated from their state, or if a transaction is
@@ -141,6 +151,7 @@ def rescale(
     Example: onceflow rescale shop:app orders=32 --execute
     """
     from onceflow.decisions.rescale_plan import RescaleStage
+    from onceflow.engine.clients.topic_creation import get_topic_plans
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.repair.changelog_check import survey_changelogs
     from onceflow.operate.rescale.execute import (
@@ -148,6 +159,7 @@ def rescale(
         execute_rescale,
         survey_backlogs,
     )
+    from onceflow.operate.rescale.next_steps import iter_next_steps
     from onceflow.operate.rescale.planning import (
         check_rescale_allowed,
         is_rescale_in_progress,
@@ -183,33 +195,17 @@ def rescale(
         else None
     )
     backlogs = [] if execute or facts.misplaced else survey_backlogs(application, facts)
-    document = build_rescale_document(plan, moved, backlogs, is_shuffle=facts.is_shuffle)
+    steps = [*iter_next_steps(request, plan, facts, get_topic_plans(application))]
+    document = build_rescale_document(plan, moved, backlogs, steps, is_shuffle=facts.is_shuffle)
     print_result(document, output, print_rescale_plan)
+    check_rescale_allowed(plan)
+    if execute and plan.stage is RescaleStage.DONE:
+        print_message("The rescale is complete.")
+    print_message("Next steps:" if execute else "Steps after this run:")
+    for number, step in enumerate(steps, 1):
+        print_message(f"{number}. {step}")
     if not execute:
-        check_rescale_allowed(plan)
         print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
-    elif growing.undo:
-        print_message(
-            f"Now start the workers. They process only the old partitions (count: {plan.before}); "
-            "the new partitions wait until you run this command again without --undo."
-        )
-    elif plan.stage is RescaleStage.SETTLING and facts.is_shuffle:
-        wait = "" if growing.producers_stopped else f" After {request.settle_s:.0f} s,"
-        print_message(
-            "Now start the workers. They read no input, but finish open transactions, outbox rows "
-            f"and pending records.{wait or ' Then'} stop them and run this command again to move "
-            "the state."
-        )
-    elif plan.stage is RescaleStage.SETTLING:
-        until = f"After {request.settle_s:.0f} s,"
-        if growing.producers_stopped:
-            until = "When they have no lag,"
-        print_message(
-            f"Now start the workers. They process only the old partitions (count: {plan.before}). "
-            f"{until} stop them and run this command again to move the state."
-        )
-    else:
-        print_message("The rescale is complete. Now start the workers.")
 
 
 def import_function(text: str) -> Any:
@@ -228,6 +224,7 @@ def build_rescale_document(
     plan: RescalePlan,
     moved: int | None,
     backlogs: Sequence[TopicBacklog] = (),
+    next_steps: Sequence[str] = (),
     *,
     is_shuffle: bool = False,
 ) -> dict[str, Any]:
@@ -249,6 +246,7 @@ def build_rescale_document(
         "expected_s": plan.expected_s,
         "is_shuffle": is_shuffle,
         "backlogs": [each._asdict() for each in backlogs],
+        "next_steps": [*next_steps],
     }
 
 

@@ -27,10 +27,21 @@ class RecordedTopicIdentity(NamedTuple):
 
 
 def advise_rescale(topic: str, count: int) -> str:
-    """Return the advice for a topic that another tool has grown to ``count`` partitions."""
+    """Return the advice for any topic that another tool has grown to ``count`` partitions."""
     return (
         "Keep the workers stopped, and redistribute the state with 'onceflow rescale MODULE:APP "
         f"{topic}={count} --execute'. See 'onceflow docs rescaling'."
+    )
+
+
+def advise_rescale_of_input(topic: str, count: int) -> str:
+    """Like `advise_rescale`, for a topic whose producers can spare the user the settling time."""
+    return (
+        f"Keep the workers stopped. Restart the producers of {topic}, so that they use the new "
+        "count, and then redistribute the state with 'onceflow rescale MODULE:APP "
+        f"{topic}={count} --settled {topic} --execute'. They need no restart if the topic grew "
+        "more than three times their metadata.max.age.ms ago (15 minutes by default). See "
+        "'onceflow docs rescaling'."
     )
 
 

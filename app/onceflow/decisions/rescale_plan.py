@@ -47,6 +47,14 @@ REPARTITION_BACK_ADVICE: Final = (
 """Replaces `REPARTITION_ADVICE` once a topic has grown, because the old version cannot run."""
 
 
+SECOND_RUN_ADVICE: Final = (
+    "restart the producers of the input, or wait for the settling time (--settle). Then stop the "
+    "workers, and run 'onceflow rescale' again with --execute, and with --settled TOPIC for each "
+    "input"
+)
+"""The fastest safe way out of `RescaleStage.SETTLING`."""
+
+
 class RescaleStage(StrEnum):
     """The stage of a rescale."""
 
@@ -198,6 +206,11 @@ class RescaleState:
         """
         is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
+
+    @property
+    def unread_input(self) -> str:
+        """The input that waits in the ``SETTLING`` stage, for use in messages."""
+        return "the input topics" if self.is_shuffle else "the new partitions"
 
     @property
     def completed_topics(self) -> dict[str, RescaledTopic]:

@@ -119,8 +119,9 @@ class LogEvent(StrEnum):
     """warning: A rescale is not finished. The new partitions of ``topics`` are not consumed yet,
     and the watermark does not advance, so windows stay open.
 
-    Action: Wait until the settling time (``--settle``) has passed. Then stop the workers, and
-    run ``onceflow rescale`` again with ``--execute``.
+    Action: Restart the producers, or wait for the settling time (``--settle``). Then stop the
+    workers, and run ``onceflow rescale`` again with ``--execute``, and with ``--settled TOPIC`` for
+    each input.
     """
 
     SAVEPOINT_HOLD_ENDED = "savepoint_hold_ended"

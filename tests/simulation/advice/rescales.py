@@ -2,35 +2,64 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from functools import partial
 
 import faust
 
 from harness.commands.command_line import find_advised_command
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.operate.check.partition_growth import check_partition_growth
 from onceflow.operate.rescale.executor import RescaleExecutor
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.advice.refusals import RESET
-from simulation.advice.shop import CHANGELOG, balances, follows, interrupt, topic
+from simulation.advice.shop import CARDS, CHANGELOG, PAYMENTS, balances, follows, interrupt, topic
 from simulation.advice.topics import expect_rows, with_outbox
 from simulation.advice.upgrades import CUTOVER
 
 RESCALE = "rescale MODULE:APP payments=4 --execute"
 SAME = "--record-key balance=same"
 STOPPED = f"{RESCALE} {SAME} --producers-stopped"
+RESTART_S = 60
+"""How long the operator needs to restart the producers."""
+
+
+def follow_steps(shop, line):
+    """Run a rescale, and take its next steps up to the start of the workers, word for word.
+
+    Producers write for the present count, as if restarted. Return the number of runs.
+    """
+    steps = re.findall(r"^\d+\. (.*)", message := shop.run(line), re.MULTILINE)
+    for step in steps:
+        if step.startswith("Restart the producers"):
+            shop.sleep(RESTART_S)
+        elif step.startswith("Stop the workers"):
+            shop.stop()
+        elif step.startswith("Run this command again"):
+            return 1 + follow_steps(shop, " ".join([line, *re.findall(r"--settled \S+", step)]))
+        else:
+            assert step.startswith("Start the workers"), steps
+            shop.start()
+            if "is complete" in message:
+                return 1
+    raise AssertionError(message)
+
+
+def follow_error(shop, error, *options):
+    """Do what a worker's error says about a grown topic, and return the number of runs."""
+    if "Restart the producers" in error:
+        shop.sleep(RESTART_S)
+    return follow_steps(shop, " ".join([*find_advised_command(error, "rescale"), SAME, *options]))
 
 
 def _rescale(shop, error):
-    """Run the error's command and do what it prints, while the producers continue."""
     shop.pay()
-    settle_s = re.search(r"After (\d+) s", shop.follow(error, "rescale", SAME))[1]
-    shop.start()
-    shop.pay()
+    runs = follow_error(shop, error)
+    shop.expect_exact()
     shop.stop()
-    shop.sleep(int(settle_s))
-    assert "is complete" in shop.follow(error, "rescale", SAME)
-    shop.work()
     assert len(shop.read("totals")) == len(shop.read("payments"))
+    return runs
 
 
 def _grow_under_a_worker(shop, count, name="payments"):
@@ -43,14 +72,53 @@ def _grow_under_a_worker(shop, count, name="payments"):
 
 @follows("redistribute the state with", "has too few entries")
 def grown_input(shop):
-    error = _grow_under_a_worker(shop, 3)
+    error, stopped_s = _grow_under_a_worker(shop, 3), shop.simulation.scheduler.now
     assert SAME in shop.follow(error, "rescale", code=4)
-    _rescale(shop, error)
+    assert _rescale(shop, error) == 1
+    assert shop.simulation.scheduler.now - stopped_s < 180
 
 
 @follows("redistribute the state with")
 def input_grown_to_a_multiple(shop):
-    _rescale(shop, _grow_under_a_worker(shop, 4))
+    assert _rescale(shop, _grow_under_a_worker(shop, 4)) == 1
+
+
+@follows("redistribute the state with")
+def input_grown_to_a_multiple_with_unread_records(shop):
+    shop.work()
+    shop.pay()
+    shop.kafka.add_partitions("payments", 4)
+    assert _rescale(shop, shop.fail_to_start()) == 2
+
+
+@follows("redistribute the state with", "may use the old partition count")
+def one_of_two_inputs_has_grown(shop):
+    """The producers of the other input learn the count later, so repeating the command waits."""
+    shop.deploy(partial(balances, inputs=("payments", "deposits")))
+    error = _grow_under_a_worker(shop, 3)
+    assert "Restart the producers of deposits," in shop.follow(error, "rescale", SAME)
+    shop.pay("deposits")
+    refusal = shop.follow(error, "rescale", SAME, code=4)
+    assert follow_error(shop, error, *re.findall(r"--settled \w+", refusal)) == 1
+    shop.expect_exact()
+
+
+@follows("again with --execute, and with --settled")
+def check_and_status_between_the_runs(shop):
+    shop.work()
+    shop.run(command := f"rescale MODULE:APP payments=3 --execute {SAME}")
+    shop.start()
+    shop.pay()
+    runtime = shop.worker.runtime
+    [wait] = {runtime.status.describe_wait(at) for at in map(runtime.intake.inputs.get, PAYMENTS)}
+    shop.errors.append(wait)
+    [finding] = shop.simulation.run_command(
+        lambda: check_partition_growth(get_runtime(shop.make_app(1)), 30)
+    )
+    assert wait.partition(": ")[2] in finding.action
+    shop.stop()
+    assert follow_steps(shop, f"{command} --settled payments") == 1
+    shop.expect_exact()
 
 
 @follows("Let the workers process them")
@@ -59,7 +127,7 @@ def savepoint_during_a_rescale(shop):
     rescale = f"rescale MODULE:APP payments=3 --execute {SAME}"
     shop.work()
     shop.pay()
-    settle_s = re.search(r"After (\d+) s", shop.run(rescale))[1]
+    settle_s = re.search(r"wait (\d+) s", shop.run(rescale))[1]
     assert "A rescale is in progress" in shop.run(create, code=4)
     shop.sleep(int(settle_s))
     shop.run(rescale)
@@ -287,30 +355,85 @@ def grown_input_is_forwarded_by_partition_number(shop):
     shop.work()
 
 
-def _alarms(app):
-    async def ring(card, _):
+def _key_ordered(app, *, partitions=None):
+    balance, totals = app.Table("balance", default=int, partitions=partitions), topic(app, "totals")
+
+    @app.agent(topic(app, "payments"), name="book", concurrency=4, in_order="key")
+    async def book(stream):
+        async for card, cents in stream.items():
+            await asyncio.sleep(0.01)
+            balance[card] += cents
+            await totals.send(key=card, value=balance[card])
+
+
+@follows()
+def upgrade_with_the_old_default_count(shop):
+    shop.deploy(partial(_key_ordered, partitions=2))
+    shop.work()
+    assert "1. Set partitions=4 in your code for the table balance." in shop.run(STOPPED)
+    shop.deploy(_key_ordered)
+    shop.start()
+    shop.expect_exact()
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    shop.deploy(partial(_key_ordered, partitions=2), 2, upgrade_from="shop")
+    [rejected] = shop.start(shop.add_machine(2)).exits
+    assert "To keep the state, set partitions=4 for balance, or" in str(rejected.error), rejected
+    shop.deploy(_key_ordered, 2, upgrade_from="shop")
+    assert not shop.start(shop.add_machine(2)).exits, shop.worker.exits
+    shop.run(CUTOVER)
+    shop.sleep(3)
+    shop.expect_exact()
+
+
+def _timeouts(app):
+    """Report an order (0) that is not paid (1) within 5 s."""
+
+    async def report(card, _):
         await topic(app, "totals").send(key=card, value=0)
 
-    silence = app.Timers("silence", on_due=ring, grace=0)
+    unpaid = app.Timers("unpaid", on_due=report, grace=0)
 
     @app.agent(topic(app, "payments"))
     async def watch(stream):
         async for event in stream.events():
-            silence.set(event.key, at=event.timestamp + 5)
+            if event.value:
+                unpaid.cancel(event.key)
+            else:
+                unpaid.set(event.key, at=event.timestamp + 5)
+
+
+@follows()
+def late_payments_between_the_runs(shop):
+    """A payment that comes after its timeout must not cancel it."""
+
+    def send(value, cards=CARDS):
+        for card in cards:
+            shop.kafka.append("payments", card.encode(), b"%d" % value)
+        shop.sleep(1)
+
+    shop.deploy(_timeouts)
+    shop.start()
+    shop.stop()
+    shop.run(command := "rescale MODULE:APP payments=4 --record-key unpaid=same --execute")
+    shop.start()
+    send(0)
+    send(1, CARDS[:3])
+    shop.sleep(10)
+    send(1)
+    shop.stop()
+    shop.run(f"{command} --producers-stopped")
+    shop.start()
+    send(1)
+    shop.sleep(10)
+    assert sorted(card for card, _ in shop.read("totals")) == sorted(CARDS[3:]), shop.read("totals")
 
 
 @follows("event time does not advance, so the callbacks of")
-def split_with_timers(shop):
-    """The command warns that records will overtake timers, unless the producers are stopped."""
-    shop.deploy(_alarms)
+def undo_with_timers(shop):
+    shop.deploy(_timeouts)
     shop.start()
     shop.stop()
-    command = "rescale MODULE:APP payments=4 --record-key silence=same"
-    shop.errors.append(warning := shop.run(command))
-    assert "callbacks of silence wait" in warning
-    assert "Warning" not in shop.run(f"{command} --producers-stopped --execute")
-    shop.start()
-    for _ in range(3):
-        paid = shop.pay()
-        shop.sleep(6)
-    shop.wait(lambda: len(shop.read("totals")) == 3 * len(paid))
+    assert "Warning" not in shop.run(f"{RESCALE} --producers-stopped")
+    shop.errors.append(warning := shop.run(f"{RESCALE} --undo"))
+    assert "callbacks of unpaid wait" in warning
+    assert follow_steps(shop, f"{RESCALE} --settled payments") == 1

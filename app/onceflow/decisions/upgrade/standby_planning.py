@@ -127,10 +127,27 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Stand
     }
     if unlisted:
         causes = "; ".join(f"{name} has {table.difference}" for name, table in unlisted.items())
+        advice = _advise_partition_counts(unlisted, pairing.active)
         raise _build_rebuild_error(
-            f"Some tables cannot take the state of the old version: {causes}.", unlisted, newer
+            f"Some tables cannot take the state of the old version: {causes}.{advice}",
+            unlisted,
+            newer,
         )
     return tables
+
+
+def _advise_partition_counts(tables: Mapping[str, StandbyTablePlan], active: Manifest) -> str:
+    """Return how to carry the tables that differ only in their count, as after a rescale."""
+    fixes = [
+        f"partitions={count} for {table.definition.owner or name}"
+        for name, table in tables.items()
+        for theirs in [active.tables[table.source]]
+        for count in [theirs.partitions]
+        if not replace(table.definition, partitions=count).describe_difference(theirs)
+    ]
+    if not fixes:
+        return ""
+    return f" To keep the state, set {', '.join(dict.fromkeys(fixes))}, or for its group_by()."
 
 
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:

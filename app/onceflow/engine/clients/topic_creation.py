@@ -529,6 +529,11 @@ class TopicCreator:
             self.partition_counts[name] = description.partition_count
         return {name: self.predict_partition_count(name) for name in names}
 
+    async def look_up_leading_topics(self) -> None:
+        """Look up the topics whose counts others follow; a rescale outdates the declared ones."""
+        if names := {name for plan in self.plans.values() for name in plan.like}:
+            await self.predict_partition_counts(sorted(names))
+
     def _has_inferred_partition_count(self, name: str) -> bool:
         """Return whether a topic's partition count was inferred rather than configured.
 

@@ -23,7 +23,10 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import Access
-from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity, advise_rescale
+from onceflow.decisions.recreated_topic_detection import (
+    RecordedTopicIdentity,
+    advise_rescale_of_input,
+)
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.stores.topic_id_check import is_file_removed, read_pinned_topics
@@ -236,7 +239,7 @@ class PartitionGrowthGuard:
             f"The topic {topic} had {before} partitions and has {present[topic]} now, so keys no "
             f"longer map to the partitions that hold their state in {state}. "
             "No record that was fetched after all brokers knew of the change was committed. "
-            f"{advise_rescale(topic, present[topic])}"
+            f"{advise_rescale_of_input(topic, present[topic])}"
         )
 
     def _find_growth_during_rescale(self, topic: str, count: int) -> DataAtRisk | None:
@@ -246,7 +249,7 @@ class PartitionGrowthGuard:
         return DataAtRisk(
             f"The topic {topic} is being rescaled to {rescale.topics[topic].count} partitions, but "
             f"has {count} now. This worker has committed no record that it fetched after the "
-            f"change. {advise_rescale(topic, count)}"
+            f"change. {advise_rescale_of_input(topic, count)}"
         )
 
     def _find_late_dependence(self) -> DataAtRisk | None:

@@ -17,7 +17,7 @@ from faust.types import AppT
 
 from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported
 from onceflow.decisions.compatibility import CURRENT_RELEASE, KeptBehavior
-from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
+from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE, RescaleStage, RescaleState
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
@@ -396,14 +396,12 @@ class EngineRuntime(EngineComponents):
             )
         self.clients.admin.counts = rescale.old_partition_counts_in_use
         if self.context.is_rescale_settling:
-            unread = "the input topics" if rescale.is_shuffle else "the new partitions"
             log.warning(
                 LogEvent.PARTITIONS_SETTLING,
                 topics={name: [at.before, at.count] for name, at in rescale.topics.items()},
-                meaning=f"a rescale is not finished: {unread} are not read yet, and the "
-                "watermark does not advance",
-                action="wait until the settling time (--settle) has passed, stop the workers, and "
-                "run 'onceflow rescale' again with --execute",
+                meaning=f"a rescale is not finished: {rescale.unread_input} are not read yet, and "
+                "the watermark does not advance",
+                action=SECOND_RUN_ADVICE,
             )
 
     def bind_log_context(self) -> None:

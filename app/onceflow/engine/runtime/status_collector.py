@@ -17,6 +17,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, options_from_settings
+from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.optional_broker_requests import DENIED_BACKOFF_S
 from onceflow.engine.clients.worker_context import wall_ms
@@ -373,9 +374,7 @@ class StatusCollector(EpochListener):
         wait = find_order_wait(self._runtime.intake, at)
         why = wait.reason if wait else ""
         if at.held_by is DeliveryWaitReason.PAUSED:
-            names = ", ".join(sorted(self._runtime.set_up.paused_by_operator))
-            why = f"paused by 'onceflow agent pause': {names}"
-            return PartitionState.HELD, why if names else "waiting for the set-up of an agent"
+            return PartitionState.HELD, self._describe_pause()
         if at.held_by is DeliveryWaitReason.SCHEMAS:
             why = "its next record is waiting for its schema from the Schema Registry"
         elif at.held_by is DeliveryWaitReason.COLUMNS:
@@ -389,6 +388,13 @@ class StatusCollector(EpochListener):
                 f"(role '{role.stage}'); see 'onceflow upgrade status'"
             )
         return (PartitionState.RUNNING, why) if why else _PARTITION_STATES[of_task]
+
+    def _describe_pause(self) -> str:
+        if self._runtime.context.is_shuffle_settling:
+            return f"a rescale is not finished: {SECOND_RUN_ADVICE}"
+        if names := ", ".join(sorted(self._runtime.set_up.paused_by_operator)):
+            return f"paused by 'onceflow agent pause': {names}"
+        return "waiting for the set-up of an agent"
 
     def _latest_event_time_s(self, partition: Partition, task: TaskId) -> float | None:
         """Return the latest event time in the task's windowed tables, in Unix seconds.

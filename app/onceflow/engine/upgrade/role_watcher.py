@@ -175,6 +175,8 @@ class UpgradeRoleWatcher:
         is_successor = role.stage in SHADOW_STAGES and role.other == info.after
         peer_metadata = await self._read_peer_metadata(role)
         self.peer.load_renames(peer_metadata)
+        if is_successor:
+            await self.topic_creator.look_up_leading_topics()
         self.planner.init_manifest(role, metadata, peer_metadata if is_successor else None)
         load_version_history(self.context, metadata)
         self._set_latest_role(role)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from onceflow.decisions.rescale_plan import RescaleStage
+from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE, RescaleStage
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
@@ -18,6 +18,9 @@ async def check_partition_growth(runtime: EngineComponents, timeout_s: float) ->
             await runtime.offset_backup.read_stable_metadata()
             runtime.edge_observer.load()
             await runtime.growth.check_declared_inputs()
+        elif rescale.stage is RescaleStage.SETTLING:
+            message = f"a rescale is not finished, so workers do not read {rescale.unread_input}"
+            return [report.warning(message, f"To finish it, {SECOND_RUN_ADVICE}.")]
     except DataAtRisk as error:
         return [report.from_error(error)]
     except OnceflowError as error:

@@ -34,12 +34,12 @@ from onceflow.operate.rescale.executor import (
 )
 from onceflow.operate.rescale.planning import (
     SAME_AS_RECORD_KEY,
-    InputProducerRunState,
     RescaleDirection,
     RescaleFacts,
     RescalePlan,
     RescaleRequest,
     RescaleTableFacts,
+    has_stale_producers,
     is_rescale_in_progress,
     select_topics_to_grow,
 )
@@ -146,6 +146,7 @@ async def collect_rescale_facts(
         is_shuffle=last is not None and last.is_shuffle and not is_new,
         backlogs={} if last is None else last.backlogs,
         old_times=() if last is None else last.old_times,
+        settled=request.settled & {n for n, count in present.items() if count == request.count},
     )
     if is_moving:
         return facts
@@ -167,8 +168,7 @@ def _inspect_records(
                 topics[name] = replace(usual, omits_schema_id=usual.omits_schema_id != is_wrong)
         facts = replace(facts, topics=topics, is_shuffle=True)
     else:
-        args = config, state, topics, facts.inputs, facts.growth, request
-        facts = replace(facts, stray=_find_unread_misrouted_record(*args))
+        facts = replace(facts, stray=_find_unread_misrouted_record(config, request, facts))
     if facts.growth is not None:
         return facts
     inputs = {name: topics[name] for name in facts.inputs}
@@ -188,7 +188,9 @@ def _needs_shuffle(
     counts = {before, request.count}
     if request.count % before or not {present[each.topic] for each in starts} <= counts:
         return True
-    moves_now = facts.growth is not None or request.producers is InputProducerRunState.STOPPED
+    moves_now = facts.growth is not None or not has_stale_producers(request, facts)
+    if not moves_now and runtime.punctuator.is_needed:
+        return True  # Event time stands still between the runs, so records would overtake timers.
     if any(at < 0 or (moves_now and get_sort_state(state, each)) for each, at in starts.items()):
         return True
     # Workers would drain the old partitions ahead of records that have waited for any time.
@@ -229,12 +231,7 @@ def _find_misplaced_record(
 
 
 def _find_unread_misrouted_record(
-    config: ClientConfig,
-    state: StoppedAppState,
-    topics: Mapping[str, RescaledTopic],
-    inputs: Collection[str],
-    rescale: RescaleState | None,
-    request: RescaleRequest,
+    config: ClientConfig, request: RescaleRequest, facts: RescaleFacts
 ) -> str:
     """Look for an unread record whose key would move to another partition in the rescale.
 
@@ -243,12 +240,12 @@ def _find_unread_misrouted_record(
 
     Return a description of the record, or "" if none is found. This call does blocking I/O.
     """
-    unread = _get_old_partition_offsets(state, topics)
+    unread, inputs = _get_old_partition_offsets(facts.state, facts.topics), facts.inputs
     sent = {at: offset for at, offset in unread.items() if at.topic in inputs}
     misrouted = find_unread_record_with_moving_key(
-        config, sent, request.count, _compute_producer_refresh_deadline_ms(rescale, request)
+        config, sent, request.count, _compute_producer_refresh_deadline_ms(request, facts)
     )
-    if misrouted or rescale is None:
+    if misrouted or facts.growth is None:
         return misrouted
     # Workers have run since the topics grew, so unread records of internal topics must be processed
     # before those that wait in the new partitions. Until workers have run, they can be resent.
@@ -269,20 +266,18 @@ def _get_old_partition_offsets(
     }
 
 
-def _compute_producer_refresh_deadline_ms(
-    rescale: RescaleState | None, request: RescaleRequest
-) -> float:
+def _compute_producer_refresh_deadline_ms(request: RescaleRequest, facts: RescaleFacts) -> float:
     """Return the time by which all input producers should know the new partition count.
 
     Until a producer learns the new count, it may write records to the wrong partition. Such
     a record blocks the rescale while it is unread, but only if its timestamp is before this
     deadline. Workers forward later records to the right partition.
 
-    The deadline is infinite if the rescale has not begun, or if the producers are stopped.
+    The deadline is infinite if the rescale has not begun, or if no producer is stale.
     """
-    if rescale is None or request.producers is InputProducerRunState.STOPPED:
+    if facts.growth is None or not has_stale_producers(request, facts):
         return inf
-    return rescale.since_ms + request.settle_s * 1000
+    return facts.growth.since_ms + request.settle_s * 1000
 
 
 def _determine_rescale_stage(

@@ -74,6 +74,7 @@ class RescaleRequest:
             keys. A conversion is either a ``module:function`` or `SAME_AS_RECORD_KEY`. The
             rescale uses a table's entries to verify how the table is partitioned. A table
             with too few entries for this check must be listed here.
+        settled: The topics whose producers are known to use their present partition count.
     """
 
     topic: str
@@ -82,6 +83,7 @@ class RescaleRequest:
     producers: InputProducerRunState = InputProducerRunState.RUNNING
     record_keys: Mapping[str, str] = field(default_factory=dict[str, str])
     way: RescaleDirection = RescaleDirection.FORWARD
+    settled: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +131,7 @@ class RescaleFacts:
         misplaced: Describes a record that is not in the partition that its key hashes to. "" if no
             such record was found.
         backlogs, old_times: Those that the application has so far.
+        settled: The topics of `RescaleRequest.settled` that have the new count already.
     """
 
     state: StoppedAppState
@@ -148,6 +151,7 @@ class RescaleFacts:
     is_shuffle: bool = False
     backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
     old_times: tuple[OldPartitionTimes, ...] = ()
+    settled: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +168,7 @@ class RescalePlan:
         forms: Maps each table's name to the name of the function that converts its keys to Kafka
             record keys.
         way: Whether rows move to the new partitions, or back for ``--undo``.
+        needs_workers: Whether workers have to finish some work before the rows can move.
     """
 
     app_id: str
@@ -177,6 +182,13 @@ class RescalePlan:
     expected_s: float
     forms: Mapping[str, str]
     way: RescaleDirection = RescaleDirection.FORWARD
+    needs_workers: bool = False
+
+
+def has_stale_producers(request: RescaleRequest, facts: RescaleFacts) -> bool:
+    """Return whether a producer may write for the old count until the settling time has passed."""
+    is_settled = bool(facts.settled) and facts.inputs <= facts.settled
+    return request.producers is InputProducerRunState.RUNNING and not is_settled
 
 
 def select_topics_to_grow(
@@ -277,7 +289,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
             *_find_unclean_stop_blockers(facts),
             *_find_row_move_blockers(request, facts),
         ]
-    is_flowing = rescale is None and request.producers is InputProducerRunState.RUNNING
+    is_flowing = rescale is None and has_stale_producers(request, facts)
     is_waiting = is_flowing or (facts.has_more and bool(move_blockers))
     forms = {
         each.table: each.placing.forms[0]
@@ -321,6 +333,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
         rows - rows * gcd(before, count) // count,
         0.0 if is_waiting else round(facts.took_s * _MOVE_TO_READ_RATIO, 1),
         forms if rescale is None or not is_moving else rescale.forms,
+        needs_workers=bool(move_blockers),
     )
 
 
@@ -425,11 +438,11 @@ def _find_row_move_blockers(request: RescaleRequest, facts: RescaleFacts) -> Ite
     rescale = facts.growth
     if rescale is not None:
         left_s = rescale.since_ms / 1000 + request.settle_s - facts.now_ms / 1000
-        if left_s > 0 and request.producers is InputProducerRunState.RUNNING:
+        if left_s > 0 and has_stale_producers(request, facts):
+            options = " ".join(f"--settled {e}" for e in sorted(facts.inputs or [request.topic]))
             yield (
-                f"producers may use the old partition count for another {left_s:.0f} s: run the "
-                "command after that. If all producers were restarted after the partitions were "
-                "added, pass --producers-stopped"
+                f"producers may use the old partition count for another {left_s:.0f} s: restart "
+                f"them and pass {options}, or run the command after that time"
             )
     if facts.is_shuffle:
         yield from (

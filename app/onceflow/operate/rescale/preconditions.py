@@ -87,15 +87,15 @@ def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_
 def warn_of_delayed_callbacks(
     runtime: EngineRuntime, plan: RescalePlan, facts: RescaleFacts, report: Callable[[str], None]
 ) -> None:
-    """Warn if records could overtake callbacks while a split settles."""
+    """Warn if records could overtake callbacks after an undo, which cannot become a shuffle."""
     names = ", ".join(sorted(each.name for each in runtime.punctuator.order_sensitive_tables))
     if not names or plan.stage is not RescaleStage.SETTLING or facts.is_shuffle:
         return
     report(
-        f"Warning: until the second run, event time does not advance, so the callbacks of {names} "
+        f"Warning: until the next run, event time does not advance, so the callbacks of {names} "
         "wait. Records in that period can cancel timers and renew entries that were due before "
-        "them, and do not see the results of due windows. To avoid that, stop the producers and "
-        "pass --producers-stopped. See 'onceflow docs rescaling#why-there-are-two-runs'."
+        "them, and do not see the results of due windows. To avoid that, start no worker until you "
+        "have run this command again without --undo."
     )
 
 
