@@ -140,6 +140,7 @@ nav:
           - Testing: reference/api-testing.md
       - reference/exceptions.md
       - reference/diagnostics.md
+      - reference/deployment-rules.md
       - reference/settings.md
       - reference/cli.md
       - reference/json-output.md

@@ -50,6 +50,14 @@ def lag(
         float | None,
         typer.Option("--watch", min=0.5, help="Repeat every N seconds, until Ctrl-C."),
     ] = None,
+    requires_drained: Annotated[
+        bool,
+        typer.Option(
+            "--require-drained",
+            help="Exit with code 1 while records wait in the topics that the running version "
+            "reads, or rows in its outboxes. Needs MODULE:APP.",
+        ),
+    ] = False,
     is_each: AllPartitionsOption = False,
     output: OutputOption = "table",
 ) -> None:
@@ -63,12 +71,15 @@ def lag(
 
     Example: onceflow lag --app shop --broker localhost:9092 -o json
     """
+    from onceflow.operate.drain import require_drained
     from onceflow.operate.lag import check_workers_can_resume, read_lag
 
     if (app_path is None) == (group is None):
         raise ConfigError(
             "Specify the application either as MODULE:APP or by its id with --app, but not both."
         )
+    if requires_drained and (app_path is None or watch_s is not None):
+        raise ConfigError("--require-drained needs MODULE:APP, and does not work with --watch.")
     target = options.connect_to_app_and_cluster(app_path)
     while True:
         report = asyncio.run(read_lag(target, group, options.timeout_s))
@@ -76,7 +87,10 @@ def lag(
         if watch_s is None:
             break
         time.sleep(watch_s)
-    check_workers_can_resume(report)
+    if requires_drained and target.runtime is not None:
+        asyncio.run(require_drained(target.runtime))
+    else:
+        check_workers_can_resume(report)
 
 
 _WATERMARK_SKEW_MS = 60_000

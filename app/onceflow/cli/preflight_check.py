@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections import Counter
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from onceflow.cli.console_output import create_console, print_result
+from onceflow.cli.console_output import create_console, print_result, print_text
 from onceflow.cli.shared_options import OutputOption, with_dataclass_options
 from onceflow.cli.target_app_options import (
     KafkaConnectionOptions,
     MaybeAppPath,
 )
+from onceflow.errors import ConfigError
 from onceflow.text_sanitizing import format_one_line
 
 if TYPE_CHECKING:
+    from onceflow.decisions.deployment.plan import DeploymentPlan
     from onceflow.operate.check.rules import CheckReport
 
 app = typer.Typer()
@@ -51,28 +54,43 @@ def check(
             "if they are missing.",
         ),
     ] = False,
+    requires_rolling_restart: Annotated[
+        bool,
+        typer.Option(
+            "--require-rolling-restart",
+            help="Fail unless the code can be deployed by a rolling restart, or has never run.",
+        ),
+    ] = False,
     output: OutputOption = "table",
 ) -> None:
-    """Run preflight checks of the cluster and this machine, and suggest fixes.
+    """Check the cluster and this machine, and plan the deployment of the code.
 
     The command checks the brokers, transactions, clock skew, topics, ACLs,
     retention, disk space, the open-file limit, the HTTP port, the coordinator
     and, with --sinks, the sinks. Without an application, it runs only the
     checks that do not need one. See 'onceflow docs commands'.
 
+    It ends with a plan: what has changed since the running version, and the
+    steps that deploy it safely. See 'onceflow docs deploying-changes'.
+
     Example: onceflow check shop:app
 
     Example: onceflow check --broker localhost:9092 -o json
     """
     from onceflow.engine.runtime.repartition_topic_names import adopt_repartition_names
+    from onceflow.operate.check.deployment import PlanRequest
     from onceflow.operate.check.runner import OptionalPreflightCheck, run_preflight_checks
 
+    if requires_rolling_restart and app_path is None:
+        raise ConfigError("--require-rolling-restart needs an application, such as shop:app.")
+    broker = ("--broker", options.broker) if options.broker else ()
+    request = PlanRequest(app_path or "", broker, requires_rolling_restart)
     wanted = {OptionalPreflightCheck.TRANSACTION: probe, OptionalPreflightCheck.SINKS: sinks}
     probes = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
     target = options.resolve_app_and_cluster(app_path, options.timeout_s)
     if target.runtime is not None:
         adopt_repartition_names(target.runtime)
-    report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s))
+    report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s, request))
     print_result(report, output, print_check_report)
     raise typer.Exit(report.exit_code)
 
@@ -100,3 +118,26 @@ def print_check_report(report: CheckReport) -> None:
     counts = Counter(str(each.level) for each in report.findings)
     summary = ", ".join(f"{counts[level]} {level}" for level in _STYLES)
     console.print(Text(f"{report.outcome.value}: {summary}"))
+    if report.plan is not None:
+        print_deployment_plan(report.plan)
+
+
+def print_deployment_plan(plan: DeploymentPlan) -> None:
+    from onceflow.decisions.deployment.plan import Code
+
+    lines = ["", f"Deployment plan: {plan.method.label}"]
+    lines += ["Changes:" if plan.changes else "No change of the topology or the state was found."]
+    for change in plan.changes:
+        lines.append(
+            f"  {change.kind} ({change.subject}), {change.method.label}: {change.description}"
+        )
+    lines.append("Steps:")
+    for number, step in enumerate(plan.steps, start=1):
+        lines.append(f"  {number}. {'Optional: ' * step.is_optional}{step.description}")
+        if step.command:
+            code = "old" if step.code is Code.RUNNING else "new"
+            lines.append(f"     $ {shlex.join(step.command)}  # with the {code} code")
+    if plan.unknown:
+        lines += ["The plan cannot know:", *[f"  - {each}" for each in plan.unknown]]
+    for line in lines:
+        print_text(line)

@@ -1145,7 +1145,16 @@ class LogEvent(StrEnum):
     declares. A renamed table, aggregate or join starts empty, and renamed timers never fire.
 
     Action: Restore the name, or rename it in a blue/green upgrade with ``renamed=``. If the state
-    is obsolete, delete its changelog topic."""
+    is obsolete, silence the diagnostic. Delete the changelog topic only after all workers with the
+    old code have stopped."""
+
+    UNSAFE_DEPLOYMENT = "unsafe_deployment"
+    """warning: The worker starts with a change that needs more than a rolling restart, and its
+    method was not followed: old workers still run, records or rows wait for a removed part, or a
+    table has state that the new code does not find.
+
+    Action: Return to the previous code, run ``onceflow check`` on the new code, and follow its
+    plan."""
 
     HISTORY_SKIPPED = "history_skipped"
     """warning: An agent was added for a topic that the application already reads. It starts at the

@@ -35,6 +35,12 @@ from onceflow.decisions.upgrade.table_manifest import (
 from onceflow.errors import ConfigError
 
 
+class RebuildRequiredError(ConfigError):
+    """A new version must compute further tables; ``rebuild`` has the list that it needs."""
+
+    rebuild: tuple[str, ...] = ()
+
+
 class DataflowProcessor(NamedTuple):
     """The topics and tables that one agent, table callback or join uses.
 
@@ -193,10 +199,13 @@ def _build_rebuild_error(
     cause: str, tables: Mapping[str, StandbyTablePlan], newer: Manifest
 ) -> ConfigError:
     names = {table.definition.owner or name for name, table in tables.items()}
-    return ConfigError(
+    rebuild = sorted({*newer.rebuild, *names})
+    error = RebuildRequiredError(
         f"{cause} No records were processed. To compute them from the input, start this version "
-        f"with rebuild={sorted({*newer.rebuild, *names})}. See 'onceflow docs blue-green'."
+        f"with rebuild={rebuild}. See 'onceflow docs blue-green'."
     )
+    error.rebuild = tuple(rebuild)
+    return error
 
 
 def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
@@ -243,6 +252,17 @@ def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int
         & _union_names(each.reads for each in running if each.uses & computed)
         & _union_names(each.sends for each in running if each.sends.isdisjoint(each.reads)),
     )
+
+
+def complete_rebuild(
+    pairing: UpgradeVersionPair, flow: StandbyDataflow
+) -> tuple[set[str], StandbyPlan]:
+    """Return all that a new version must list in ``rebuild=``, and its plan with that list."""
+    while True:
+        try:
+            return {*pairing.standby.rebuild}, plan_standby(pairing, flow, 0)
+        except RebuildRequiredError as error:
+            pairing = pairing._replace(standby=replace(pairing.standby, rebuild=error.rebuild))
 
 
 def _mark_dormant_tables(

@@ -29,10 +29,11 @@ from msgspec import Struct, field
 from onceflow.decisions.dataflow import Edge, EdgeOrigin
 from onceflow.ids import Offset
 
-MANIFEST_FORMAT: Final = 4
+MANIFEST_FORMAT: Final = 5
 """The current format version of `Manifest`. Version 2 added edges and the release, and 3 fields.
 
 Since version 4, each agent that keeps a behaviour has a record that says so; see `agent_behaviors`.
+Version 5 added the program.
 """
 
 
@@ -101,6 +102,60 @@ class StoredEdge(NamedTuple):
         return f"{' '.join(self.edge)} {self.observed_ms}"
 
 
+class TopicUse(StrEnum):
+    """Who writes a topic that a program reads."""
+
+    INPUT = "input"
+    INTERNAL = "internal"
+    """The program itself, even if the user has declared the topic."""
+    PENDING = "pending"
+    """The program, for the pending records of an agent in key order."""
+
+
+RECORD_KEY: Final = "the record key"
+COMPUTED_KEY: Final = "a computed key"
+"""Two values of `TableUsage.keys`: no ``group_by()``, and one whose fields are unknown."""
+
+
+class TableUsage(Struct, frozen=True, omit_defaults=True):
+    """What a deployment must know about a table, besides its `TableDefinition`.
+
+    Attributes:
+        inputs: The input topics whose records reach the table.
+        keys: Maps each agent that uses the table to the key that partitions its records.
+        key_types: Maps those that get the input's own keys to the JSON type of these.
+        retention: The grace period or expiry of its windows, in words.
+        required: The paths of the fields without a default.
+        aliases: The other names of fields, by their paths.
+        classes: The field names of each class in its values.
+        variants: The classes that entries name: subclasses, and members of unions.
+    """
+
+    inputs: tuple[str, ...] = ()
+    keys: dict[str, str] = field(default_factory=dict)
+    key_types: dict[str, str] = field(default_factory=dict)
+    retention: str = ""
+    required: tuple[str, ...] = ()
+    aliases: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    classes: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    variants: tuple[str, ...] = ()
+
+
+class ProgramDefinition(Struct, frozen=True):
+    """What a program reads and writes, as far as its declarations and code show it.
+
+    Attributes:
+        agents: The agents that the user has declared.
+        topics: The topics that it reads.
+        sinks: Maps each sink to its outbox topic, or to "" if it uses two-phase commit.
+    """
+
+    agents: tuple[str, ...]
+    topics: dict[str, TopicUse]
+    sinks: dict[str, str]
+    tables: dict[str, TableUsage]
+
+
 class Manifest(Struct, frozen=True):
     """A description of the tables, topics, edges and defaults of one application version.
 
@@ -123,6 +178,7 @@ class Manifest(Struct, frozen=True):
         format_version: See `MANIFEST_FORMAT`. A new version may only add fields.
         edges: The observed edges of the dataflow graph.
         release: The onceflow release whose defaults the application keeps, or "" if none is stored.
+        program: None if release 0.5.0 or earlier has written the manifest.
     """
 
     tables: dict[str, TableDefinition] = field(default_factory=dict[str, TableDefinition])
@@ -137,6 +193,7 @@ class Manifest(Struct, frozen=True):
     format_version: int = 1
     edges: tuple[StoredEdge, ...] = ()
     release: str = ""
+    program: ProgramDefinition | None = None
 
 
 class TableTreatment(StrEnum):

@@ -2,33 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
-
-from msgspec.structs import replace
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.dataflow import AGENT
-from onceflow.decisions.upgrade.table_manifest import TableDefinition
-from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
+from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.upgrade_records import find_manifest, infer_manifest
+from onceflow.engine.runtime.deployment_review import DeploymentReview, map_pending_topics
 from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
-from onceflow.engine.runtime.topology_description import get_group_by_topics
-from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_names
-from onceflow.engine.upgrade.manifest import build_table_definitions, map_value_fields
 from onceflow.errors import ConfigError
-from onceflow.ids import Partition
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.log_events import LogEvent
 from onceflow.serialization.tables.unknown_fields import report_renamed_fields
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.component_wiring import EngineComponents
-    from onceflow.kafka.admin import KafkaAdmin
+
+_REPORTED_CHANGES: Final = frozenset(
+    {
+        ChangeKind.TABLE_REMOVED,
+        ChangeKind.TABLE_RENAMED,
+        ChangeKind.DEFINITION_CHANGED,
+        ChangeKind.FIELD_RENAMED,
+        ChangeKind.FIELD_REMOVED,
+    }
+)
+"""The changes that have diagnostics of their own."""
 
 
 def check_declarations(components: EngineComponents) -> None:
@@ -96,51 +98,38 @@ def _predict_input_counts(components: EngineComponents, agent: Any) -> dict[str,
     topics: dict[str, int | None] = dict.fromkeys(get_topic_names(agent.channel))
     if components.graph.may_repartition(agent.name):
         is_unknown = code.has_unknown_groups or code.may_feed_others
-        topics = {} if is_unknown else get_group_by_topics(components, agent)
+        topics = {} if is_unknown else components.graph.predict_group_by_topics(agent)
     if components.inbox.is_running and topics.keys() - creator.partition_counts.keys():
         return {}  # The worker checks again when it subscribes to them.
     return {name: count or creator.predict_partition_count(name) for name, count in topics.items()}
 
 
-async def check_stored_state(components: EngineComponents) -> None:
-    """Report the state that the program abandons or reinterprets.
+async def check_stored_state(components: EngineComponents) -> DeploymentReview:
+    """Report the state that the program abandons or reinterprets, and return the comparison.
 
-    The offset backup must have been read. Tables are matched by their changelog topics.
+    The offset backup must have been read.
     """
-    context, state = components.context, components.state_registry
-    if not (stored := _find_stored_tables(components)):
-        return
-    current = build_table_definitions(context, state)
-    sources = {str(each.changelog_topic_name): each for each in state.list_state_sources()}
-    owners = {each.owner or name for name, each in current.items()}
-    for name, before in stored.items():
-        source = sources.get(before.changelog)
-        if before.owner in owners if source is None else before == current[source.name]:
-            continue
-        if not await _has_records(components.clients.admin, before.changelog):
-            continue
-        if source is None:
-            _report_abandoned(context.diagnostics, before.owner or name, before)
-        else:
-            _compare_definitions(context.diagnostics, source.name, before, current[source.name])
-        if isinstance(source, StoredTable):
-            source.unknown_fields.detects_renames = not before.fields
-            _compare_fields(context.diagnostics, source, before.fields)
-
-
-def _map_pending_topics(components: EngineComponents) -> dict[str, str]:
-    """Map each pending topic that the application has used to the changelog of its marks."""
-    known = components.offset_backup.store.scan(kinds.TOPIC)
-    names = sorted(e.removesuffix(PENDING_SUFFIX) for e in known if e.endswith(PENDING_SUFFIX))
-    found = {each + PENDING_SUFFIX: f"{each}-finished-changelog" for each in names}
-    return {topic: changelog for topic, changelog in found.items() if changelog in known}
+    review = DeploymentReview(components, components.offset_backup.store.snapshot)
+    stored = {e.changelog: e for e in review.running.tables.values() if e.changelog in review.known}
+    if not stored:
+        return review
+    for table in components.state_registry.list_tables():
+        before = stored.get(str(table.changelog_topic_name))
+        if before and not before.fields and review.new.tables[table.name].fields:
+            table.unknown_fields.detects_renames = await review.has_records(before.changelog)
+    for change in review.state_changes:
+        if change.kind in _REPORTED_CHANGES and await review.has_records(change.topic):
+            _report_change(components.context.diagnostics, change)
+    return review
 
 
 async def check_pending_records(components: EngineComponents) -> None:
     """Refuse to leave records behind in the pending topic of a former key-ordered agent."""
     own = components.context.topology.repartition_topics
-    for topic in _map_pending_topics(components):
-        if topic not in own and await has_unprocessed_records(components.clients, [topic]):
+    known = components.offset_backup.store.scan(kinds.TOPIC)
+    for topic, marks in map_pending_topics(known).items():
+        is_removed = marks in known and topic not in own
+        if is_removed and await has_unprocessed_records(components.clients, [topic]):
             raise ConfigError(
                 f"{topic} has unfinished records, but their agent was renamed or no longer runs "
                 'concurrently with in_order="key". No records were processed. Run the previous '
@@ -150,85 +139,38 @@ async def check_pending_records(components: EngineComponents) -> None:
             )
 
 
-def _find_stored_tables(components: EngineComponents) -> dict[str, TableDefinition]:
-    metadata = components.offset_backup.store.snapshot
-    known = metadata.scan(kinds.TOPIC)  # A reset forgets these, but not the manifest.
-    manifest = find_manifest(metadata) or infer_manifest(components.app.conf.id, known)
-    kept = {*known}.difference(_map_pending_topics(components).values())
-    return {name: each for name, each in manifest.tables.items() if each.changelog in kept}
-
-
-async def _has_records(admin: KafkaAdmin, changelog: str) -> bool:
-    with suppress(ConfigError):  # The ACLs of a former table may have been revoked.
-        topic = (await admin.describe_topics([changelog])).get(changelog)
-        partitions = [Partition(changelog, n) for n in range(topic.partition_count if topic else 0)]
-        return bool(partitions) and any((await admin.fetch_end_offsets(partitions)).values())
-    return True
-
-
-def _report_abandoned(diagnostics: DiagnosticReporter, name: str, table: TableDefinition) -> None:
-    has_timers = "timers" in table.traits.get("kind", "")
-    diagnostics.report(
-        LogEvent.STATE_ABANDONED,
-        table=name,
-        meaning=f"{table.changelog} holds state that the application no longer declares. "
-        + ("Its pending timers never fire" if has_timers else "Under a new name, it starts empty"),
-        action=f"restore the name {name}, or rename it in a blue/green upgrade with "
-        f'renamed="NEW={name}". If the state is obsolete, delete the topic',
-    )
-
-
-def _compare_definitions(
-    diagnostics: DiagnosticReporter, name: str, before: TableDefinition, now: TableDefinition
-) -> None:
-    if differences := ", ".join(filter(None, _iter_differences(before, now))):
+def _report_change(diagnostics: DiagnosticReporter, change: Change) -> None:
+    if change.kind is ChangeKind.FIELD_RENAMED:
+        report_renamed_fields(diagnostics, change.subject, change.old, change.new)
+    elif change.kind is ChangeKind.FIELD_REMOVED:
+        diagnostics.report(
+            LogEvent.FIELD_REMOVED,
+            table=change.subject,
+            meaning=f"the stored values have {', '.join(change.old)}, which the class lacks",
+            action="none during a rolling restart or a rollback. Otherwise declare the field again "
+            "if you need its data",
+        )
+    elif change.kind is ChangeKind.DEFINITION_CHANGED:
         diagnostics.report(
             LogEvent.STATE_REINTERPRETED,
-            table=name,
-            meaning=f"the definition does not match the stored state ({differences}), so results "
+            table=change.subject,
+            meaning=f"the definition does not match the stored state ({change.detail}), so results "
             "are partial, or mix old and new values",
             action="restore the definition, or compute the state from the input again, with "
             "rebuild= in a blue/green upgrade or with 'onceflow reset'",
         )
-
-
-def _iter_differences(before: TableDefinition, now: TableDefinition) -> Iterator[str]:
-    # The partition count has its own check, and buffered records suit any join interval.
-    traits = {name: each for name, each in before.traits.items() if name != "interval"}
-    yield now.describe_difference(replace(before, traits=traits, partitions=now.partitions))
-    if before.key_fields and now.key_fields and {*before.key_fields} != {*now.key_fields}:
-        yield f"key fields {'/'.join(now.key_fields)} instead of {'/'.join(before.key_fields)}"
-    for path, kind in now.fields.items():
-        if kind and (before.fields.get(path) or kind) != kind:
-            yield f"field {path} {kind} instead of {before.fields[path]}"
-
-
-def _compare_fields(
-    diagnostics: DiagnosticReporter, table: StoredTable, stored: Mapping[str, str]
-) -> None:
-    spellings = {
-        path: {path, *(_get_parent(path) + alias for each in fields for alias in each.aliases)}
-        for path, fields in map_value_fields(table).items()
-    }
-    known, parents = set[str]().union(*spellings.values()), {*map(_get_parent, spellings)}
-    removed = [path for path in stored if path not in known and _get_parent(path) in parents]
-    affected = {*map(_get_parent, removed)}
-    added = [
-        path
-        for path, names in spellings.items()
-        if names.isdisjoint(stored) and _get_parent(path) in affected
-    ]
-    if added:
-        report_renamed_fields(diagnostics, table.name, removed, added)
-    elif removed:
-        diagnostics.report(
-            LogEvent.FIELD_REMOVED,
-            table=table.name,
-            meaning=f"the stored values have {', '.join(removed)}, which the class lacks",
-            action="none during a rolling restart or a rollback. Otherwise declare the field again "
-            "if you need its data",
+    else:
+        name, kind = change.old
+        effect = (
+            "Its pending timers never fire"
+            if "timers" in kind
+            else "Under a new name, it starts empty"
         )
-
-
-def _get_parent(path: str) -> str:
-    return path[: path.rfind(".") + 1]
+        diagnostics.report(
+            LogEvent.STATE_ABANDONED,
+            table=name,
+            meaning=f"{change.topic} holds state that the application no longer declares. {effect}",
+            action=f"restore the name {name}, or rename it in a blue/green upgrade with "
+            f'renamed="NEW={name}". If the state is obsolete, add "state_abandoned:{name}" to '
+            "ignore_diagnostics, and delete the topic only after all old workers have stopped",
+        )

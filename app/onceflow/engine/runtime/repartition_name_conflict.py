@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.offset_metadata_codec import parse_marker
+from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.errors import OnceflowError, TopologyError
 from onceflow.kafka.admin import GroupMember
-from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.limits import ADMIN_ATTEMPT_S, OFFSETS_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -22,20 +20,7 @@ def list_assigned_topics(members: Iterable[GroupMember]) -> set[str]:
 
 
 async def has_unprocessed_records(clients: KafkaClients, topics: Collection[str]) -> bool:
-    partitions = [each for each in await clients.admin.list_partitions() if each.topic in topics]
-    if not partitions:
-        return False
-    committed = await clients.offsets.fetch_committed(
-        clients.config.group, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
-    )
-    markers = [parse_marker(at.metadata) for at in committed.values()]
-    if any(each is not None and each.sort is not None for each in markers):
-        return True
-    marks = await clients.admin.fetch_watermarks(partitions)
-    positions = {each: max(at.offset or 0, marks[each].low) for each, at in committed.items()}
-    find = clients.factories.next_timestamps
-    found = await asyncio.to_thread(find, clients.config, positions, ADMIN_ATTEMPT_S)
-    return any(next_ms is not None for next_ms in found.values())
+    return bool(await count_unread_records(clients, NO_METADATA, topics))
 
 
 async def check_names_of_members(

@@ -40,7 +40,6 @@ from onceflow.engine.runtime.repartition_name_conflict import (
     has_unprocessed_records,
     list_assigned_topics,
 )
-from onceflow.engine.runtime.topology_description import get_group_by_topics
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
@@ -256,7 +255,9 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
     own, names = f"{components.app.conf.id}-", components.context.topology.other_names
     agents = () if components.context.has_other_version else components.app.agents.values()
     shared = [
-        name for agent in agents for name in get_group_by_topics(components, agent, prefix="")
+        name
+        for agent in agents
+        for name in components.graph.predict_group_by_topics(agent, prefix="")
     ]
     wanted, existing = (
         sorted({*names, *names.values(), *shared, *[own + e for e in shared]}),

@@ -29,6 +29,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.pending.earlier_offsets import find_first_kept_offset
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.engine.runtime.deployment_review import report_unsafe_changes
 from onceflow.engine.runtime.key_order_rollout import (
     needs_history_for_key_order,
     settle_key_order,
@@ -235,7 +236,7 @@ class EngineRuntime(EngineComponents):
         await self.rejected_start.release_unused_topics(self.growth)
         await self.growth.check_declared_inputs()
         await check_pending_records(self)
-        await check_stored_state(self)
+        await report_unsafe_changes(self, await check_stored_state(self))
         await report_topic_advice(self)
         self.context.diagnostics.raise_if_strict()
         self._subscribe_to_role_changes()

@@ -6,8 +6,6 @@ the declarations are spread over the components.
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -26,12 +24,13 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_SUFFIX,
     ROWS_SUFFIX,
     TopicCreationPlan,
-    format_source_name,
     outbox_topic_name,
 )
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
 from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
+from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
@@ -39,7 +38,6 @@ from onceflow.engine.topology.code_hints import may_call
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.limits import ADMIN_ATTEMPT_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.public_names import get_public_name
@@ -297,27 +295,12 @@ def predict_order(runtime: EngineComponents) -> OrderPlan:
     repartitions: dict[str, list[str]] = {}
     for name, agent in runtime.app.agents.items():
         if not is_onceflow_function(agent.fun):
-            topics = [*get_group_by_topics(runtime, agent)]
+            topics = [*runtime.graph.predict_group_by_topics(agent)]
             if not topics and may_call(agent.fun, "group_by"):
                 topics = [name + REPARTITION_SUFFIX]  # The full name is known only at run time.
             deduplicated = agent.deduplication.topics if agent.deduplication else None
             repartitions[name] = [*map(str, deduplicated or ()), *topics]
     return runtime.graph.predict_order(repartitions)
-
-
-def get_group_by_topics(
-    runtime: EngineComponents, agent: Any, prefix: str | None = None
-) -> dict[str, int | None]:
-    """Return the declared partition count of each repartition topic of an agent."""
-    if prefix is None:
-        prefix = f"{runtime.app.conf.id}-" if runtime.context.has_id_in_stream_topics else ""
-    sources = runtime.graph.get_agent_topics_and_tables(agent).reads
-    return {
-        ("" if agent.channel.has_prefix else f"{prefix}{agent.name}-")
-        + f"{format_source_name(sources)}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
-        for grouping in agent.referenced_objects.groupings
-        if sources
-    }
 
 
 _OPERATIONS = frozenset({StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS})
@@ -488,7 +471,7 @@ class _TopologyBuilder:
             )
         plans: dict[str, TopicCreationPlan | None] = {
             name: TopicCreationPlan(partitions, None, REPARTITION_CONFIG, is_internal=True)
-            for name, partitions in get_group_by_topics(self._runtime, agent).items()
+            for name, partitions in self._runtime.graph.predict_group_by_topics(agent).items()
         }
         if agent.deduplication is not None:
             plans |= dict.fromkeys(map(str, agent.deduplication.topics or ()))
@@ -548,18 +531,8 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
         return
     # Topics of other applications have no offset of this group.
     committed = await clients.read_offsets(others, OffsetReadConsistency.LATEST)
-    positions = {each: int(at.offset) for each, at in committed.items() if at.offset is not None}
-    if not positions:
-        return
-    ends = await clients.admin.last_stable_offsets(positions)
-    behind = {each: at for each, at in positions.items() if at < ends[each]}
-    # Perhaps only the control records that end transactions are left.
-    find = clients.factories.next_timestamps
-    waiting = await asyncio.to_thread(find, clients.config, behind, ADMIN_ATTEMPT_S)
-    left: Counter[str] = Counter()
-    for partition, next_ms in waiting.items():
-        if next_ms is not None:
-            left[partition.topic] += ends[partition] - behind[partition]
+    topics = {each.topic for each, at in committed.items() if at.offset is not None}
+    left = await count_unread_records(clients, NO_METADATA, topics)
     for topic, records in sorted(left.items()):
         context.diagnostics.report(
             LogEvent.RECORDS_LEFT_BEHIND,

@@ -17,6 +17,7 @@ import inspect
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import chain, pairwise
@@ -26,6 +27,8 @@ from typing import Any, Final, NamedTuple, cast
 from faust.types import AgentT, TopicT
 from faust.types.models import FieldDescriptorT
 from faust.types.tables import WindowWrapperT
+
+from onceflow.engine.topology.grouping_keys import describe_grouping_key, describe_key_code
 
 _FUNCTIONS_MAX = 500
 """The maximum number of functions and objects to inspect when searching an agent for topics.
@@ -83,6 +86,7 @@ class ObjectsUsedByCode:
     Attributes:
         objects: The objects that the code refers to by name, without duplicates.
         groupings: The ``group_by`` calls whose repartition topic could be determined from the code.
+        grouping_keys: The key of each ``group_by`` call; see `describe_grouping_key`.
         has_unknown_groups: Whether the repartition topic of any ``group_by`` call could not be
             determined.
         may_change_partitions: Whether the code calls ``group_by`` or ``through``.
@@ -94,6 +98,7 @@ class ObjectsUsedByCode:
 
     objects: list[Any] = field(default_factory=list[Any])
     groupings: list[GroupByCall] = field(default_factory=list[GroupByCall])
+    grouping_keys: list[str] = field(default_factory=list[str])
     has_unknown_groups: bool = False
     may_change_partitions: bool = False
     may_feed_others: bool = False
@@ -237,6 +242,7 @@ def _collect_group_by_calls(
     except (OSError, SyntaxError):
         # There is no source, as in an interactive shell.
         found.has_unknown_groups = found.may_feed_others = True
+        found.grouping_keys.append("")
         return
     for node in ast.walk(tree):
         if (
@@ -249,6 +255,9 @@ def _collect_group_by_calls(
 
 def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUsedByCode) -> None:
     keywords = {each.arg: each.value for each in call.keywords}
+    found.grouping_keys.append(
+        _describe_key(call.args[0] if call.args else keywords.get("key"), known)
+    )
     # Keywords without a name are those of ``**options``.
     found.may_feed_others |= not keywords.keys().isdisjoint({"topic", None})
     if "topic" in keywords:
@@ -266,6 +275,13 @@ def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUs
     grouping = GroupByCall(name, partitions if isinstance(partitions, int) else None)
     if grouping not in found.groupings:
         found.groupings.append(grouping)
+
+
+def _describe_key(node: ast.expr | None, known: dict[str, Any]) -> str:
+    if isinstance(node, ast.Lambda | ast.Call):
+        with suppress(SyntaxError):  # An await cannot be compiled on its own.
+            return describe_key_code(compile(ast.Expression(node), "<key>", "eval"), known)
+    return describe_grouping_key(_evaluate_constant(node, known))
 
 
 def find_deduplicate_call(function: Any) -> DeduplicateCall | None:

@@ -34,7 +34,7 @@ from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, format_source_name
 from onceflow.engine.topology.agent_inspection import (
     AgentTopicsAndTables,
     find_agent_connections,
@@ -129,6 +129,20 @@ class DataflowGraph:
     def get_agent_topics_and_tables(self, agent: Any) -> AgentTopicsAndTables:
         """Return the topics and tables that an agent uses, according to its code."""
         return find_agent_connections(agent, self._state.list_state_sources())
+
+    def predict_group_by_topics(
+        self, agent: Any, prefix: str | None = None
+    ) -> dict[str, int | None]:
+        """Return the declared partition count of each repartition topic of an agent."""
+        context, sources = self._context, tuple(get_topic_names(agent.channel))
+        if prefix is None:
+            prefix = f"{context.app.conf.id}-" if context.has_id_in_stream_topics else ""
+        return {
+            ("" if agent.channel.has_prefix else f"{prefix}{agent.name}-")
+            + f"{format_source_name(sources)}-{each.name}{REPARTITION_SUFFIX}": each.partitions
+            for each in agent.referenced_objects.groupings
+            if sources
+        }
 
     def get_output_topics(self, source: TableDeclaration) -> list[str]:
         """Return the topics to which a table or aggregate sends results or late records.
@@ -355,6 +369,13 @@ class DataflowGraph:
                 is_inherited = stored.origin is EdgeOrigin.INHERITED
                 found[stored.edge.as_use] = stored.origin if is_inherited else EdgeOrigin.OBSERVED
         return found | dict.fromkeys(self._derived, EdgeOrigin.STRUCTURAL)
+
+    def preview_edges(self) -> list[Edge]:
+        """Return all edges, without fixing what the start-up code may yet add."""
+        is_early, edges = self._expected is None, [*self.map_edges_to_origins()]
+        if is_early:
+            self._invalidate()
+        return edges
 
     def describe_possible_edges(self) -> list[str]:
         """Return a note for each edge that causes a wait, although it may not exist."""

@@ -6,7 +6,7 @@ The two application versions compare these descriptions. The types are defined i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from inspect import isasyncgenfunction
 from numbers import Number
 from typing import TYPE_CHECKING, Any, Final
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
-from onceflow.decisions.upgrade.table_manifest import TableDefinition, TtlDefinition
+from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition, TtlDefinition
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
@@ -70,7 +70,7 @@ def build_table_definitions(
             }
         changelog = str(source.changelog_topic_name)
         fields = {
-            path: "" if others else _get_json_type_name(first.annotation)
+            path: "" if others else get_json_type_name(first.annotation)
             for path, (first, *others) in map_value_fields(source).items()
         }
         key_type = source.key_type if isinstance(source, StoredTable) else None
@@ -116,6 +116,29 @@ def expand_renames(
         if owner in renamed and name.startswith(owner)
     }
     return internal | {**renamed}
+
+
+def match_join_table_names(
+    own: Manifest, other: Manifest, app_ids: Collection[str]
+) -> dict[str, str]:
+    """Map the names of internal join tables to their names in the other application version.
+
+    A join table's name is generated, and may contain the application id. The same table can
+    therefore have a different name in each version. Two names are paired if they are equal
+    once the ``app_ids`` are removed.
+    """
+
+    def strip_app_ids(name: str) -> str:
+        for app_id in sorted(app_ids, key=len, reverse=True):
+            name = name.replace(f"{app_id}-", "")
+        return name
+
+    theirs = {strip_app_ids(name): name for name, table in other.tables.items() if table.owner}
+    return {
+        name: theirs[strip_app_ids(name)]
+        for name, table in own.tables.items()
+        if table.owner and name not in other.tables and strip_app_ids(name) in theirs
+    }
 
 
 def _map_table_owners(context: WorkerContext, state: StatefulOperatorRegistry) -> dict[str, str]:
@@ -183,8 +206,8 @@ def _describe_table_types(table: StoredTable, context: WorkerContext) -> dict[st
     traits = {
         "key serializer": _serializer_name(table.key_serializer),
         "value serializer": _serializer_name(table.value_serializer),
-        "key type": _get_json_type_name(table.key_type),
-        "value type": _get_json_type_name(table.value_type or table.default),
+        "key type": get_json_type_name(table.key_type),
+        "value type": get_json_type_name(table.value_type or table.default),
         "source topics": ", ".join(followed) or "none",
     }
     return {name: trait for name, trait in traits.items() if trait}
@@ -196,7 +219,7 @@ def _serializer_name(serializer: Any) -> str:
     return serializer if isinstance(serializer, str) else ""
 
 
-def _get_json_type_name(declared: object) -> str:
+def get_json_type_name(declared: object) -> str:
     """Return the JSON type of a Python type, such as "number"; "" if it is unknown."""
     if not isinstance(declared, type):
         return ""

@@ -41,7 +41,9 @@ from onceflow.engine.metadata.upgrade_records import (
 from onceflow.engine.upgrade.manifest import (
     build_dataflow_processors,
     build_table_definitions,
+    match_join_table_names,
 )
+from onceflow.engine.upgrade.program_definition import describe_program
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.settings import SilentCalls
@@ -239,6 +241,7 @@ class StandbyPlanner:
             agents=tuple(sorted(context.app.agents)),
             repartition_topics=tuple(sorted(context.topology.repartition_topics)),
             outbox_topics=tuple(outbox_topic_name(self._app_id, name) for name in sorted(outboxes)),
+            program=describe_program(context, self._state_registry, self._graph),
         )
 
     def _get_peer_manifest(self, other: str, metadata: MetadataRecords) -> Manifest:
@@ -266,7 +269,7 @@ class StandbyPlanner:
         if is_rollback:
             names = {former: name for name, former in theirs.renamed.items()}
         own, active = upgrade.manifest, self._get_peer_manifest(other, metadata)
-        names = {**_match_join_table_names(own, active, (self._app_id, other)), **names}
+        names = {**match_join_table_names(own, active, (self._app_id, other)), **names}
         return UpgradeVersionPair(own, active, names, is_rollback)
 
     def update_plan(
@@ -346,26 +349,3 @@ class StandbyPlanner:
         upgrade.allows_calls = deactivation.allows_calls or (
             pairing.is_rollback and pairing.active.allows_calls
         )
-
-
-def _match_join_table_names(
-    own: Manifest, other: Manifest, app_ids: Collection[str]
-) -> dict[str, str]:
-    """Map the names of internal join tables to their names in the other application version.
-
-    A join table's name is generated, and may contain the application id. The same table can
-    therefore have a different name in each version. Two names are paired if they are equal
-    once the ``app_ids`` are removed.
-    """
-
-    def strip_app_ids(name: str) -> str:
-        for app_id in sorted(app_ids, key=len, reverse=True):
-            name = name.replace(f"{app_id}-", "")
-        return name
-
-    theirs = {strip_app_ids(name): name for name, table in other.tables.items() if table.owner}
-    return {
-        name: theirs[strip_app_ids(name)]
-        for name, table in own.tables.items()
-        if table.owner and name not in other.tables and strip_app_ids(name) in theirs
-    }

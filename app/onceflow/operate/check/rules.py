@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG
 from onceflow.engine.runtime.topology_description import TableNode, TopicNode, TopicRole, Topology
@@ -108,6 +109,7 @@ class CheckReport:
         cluster_id: the Kafka cluster's id; None if Kafka did not respond.
         traces: one line for each temporary Kafka resource that the check created, such as its test
             topic. The line says whether the resource was deleted.
+        plan: how to deploy the code; None without an application, or if Kafka could not be read.
     """
 
     app: str | None
@@ -116,6 +118,7 @@ class CheckReport:
     outcome: OverallCheckResult
     findings: Sequence[Finding]
     traces: Sequence[str]
+    plan: DeploymentPlan | None = None
 
     @property
     def exit_code(self) -> int:

@@ -23,6 +23,7 @@ from typing import Any, cast
 
 from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
+from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -55,6 +56,7 @@ from onceflow.operate.check.broker_features import (
 )
 from onceflow.operate.check.committed_offsets import check_committed_offsets
 from onceflow.operate.check.compatibility import check_compatibility
+from onceflow.operate.check.deployment import PlanRequest, build_deployment_plan, report_plan
 from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.memory_budget import check_memory_budget
@@ -308,14 +310,19 @@ class OptionalPreflightCheck(Enum):
 
 
 async def run_preflight_checks(
-    target: CommandTarget, probes: Collection[OptionalPreflightCheck], timeout_s: float
+    target: CommandTarget,
+    probes: Collection[OptionalPreflightCheck],
+    timeout_s: float,
+    request: PlanRequest | None = None,
 ) -> CheckReport:
     """Check everything that a worker depends on, and return all findings.
 
     ``probes`` are optional checks with side effects. ``timeout_s`` applies to each request.
     """
     topology = None if target.runtime is None else describe_topology(target.runtime)
-    return await _PreflightCheckRunner(target, probes, timeout_s, topology).run()
+    return await _PreflightCheckRunner(
+        target, probes, timeout_s, topology, request or PlanRequest()
+    ).run()
 
 
 @dataclass(slots=True)
@@ -324,6 +331,9 @@ class _PreflightCheckRunner:
     attempts: Collection[OptionalPreflightCheck]
     timeout_s: float
     topology: Topology | None
+    request: PlanRequest
+    plan: DeploymentPlan | None = None
+    plan_error: str = "an earlier check failed"
     findings: list[Finding] = field(default_factory=list[Finding])
     traces: list[str] = field(default_factory=list[str])
 
@@ -346,6 +356,8 @@ class _PreflightCheckRunner:
             )
         self.findings += check_memory_budget(self.target.settings, self.target.runtime, brokers)
         await self._check_local_machine(cluster_id)
+        if self.topology is not None:
+            self.findings.append(report_plan(self.plan, self.request, self.plan_error))
         return CheckReport(
             None if self.topology is None else self.topology.app,
             self.target.config.bootstrap_servers,
@@ -353,6 +365,7 @@ class _PreflightCheckRunner:
             rules.compute_overall_result(self.findings),
             merge_duplicate_findings(self.findings),
             self.traces,
+            self.plan,
         )
 
     async def _check_brokers_and_topics(
@@ -437,6 +450,10 @@ class _PreflightCheckRunner:
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
         self.findings += await check_compatibility(runtime, facts, self.timeout_s)
         self.findings += await check_program(runtime, self.timeout_s)
+        try:
+            self.plan = await build_deployment_plan(runtime, self.request, self.timeout_s)
+        except OnceflowError as error:
+            self.plan_error = str(error)
         return facts
 
     # -- test transaction --

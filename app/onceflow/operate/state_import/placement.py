@@ -17,7 +17,6 @@ from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, find_transitive
 from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.runtime.runtime import EngineRuntime
-from onceflow.engine.runtime.topology_description import get_group_by_topics
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
@@ -96,7 +95,7 @@ def find_table_inputs(
 def _list_inputs(runtime: EngineRuntime, agent: Any) -> list[TableInput]:
     """Return the topics that reach the body of an agent; none if its code does not show them."""
     if runtime.graph.may_repartition(agent.name):
-        grouped, code = [*get_group_by_topics(runtime, agent)], agent.referenced_objects
+        grouped, code = [*runtime.graph.predict_group_by_topics(agent)], agent.referenced_objects
         is_known = len(grouped) == 1 and not (code.has_unknown_groups or code.may_feed_others)
         return [TableInput(grouped[0], agent.input, is_grouped=True)] if is_known else []
     return [_describe_topic(runtime, each) for each in get_topic_names(agent.input)]

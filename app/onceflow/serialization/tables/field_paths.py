@@ -37,15 +37,49 @@ def map_field_paths(kind: Any) -> dict[str, list[ClassFieldDescription]]:
     return found
 
 
-def _iter_fields(kind: Any, depth: int = 0) -> Iterator[tuple[str, ClassFieldDescription]]:
-    """Yield the fields of a class, or of the classes in a container or union."""
+def map_value_classes(kind: Any) -> tuple[dict[str, tuple[str, ...]], tuple[str, ...]]:
+    """Return the field names of each class in a type, and the classes that entries must name."""
+    classes: dict[str, tuple[str, ...]] = {}
+    variants: set[str] = set()
+    for each in [
+        kind,
+        *[e.annotation for fields in map_field_paths(kind).values() for e in fields],
+    ]:
+        declared = [cls for cls in _iter_classes(each) if not is_typed_dict(cls)]
+        subclasses = [sub for cls in declared for sub in _iter_subclasses(cls)][:_PATHS_MAX]
+        for cls in (*declared, *subclasses):
+            classes[cls.__name__] = tuple(name for name, _ in _iter_own_fields(cls))
+        is_union = len({*declared}) > 1 and get_origin(unwrap_type(each)) is not tuple
+        variants.update(cls.__name__ for cls in subclasses + declared * is_union)
+    return classes, tuple(sorted(variants))
+
+
+def _iter_subclasses(cls: type) -> Iterator[type]:
+    """Yield the subclasses of a class with fields. A library's base class has none of its own."""
+    for each in cls.__subclasses__() if any(_iter_own_fields(cls)) else ():
+        yield each
+        yield from _iter_subclasses(each)
+
+
+def _iter_fields(kind: Any) -> Iterator[tuple[str, ClassFieldDescription]]:
+    for cls in _iter_classes(kind):
+        yield from _iter_own_fields(cls)
+
+
+def _iter_classes(kind: Any, depth: int = 0) -> Iterator[type]:
+    """Yield a class with fields, or those in a container or union."""
     kind = unwrap_type(kind)
     cls = get_origin(kind) or kind
-    if isinstance(cls, type) and is_typed_dict(cls):
-        for name, annotation in resolve_annotations_leniently(cls).items():
-            yield name, ClassFieldDescription(annotation)
-    elif isinstance(cls, type) and declares_fields(cls):
-        yield from get_instance_state_accessor(cls).fields.items()
+    if isinstance(cls, type) and (is_typed_dict(cls) or declares_fields(cls)):
+        yield cls
     elif depth < _DEPTH_MAX:  # A type alias may contain itself.
         for each in get_args(kind):
-            yield from _iter_fields(each, depth + 1)
+            yield from _iter_classes(each, depth + 1)
+
+
+def _iter_own_fields(cls: type) -> Iterator[tuple[str, ClassFieldDescription]]:
+    if is_typed_dict(cls):
+        for name, annotation in resolve_annotations_leniently(cls).items():
+            yield name, ClassFieldDescription(annotation, is_required=False)
+    else:
+        yield from get_instance_state_accessor(cls).fields.items()

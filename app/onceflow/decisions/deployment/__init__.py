@@ -1,0 +1,1 @@
+"""Compares new code with the running version, and plans its deployment."""

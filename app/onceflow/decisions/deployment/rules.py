@@ -1,0 +1,277 @@
+"""The kinds of change between two deployments, and the method that each one needs.
+
+The reference page ``deployment-rules`` is generated from `RULES`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
+
+
+class Method(StrEnum):
+    """A way to deploy new code. Each one is also safe for the changes of those before it."""
+
+    FIRST_START = auto()
+    ROLLING_RESTART = auto()
+    STOP_AND_START = auto()
+    DRAIN_FIRST = auto()
+    REBUILD = auto()
+
+    @property
+    def label(self) -> str:
+        return self.replace("_", " ")
+
+    @property
+    def is_rolling(self) -> bool:
+        """Whether workers can simply be started with the new code, one at a time."""
+        return self in (Method.FIRST_START, Method.ROLLING_RESTART)
+
+
+class ChangeKind(StrEnum):
+    """A kind of change. The values are part of the JSON output of ``onceflow check``."""
+
+    AGENT_ADDED = auto()
+    AGENT_REMOVED = auto()
+    SINK_ADDED = auto()
+    KEY_ORDER_ADDED = auto()
+    SEPARATE_TOPIC_CHANGED = auto()
+    TABLE_ADDED = auto()
+    TABLE_REMOVED = auto()
+    RETENTION_CHANGED = auto()
+    FIELD_ADDED = auto()
+    FIELD_REMOVED = auto()
+    RECORDS_ABANDONED = auto()
+
+    TOPIC_ADDED = auto()
+    INPUT_REMOVED = auto()
+    TWO_PHASE_SINK_REMOVED = auto()
+    FIELD_ALIASED = auto()
+    REQUIRED_FIELD_REMOVED = auto()
+    CLASS_ADDED = auto()
+
+    INTERNAL_TOPIC_REMOVED = auto()
+    OUTBOX_SINK_REMOVED = auto()
+    RECORDS_LEFT_BEHIND = auto()
+    PARTITIONS_ADDED = auto()
+
+    TABLE_RENAMED = auto()
+    DEFINITION_CHANGED = auto()
+    PARTITIONING_CHANGED = auto()
+    PARTITION_COUNT_CHANGED = auto()
+    KEY_TYPE_CHANGED = auto()
+    FIELD_RENAMED = auto()
+    REQUIRED_FIELD_ADDED = auto()
+    CLASS_REMOVED = auto()
+
+
+class Rule(NamedTuple):
+    """What a kind of change needs, and why.
+
+    Fields:
+        change: The edit of the code, for the manual.
+        effect: What the edit does in a rolling restart, and any cheaper alternative.
+        diagnostic: The name under which ``ignore_diagnostics`` accepts the effect; "" if it cannot.
+    """
+
+    method: Method
+    change: str
+    effect: str
+    diagnostic: str = ""
+
+
+_SPLIT: Final = (
+    "Kafka would assign co-partitioned topics to different workers, which then exit with code 2."
+)
+_UNSAFE: Final = "unsafe_deployment"
+
+RULES: Final[Mapping[ChangeKind, Rule]] = {
+    ChangeKind.AGENT_ADDED: Rule(
+        Method.ROLLING_RESTART,
+        "Add an agent",
+        "In a topic that the application already reads, it starts at the committed offsets.",
+    ),
+    ChangeKind.AGENT_REMOVED: Rule(
+        Method.ROLLING_RESTART,
+        "Remove, rename or move an agent",
+        "An agent's default name consists of its module and function, and its internal topics are "
+        "named after it. The argument name= keeps a name.",
+    ),
+    ChangeKind.SINK_ADDED: Rule(
+        Method.ROLLING_RESTART,
+        "Add a sink",
+        "It gets the rows of the records that the new code processes.",
+    ),
+    ChangeKind.KEY_ORDER_ADDED: Rule(
+        Method.ROLLING_RESTART,
+        'Add in_order="key" to a concurrent agent',
+        "The new workers are ready at once, but join the group when the last old one has left.",
+    ),
+    ChangeKind.SEPARATE_TOPIC_CHANGED: Rule(
+        Method.ROLLING_RESTART,
+        "Add or remove an input whose partition count no topic of the other version has",
+        "Its partitions go to the workers that read it.",
+    ),
+    ChangeKind.TABLE_ADDED: Rule(
+        Method.ROLLING_RESTART,
+        "Add a table, an aggregate, timers or a join",
+        "It starts empty. A blue/green upgrade would compute it from the retained input.",
+    ),
+    ChangeKind.TABLE_REMOVED: Rule(
+        Method.ROLLING_RESTART,
+        "Remove a table, an aggregate, timers or a join",
+        "Its state is abandoned: open windows are not emitted, and pending timers never fire.",
+    ),
+    ChangeKind.RETENTION_CHANGED: Rule(
+        Method.ROLLING_RESTART,
+        "Change a grace period, expires=, a TTL or the interval of a join",
+        "The stored state is kept, and windows that were emitted stay closed. Stored timers and "
+        "unmatched records may fire at their former times.",
+    ),
+    ChangeKind.FIELD_ADDED: Rule(
+        Method.ROLLING_RESTART,
+        "Add a field with a default to the class of a table",
+        "Existing entries get the default. While old workers run, an entry loses the field if "
+        "they replace it with a new object.",
+    ),
+    ChangeKind.FIELD_REMOVED: Rule(
+        Method.ROLLING_RESTART,
+        "Remove a field that has a default",
+        "An entry keeps its data until an agent replaces it with a new object.",
+    ),
+    ChangeKind.RECORDS_ABANDONED: Rule(
+        Method.ROLLING_RESTART,
+        "Records or rows wait for a part that an earlier deployment removed",
+        "Nothing processes them. Declare the part again under its former name, or delete the "
+        "topic to discard them.",
+    ),
+    ChangeKind.TOPIC_ADDED: Rule(
+        Method.STOP_AND_START, "Add an input topic, a group_by() or a join", _SPLIT
+    ),
+    ChangeKind.INPUT_REMOVED: Rule(Method.STOP_AND_START, "Remove an input topic", _SPLIT),
+    ChangeKind.TWO_PHASE_SINK_REMOVED: Rule(
+        Method.STOP_AND_START,
+        "Remove or rename a two-phase-commit sink",
+        "The new code cannot finish the sink's last transactions. The old workers do that when "
+        "they stop, if its database is available.",
+    ),
+    ChangeKind.FIELD_ALIASED: Rule(
+        Method.STOP_AND_START,
+        "Rename a field, with its former name as an alias",
+        "The new code reads the old entries, but the old code does not find the field in new ones.",
+        _UNSAFE,
+    ),
+    ChangeKind.REQUIRED_FIELD_REMOVED: Rule(
+        Method.STOP_AND_START,
+        "Remove a field that has no default",
+        "The old code cannot construct the entries that the new code creates.",
+        _UNSAFE,
+    ),
+    ChangeKind.CLASS_ADDED: Rule(
+        Method.STOP_AND_START,
+        "Add a subclass or a member of a union to the values of a table",
+        "An old worker that reads such an entry exits with code 2.",
+        _UNSAFE,
+    ),
+    ChangeKind.INTERNAL_TOPIC_REMOVED: Rule(
+        Method.DRAIN_FIRST,
+        'Remove or rename a group_by(), a join, an agent with in_order="key", or a topic that the '
+        "application both writes and reads",
+        "The records on their way through the topic would never be processed. A part that keeps "
+        "its name, and its agent's, needs no drain.",
+    ),
+    ChangeKind.OUTBOX_SINK_REMOVED: Rule(
+        Method.DRAIN_FIRST,
+        "Remove or rename an outbox sink",
+        "The rows in its outbox would never be delivered. The argument name= keeps a name.",
+    ),
+    ChangeKind.RECORDS_LEFT_BEHIND: Rule(
+        Method.DRAIN_FIRST,
+        "Remove a part for which records or rows wait now",
+        "Only the running version can process them.",
+    ),
+    ChangeKind.PARTITIONS_ADDED: Rule(
+        Method.DRAIN_FIRST,
+        "Raise the partition count of a table",
+        "Workers do not start until a rescale has moved the state, and has added the partitions "
+        "to the input for good. 'onceflow docs rescaling' has a way without stopping producers.",
+    ),
+    ChangeKind.TABLE_RENAMED: Rule(
+        Method.REBUILD,
+        "Rename a table, an aggregate, timers or a join",
+        "Under the new name, it would start empty, and pending timers would never fire.",
+        "state_abandoned",
+    ),
+    ChangeKind.DEFINITION_CHANGED: Rule(
+        Method.REBUILD,
+        "Change the kind of a table, the size, step or gap of its windows, its serializers or "
+        "followed topics, the JSON type of its keys, values or fields, or an aggregate's fields",
+        "Results would be partial, or mix old and new values.",
+        "state_reinterpreted",
+    ),
+    ChangeKind.PARTITIONING_CHANGED: Rule(
+        Method.REBUILD,
+        "Add or remove a group_by() before a table, or change its key",
+        "Existing entries would stay in partitions where their records no longer arrive, unless "
+        "both keys are always equal.",
+        _UNSAFE,
+    ),
+    ChangeKind.PARTITION_COUNT_CHANGED: Rule(
+        Method.REBUILD,
+        "Change the partition count of a table in a way that no rescale can",
+        "Workers would not start.",
+    ),
+    ChangeKind.KEY_TYPE_CHANGED: Rule(
+        Method.REBUILD,
+        "Change the key_type of a topic before a table",
+        "If the table is keyed like the records, its values would start again from the default.",
+        _UNSAFE,
+    ),
+    ChangeKind.FIELD_RENAMED: Rule(
+        Method.REBUILD,
+        "Rename a field",
+        "The stored data would not be read. With the former name as an alias, it is.",
+        "field_renamed",
+    ),
+    ChangeKind.REQUIRED_FIELD_ADDED: Rule(
+        Method.REBUILD,
+        "Add a field without a default",
+        "Existing entries would be returned as dicts. With a default, a rolling restart is safe.",
+        _UNSAFE,
+    ),
+    ChangeKind.CLASS_REMOVED: Rule(
+        Method.REBUILD,
+        "Remove a subclass or a member of a union from the values of a table",
+        "A worker that reads such an entry exits with code 2.",
+        _UNSAFE,
+    ),
+}
+
+
+class Change(NamedTuple):
+    """One difference between the running version and the new code.
+
+    Fields:
+        subject: The name of the agent, topic, sink, table or join.
+        detail: The difference, as a phrase.
+        topic: The changelog or internal topic whose records the change affects, if any.
+        old, new: The names or values before and after, where a command or message needs them.
+    """
+
+    kind: ChangeKind
+    subject: str
+    detail: str
+    topic: str = ""
+    old: tuple[str, ...] = ()
+    new: tuple[str, ...] = ()
+
+    @property
+    def rule(self) -> Rule:
+        return RULES[self.kind]
+
+    @property
+    def selector(self) -> str:
+        """The entry of ``ignore_diagnostics`` that accepts the effect; "" if none does."""
+        name = self.old[0] if self.kind is ChangeKind.TABLE_RENAMED else self.subject
+        return self.rule.diagnostic and f"{self.rule.diagnostic}:{name}"

@@ -1,0 +1,204 @@
+"""Finds the state that new code adds, abandons or reads differently."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from onceflow.decisions.deployment.rules import Change, ChangeKind
+from onceflow.decisions.upgrade.table_manifest import (
+    COMPUTED_KEY,
+    RECORD_KEY,
+    Manifest,
+    TableDefinition,
+    TableUsage,
+)
+
+
+class TableVersion(NamedTuple):
+    """A table as one version of the application has it."""
+
+    name: str
+    definition: TableDefinition
+    usage: TableUsage
+
+    @property
+    def owner(self) -> str:
+        """The name that the user gave to the table, or to the join that it belongs to."""
+        return self.definition.owner or self.name
+
+
+def list_table_versions(manifest: Manifest) -> list[TableVersion]:
+    usages = manifest.program.tables if manifest.program else {}
+    return [TableVersion(n, e, usages.get(n, TableUsage())) for n, e in manifest.tables.items()]
+
+
+def compare_state(
+    before: Mapping[str, TableVersion], now: Mapping[str, TableVersion]
+) -> Iterator[Change]:
+    """Compare the tables of two versions. Those with equal keys have the same state."""
+    old_owners, new_owners = ({each.owner for each in tables.values()} for tables in (before, now))
+    removed = [e for key, e in before.items() if key not in now and _is_gone(e, new_owners)]
+    added = [e for key, e in now.items() if key not in before and _is_gone(e, old_owners)]
+    renamed = _guess_renames(removed, added)
+    for old in removed:
+        topic, traits = old.definition.changelog, (old.owner, old.definition.traits.get("kind", ""))
+        if (new := renamed.get(old.owner)) is None:
+            yield Change(
+                ChangeKind.TABLE_REMOVED, old.owner, "the new code lacks it", topic, traits
+            )
+        else:
+            yield Change(ChangeKind.TABLE_RENAMED, new, f"it was called {old.owner}", topic, traits)
+    for name in sorted({each.owner for each in added} - {*renamed.values()}):
+        yield Change(ChangeKind.TABLE_ADDED, name, "it is new")
+    for key, old in before.items():
+        if (table := now.get(key)) is not None:
+            for each in _compare_table(old, table):
+                yield each._replace(topic=old.definition.changelog)
+
+
+def _is_gone(table: TableVersion, owners: set[str]) -> bool:
+    return table.definition.owner not in owners
+
+
+def _guess_renames(removed: list[TableVersion], added: list[TableVersion]) -> dict[str, str]:
+    """Map old names to new ones, where a table replaces an equal one on the same input."""
+    found: dict[str, str] = {}
+    for old in [each for each in removed if each.name == each.owner]:
+        candidates = [
+            new
+            for new in added
+            if new.name == new.owner
+            and new.name not in found.values()
+            and (not old.usage.inputs or new.usage.inputs == old.usage.inputs)
+            and new.definition.partitions == old.definition.partitions
+            and all(each.rule.method.is_rolling for each in _compare_table(old, new))
+        ]
+        if len(candidates) > 1:
+            candidates = [each for each in candidates if each.usage.keys == old.usage.keys]
+        if len(candidates) == 1:
+            found[old.name] = candidates[0].name
+    return found
+
+
+def _compare_table(old: TableVersion, new: TableVersion) -> Iterator[Change]:
+    if differences := ", ".join(filter(None, _iter_differences(old.definition, new.definition))):
+        yield Change(ChangeKind.DEFINITION_CHANGED, new.name, differences)
+    was, now = (_describe_retention(each) for each in (old, new))
+    if changed := [
+        f"{e} {now[e]} instead of {was[e]}" for e in now if was.get(e, now[e]) != now[e]
+    ]:
+        yield Change(ChangeKind.RETENTION_CHANGED, new.name, ", ".join(changed))
+    if detail := _compare_keys(old.usage.keys, new.usage.keys):
+        yield Change(ChangeKind.PARTITIONING_CHANGED, new.owner, f"it is partitioned by {detail}")
+    elif detail := _compare_keys(old.usage.key_types, new.usage.key_types):
+        yield Change(ChangeKind.KEY_TYPE_CHANGED, new.owner, f"its records' keys are {detail}")
+    classes = [*_compare_classes(old, new)]
+    yield from classes
+    yield from _compare_fields(old, new, has_other_classes=bool(classes))
+
+
+def _iter_differences(before: TableDefinition, now: TableDefinition) -> Iterator[str]:
+    # The partition count has its own rule, and buffered records suit any join interval.
+    traits = {name: each for name, each in before.traits.items() if name != "interval"}
+    yield now.describe_difference(replace(before, traits=traits, partitions=now.partitions))
+    if before.key_fields and now.key_fields and {*before.key_fields} != {*now.key_fields}:
+        yield f"key fields {'/'.join(now.key_fields)} instead of {'/'.join(before.key_fields)}"
+    for path, kind in now.fields.items():
+        if kind and (before.fields.get(path) or kind) != kind:
+            yield f"field {path} {kind} instead of {before.fields[path]}"
+
+
+def _describe_retention(table: TableVersion) -> dict[str, str]:
+    ttl = table.definition.ttl
+    found = {
+        "TTL": f"{ttl.ttl_ms} ms{' of wall-clock time' * ttl.is_wall_clock}" if ttl else "none",
+        "interval": table.definition.traits.get("interval"),
+        "retention": table.usage.retention,
+    }
+    return {name: each for name, each in found.items() if each}
+
+
+def _compare_keys(before: Mapping[str, str], now: Mapping[str, str]) -> str:
+    """Describe a change of an agent's keys. An added agent is no change: it may only look up."""
+    for agent in sorted(before.keys() & now.keys()):
+        if _are_different(before[agent], now[agent]):
+            return f"{now[agent]} instead of {before[agent]}"
+    old, new = {*before.values()}, {*now.values()}
+    is_changed = old and new and all(_are_different(one, other) for one in old for other in new)
+    return f"{min(new)} instead of {min(old)}" if is_changed else ""
+
+
+def _are_different(*keys: str) -> bool:
+    return len({*keys}) > 1 and (RECORD_KEY in keys or COMPUTED_KEY not in keys)
+
+
+def _compare_classes(old: TableVersion, new: TableVersion) -> Iterator[Change]:
+    """Compare the classes that entries name. A class is found by its name or by its fields."""
+    for kind, own, other, detail in (
+        (ChangeKind.CLASS_REMOVED, old.usage, new.usage, "the values can no longer be"),
+        (ChangeKind.CLASS_ADDED, new.usage, old.usage, "the values can now also be"),
+    ):
+        lacking = [
+            name
+            for name in own.variants
+            if name not in other.classes and own.classes[name] not in other.classes.values()
+        ]
+        if lacking and other.classes:
+            yield Change(kind, new.name, f"{detail} {', '.join(lacking)}")
+
+
+def _compare_fields(
+    old: TableVersion, new: TableVersion, *, has_other_classes: bool
+) -> Iterator[Change]:
+    stored, name = old.definition.fields, new.name
+    spellings = {
+        path: {path, *[_get_parent(path) + each for each in new.usage.aliases.get(path, ())]}
+        for path in new.definition.fields
+    }
+    known, parents = set[str]().union(*spellings.values()), {*map(_get_parent, spellings)}
+    removed = tuple(path for path in stored if path not in known and _get_parent(path) in parents)
+    old_parents, affected = {*map(_get_parent, stored)}, {*map(_get_parent, removed)}
+    added = [
+        path
+        for path, names in spellings.items()
+        if names.isdisjoint(stored) and _get_parent(path) in old_parents
+    ]
+    if replacing := tuple(path for path in added if _get_parent(path) in affected):
+        detail = f"the class has {', '.join(replacing)} instead of {', '.join(removed)}"
+        yield Change(ChangeKind.FIELD_RENAMED, name, detail, "", removed, replacing)
+    elif removed:
+        yield Change(ChangeKind.FIELD_REMOVED, name, f"{', '.join(removed)} is gone", "", removed)
+    if has_other_classes or replacing:
+        return
+    aliased = [
+        e for e, names in spellings.items() if e not in stored and not names.isdisjoint(stored)
+    ]
+    for kind, paths, detail in (
+        (ChangeKind.FIELD_ALIASED, aliased, "has a new name"),
+        (ChangeKind.REQUIRED_FIELD_REMOVED, {*removed} & {*old.usage.required}, "had no default"),
+        (ChangeKind.REQUIRED_FIELD_ADDED, {*added} & {*new.usage.required}, "is new"),
+        (ChangeKind.FIELD_ADDED, {*added} - {*new.usage.required}, "is new"),
+    ):
+        if paths:
+            yield Change(kind, name, f"{', '.join(sorted(paths))} {detail}")
+
+
+def _get_parent(path: str) -> str:
+    return path[: path.rfind(".") + 1]
+
+
+def compare_partition_count(table: TableVersion, counts: Mapping[str, int]) -> Iterator[Change]:
+    """Compare a table of the new code with its changelog. ``counts`` has the existing topics."""
+    topic, wanted = table.definition.changelog, table.definition.partitions
+    if (count := counts.get(topic, wanted)) == wanted:
+        return
+    detail = f"it has {wanted} partitions instead of {count}"
+    inputs = [each for each in table.usage.inputs if counts.get(each) in (count, wanted)]
+    if wanted > count and inputs:
+        target = f"{inputs[0]}={wanted}"
+        yield Change(ChangeKind.PARTITIONS_ADDED, table.owner, detail, topic, new=(target,))
+    else:
+        yield Change(ChangeKind.PARTITION_COUNT_CHANGED, table.owner, detail, topic)

@@ -1,0 +1,62 @@
+"""Finds the agents, topics and sinks that new code adds or removes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from onceflow.decisions.deployment.rules import Change, ChangeKind
+from onceflow.decisions.upgrade.table_manifest import ProgramDefinition, TopicUse
+
+_LEADER_PARTITIONS = 1
+
+
+def list_changed_topics(before: ProgramDefinition, now: ProgramDefinition, app_id: str) -> set[str]:
+    """Return the topics that only one version reads.
+
+    A repartition topic has the application id or not, depending on the application's first start.
+    """
+    names = [
+        {
+            name if use is TopicUse.INPUT else name.removeprefix(f"{app_id}-"): name
+            for name, use in program.topics.items()
+        }
+        for program in (before, now)
+    ]
+    both = names[0].keys() & names[1].keys()
+    changed = {name for each in names for short, name in each.items() if short not in both}
+    return changed - (before.topics.keys() & now.topics.keys())
+
+
+def compare_agents(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:
+    for name in sorted({*now.agents} - {*before.agents}):
+        yield Change(ChangeKind.AGENT_ADDED, name, "the agent is new")
+    for name in sorted({*before.agents} - {*now.agents}):
+        yield Change(ChangeKind.AGENT_REMOVED, name, "the new code has no agent of this name")
+
+
+def compare_topics(
+    before: ProgramDefinition, now: ProgramDefinition, app_id: str, counts: Mapping[str, int]
+) -> Iterator[Change]:
+    """Compare the subscriptions. ``counts`` has the partition counts of both versions' topics."""
+    for name in sorted(list_changed_topics(before, now, app_id)):
+        is_added = name in now.topics
+        own, other = (now, before) if is_added else (before, now)
+        use, detail = own.topics[name], f"only the {'new code' if is_added else 'running version'}"
+        shared_counts = {_LEADER_PARTITIONS, *[counts[each] for each in other.topics]}
+        if is_added and use is TopicUse.PENDING:
+            kind = ChangeKind.KEY_ORDER_ADDED
+        elif not is_added and use is not TopicUse.INPUT:
+            kind = ChangeKind.INTERNAL_TOPIC_REMOVED
+        elif counts[name] not in shared_counts:
+            kind = ChangeKind.SEPARATE_TOPIC_CHANGED
+        else:
+            kind = ChangeKind.TOPIC_ADDED if is_added else ChangeKind.INPUT_REMOVED
+        yield Change(kind, name, f"{detail} reads this topic", name)
+
+
+def compare_sinks(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:
+    for name, outbox in sorted(now.sinks.items() - before.sinks.items()):
+        yield Change(ChangeKind.SINK_ADDED, name, "the sink is new", outbox)
+    for name, outbox in sorted(before.sinks.items() - now.sinks.items()):
+        kind = ChangeKind.OUTBOX_SINK_REMOVED if outbox else ChangeKind.TWO_PHASE_SINK_REMOVED
+        yield Change(kind, name, "the new code has no such sink", outbox)

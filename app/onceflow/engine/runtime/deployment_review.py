@@ -1,0 +1,239 @@
+"""Compares a program with the manifest of the previous deployment.
+
+``onceflow check`` plans a deployment from the changes, and a starting worker reports the unsafe
+ones. The start of an unchanged program sends no request for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
+from onceflow.decisions.dataflow import AGENT, Access
+from onceflow.decisions.deployment import topology_changes
+from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
+from onceflow.decisions.deployment.state_changes import (
+    TableVersion,
+    compare_state,
+    list_table_versions,
+)
+from onceflow.decisions.upgrade.table_manifest import (
+    RECORD_KEY,
+    Manifest,
+    ProgramDefinition,
+    TableUsage,
+    TopicUse,
+)
+from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import find_manifest, infer_manifest
+from onceflow.engine.runtime.topology_description import may_be_internal_topic
+from onceflow.engine.runtime.unread_records import count_unread_records
+from onceflow.engine.upgrade.manifest import build_table_definitions
+from onceflow.engine.upgrade.program_definition import describe_program
+from onceflow.errors import ConfigError, OnceflowError
+from onceflow.ids import LEADER_SUFFIX, Partition
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
+from onceflow.observe.log_events import LogEvent
+
+if TYPE_CHECKING:
+    from onceflow.engine.metadata.store import MetadataRecords
+    from onceflow.engine.runtime.component_wiring import EngineComponents
+
+_SINK_CHANGES: Final = (ChangeKind.TWO_PHASE_SINK_REMOVED, ChangeKind.OUTBOX_SINK_REMOVED)
+
+
+def map_pending_topics(topics: Iterable[str]) -> dict[str, str]:
+    """Map each pending topic among ``topics`` to the changelog of its marks."""
+    pending = sorted(each for each in topics if each.endswith(PENDING_SUFFIX))
+    return {each: f"{each.removesuffix(PENDING_SUFFIX)}-finished-changelog" for each in pending}
+
+
+class DeploymentReview:
+    """The differences between this program and the one that last claimed partitions.
+
+    Attributes:
+        known: The topics that the application uses. A reset forgets them, but not the manifest.
+        running: The stored manifest. If there is none, it is inferred from the topics.
+    """
+
+    def __init__(
+        self, components: EngineComponents, metadata: MetadataRecords, app_id: str = ""
+    ) -> None:
+        """``app_id`` is that of ``metadata``, if it belongs to the previous blue/green version."""
+        self._components, self._metadata = components, metadata
+        self.app_id = app_id or str(components.app.conf.id)
+        self.known = metadata.scan(kinds.TOPIC)
+        self.running = find_manifest(metadata) or infer_manifest(self.app_id, self.known)
+
+    @cached_property
+    def program(self) -> ProgramDefinition:
+        components = self._components
+        return describe_program(components.context, components.state_registry, components.graph)
+
+    @cached_property
+    def new(self) -> Manifest:
+        components = self._components
+        tables = build_table_definitions(components.context, components.state_registry)
+        return Manifest(tables, program=self.program)
+
+    @cached_property
+    def before(self) -> ProgramDefinition:
+        """The running program, with the topics of its removed agents that only a worker knew."""
+        stored = self.running.program or self._infer_program()
+        removed = {*stored.agents} - self._components.app.agents.keys()
+        topics = {
+            topic: TopicUse.INTERNAL
+            for topic in self.running.repartition_topics
+            if any(topic.removeprefix(f"{self.app_id}-").startswith(f"{e}-") for e in removed)
+        }
+        return replace(stored, topics=topics | stored.topics)
+
+    @cached_property
+    def opaque_agents(self) -> list[str]:
+        """The agents that may read a topic whose name their code does not show."""
+        agents = {name: self._components.app.agents[name] for name in self.program.agents}
+        codes = {name: agent.referenced_objects for name, agent in agents.items()}
+        return [name for name, e in codes.items() if e.has_unknown_groups or e.may_feed_others]
+
+    def _infer_program(self) -> ProgramDefinition:
+        """Return what the records of release 0.5.0 or earlier show of the running program."""
+        running, own, now = self.running, f"{self.app_id}-", self.program
+        positions, topics = self._metadata.scan(kinds.POSITION), dict[str, TopicUse]()
+        for name in sorted({each.topic for each in positions}):
+            if name in now.topics:
+                topics[name] = now.topics[name]
+            elif self.opaque_agents or name.endswith(LEADER_SUFFIX):
+                continue
+            elif name in running.repartition_topics:
+                topics[name] = TopicUse.INTERNAL
+            elif not may_be_internal_topic(name, own):
+                topics[name] = TopicUse.INPUT
+        markers = filter(None, [parse_marker(each.metadata) for each in positions.values()])
+        sinks = {name: "" for marker in markers for name in marker.participants}
+        sinks |= {e.removeprefix(own).removesuffix("-outbox"): e for e in running.outbox_topics}
+        hidden = self._components.app.agents.keys() - {*now.agents}
+        agents = tuple(each for each in running.agents if each not in hidden) or now.agents
+        usages = {name: TableUsage(keys=self._infer_keys(name)) for name in running.tables}
+        return ProgramDefinition(agents, topics, sinks, usages)
+
+    def _infer_keys(self, table: str) -> dict[str, str]:
+        edges = [each.edge.as_use for each in self.running.edges]
+        grouped = {
+            each.processor
+            for each in edges
+            if each.access is Access.READS and each.target.endswith(REPARTITION_SUFFIX)
+        }
+        users = {each.processor for each in edges if each[1:] == (Access.USES, table)} - grouped
+        return {e: RECORD_KEY for e in self.running.agents if AGENT + e in users}
+
+    def list_tables(self) -> tuple[list[TableVersion], list[TableVersion]]:
+        """Return the tables of the running version and of this one, without those of key order."""
+        marks = {*map_pending_topics([*self.known, *self.program.topics]).values()}
+        old, new = (
+            [
+                each
+                for each in list_table_versions(manifest)
+                if each.definition.changelog not in marks
+            ]
+            for manifest in (replace(self.running, program=self.before), self.new)
+        )
+        return old, new
+
+    @cached_property
+    def state_changes(self) -> list[Change]:
+        """The changes of tables, which are matched by their changelog topics."""
+        old, new = ({each.definition.changelog: each for each in e} for e in self.list_tables())
+        return [e for e in compare_state(old, new) if not e.topic or e.topic in self.known]
+
+    async def find_topology_changes(self) -> list[Change]:
+        before, now = self.before, self.program
+        changes = [*topology_changes.compare_agents(before, now)]
+        if topology_changes.list_changed_topics(before, now, self.app_id):
+            counts = await self._predict_counts({*before.topics, *now.topics})
+            changes += topology_changes.compare_topics(before, now, self.app_id, counts)
+        return [*changes, *topology_changes.compare_sinks(before, now)]
+
+    async def _predict_counts(self, topics: set[str]) -> Mapping[str, int]:
+        creator, agents = self._components.topic_creator, self._components.app.agents.values()
+        counts = {name: creator.predict_partition_count(name) for name in topics}
+        for agent in agents:
+            declared = self._components.graph.predict_group_by_topics(agent)
+            counts |= {name: count for name, count in declared.items() if count}
+        counts |= {name: each.partition_count for name, each in self.known.items()}
+        existing = await self._components.clients.admin.describe_topics(self.program.topics)
+        return counts | {name: each.partition_count for name, each in existing.items()}
+
+    async def find_unread_records(self, topics: Iterable[str]) -> list[Change]:
+        """Return what waits in ``topics``, which the new code does not read."""
+        unread = await count_unread_records(self._components.clients, self._metadata, {*topics})
+        read = {*self.before.topics, *self.before.sinks.values()}
+        return [
+            Change(
+                ChangeKind.RECORDS_LEFT_BEHIND if name in read else ChangeKind.RECORDS_ABANDONED,
+                name,
+                f"up to {count} records or rows wait in {name}",
+                name,
+            )
+            for name, count in sorted(unread.items())
+        ]
+
+    async def is_running(self) -> bool:
+        """Return whether a worker owns partitions, or was killed while it did."""
+        clients = self._components.clients
+        partitions = [
+            e for e in await clients.admin.list_partitions() if e.topic in self.before.topics
+        ]
+        latest = OffsetReadConsistency.LATEST
+        committed = await clients.read_offsets(partitions, latest) if partitions else {}
+        states = {at.marker.released for at in committed.values() if at.marker}
+        return bool(states - {PartitionReleaseState.RELEASED})
+
+    async def has_records(self, changelog: str) -> bool:
+        admin = self._components.clients.admin
+        with suppress(ConfigError):  # The ACLs of a former table may have been revoked.
+            topic = (await admin.describe_topics([changelog])).get(changelog)
+            numbers = range(topic.partition_count if topic else 0)
+            partitions = [Partition(changelog, number) for number in numbers]
+            return bool(partitions) and any((await admin.fetch_end_offsets(partitions)).values())
+        return True
+
+
+async def report_unsafe_changes(components: EngineComponents, review: DeploymentReview) -> None:
+    """Report the changes whose method was not followed, unless another diagnostic covers them."""
+    if not review.known or review.running == Manifest():
+        return
+    with suppress(OnceflowError):  # Advice stops nothing. The next request reports the cause.
+        changes = [
+            e for e in review.state_changes if e.rule.diagnostic == LogEvent.UNSAFE_DEPLOYMENT
+        ]
+        if review.running.program is not None:  # An inferred program has stale topics.
+            changes += await review.find_topology_changes()
+        for change in [each for each in changes if not each.rule.method.is_rolling]:
+            if cause := await _find_cause(review, change):
+                is_topic = change.subject == change.topic
+                key = "sink" if change.kind in _SINK_CHANGES else "topic" if is_topic else "table"
+                components.context.diagnostics.report(
+                    LogEvent.UNSAFE_DEPLOYMENT,
+                    meaning=f"{change.detail}, and {cause}. {change.rule.effect.removesuffix('.')}",
+                    action="return to the previous code, run 'onceflow check' on the new code, "
+                    f"and follow its plan ({change.rule.method.label})",
+                    code=None,
+                    **{key: change.subject},
+                )
+
+
+async def _find_cause(review: DeploymentReview, change: Change) -> str:
+    """Say why a change does harm now; "" if it does none."""
+    if change.rule.method is Method.REBUILD:
+        return "the table has state" if await review.has_records(change.topic) else ""
+    if change.rule.method is Method.DRAIN_FIRST:
+        for each in await review.find_unread_records([change.topic]):
+            return each.detail
+    is_running = await review.is_running()
+    return "workers of the previous version still run, or were killed" if is_running else ""

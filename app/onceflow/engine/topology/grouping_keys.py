@@ -1,0 +1,57 @@
+"""Describes the key of a ``group_by()``, so that two deployments can compare it.
+
+A description lists the names of the fields that the key is made of. ``"customer"``,
+``Order.customer`` and ``lambda order: order["customer"]`` therefore all have the same one.
+"""
+
+from __future__ import annotations
+
+import dis
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from operator import attrgetter, itemgetter
+from types import CodeType, FunctionType
+from typing import Any, Final, cast
+
+from faust.types.models import FieldDescriptorT
+
+_NAME: Final = re.compile(r"[^\W\d]\w*")
+_ACCESSORS: Final = frozenset({"get", "getattr", "itemgetter", "attrgetter"})
+
+
+def describe_grouping_key(key: Any) -> str:
+    """Return the fields of a key, such as "city, country"; "" if they are unknown."""
+    if isinstance(key, FieldDescriptorT):
+        return _join_names(cast("Any", key)._parents_path())  # noqa: SLF001 - Faust has no other way
+    if isinstance(key, itemgetter | attrgetter):
+        return _join_names([repr(key).partition("(")[2]])
+    if isinstance(key, FunctionType):
+        scope = {**key.__globals__}
+        for name, cell in zip(key.__code__.co_freevars, key.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable has no value yet.
+                scope[name] = cell.cell_contents
+        return describe_key_code(key.__code__, scope)
+    return _join_names([key]) if isinstance(key, str) else ""
+
+
+def describe_key_code(code: CodeType, scope: Mapping[str, object]) -> str:
+    """Like `describe_grouping_key`, for the code of a function with the variables ``scope``."""
+    return _join_names(_iter_loaded_texts(code, scope))
+
+
+def _iter_loaded_texts(code: CodeType, scope: Mapping[str, object]) -> Iterator[str]:
+    for each in dis.get_instructions(code):
+        value = each.argval
+        if each.opname in ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_NAME"):
+            value = scope.get(value)
+        elif each.opname not in ("LOAD_CONST", "LOAD_ATTR", "LOAD_METHOD"):
+            continue
+        if isinstance(value, CodeType):
+            yield from _iter_loaded_texts(value, scope)
+        elif isinstance(value, str):
+            yield value
+
+
+def _join_names(texts: Iterable[str]) -> str:
+    return ", ".join(sorted({name for each in texts for name in _NAME.findall(each)} - _ACCESSORS))

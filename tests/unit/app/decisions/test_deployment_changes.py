@@ -1,0 +1,193 @@
+"""The changes that are found between two programs, and the method that they need."""
+
+from __future__ import annotations
+
+import dataclasses
+from functools import partial
+from operator import itemgetter
+
+import faust
+import msgspec
+import pydantic
+import pytest
+
+import onceflow
+from onceflow.decisions.deployment import topology_changes
+from onceflow.decisions.deployment.plan import Situation, choose_method, plan_deployment
+from onceflow.decisions.deployment.rules import RULES, Change, ChangeKind, Method
+from onceflow.decisions.deployment.state_changes import compare_state, list_table_versions
+from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.runtime.deployment_review import DeploymentReview
+from onceflow.operate.target_app import prepare_runtime
+from onceflow.sinks import SQLite
+
+
+class Order(faust.Record):
+    customer: str
+
+
+def define(name="Account", bases=(), /, **fields):
+    """Return a dataclass. A field is a type, or a default."""
+    described = [(n, e) if isinstance(e, type) else (n, type(e), e) for n, e in fields.items()]
+    return dataclasses.make_dataclass(name, described, bases=bases)
+
+
+def shop(app, *, table="t", window=None, key=None, name="by", key_type=str, sink=None, **more):
+    topics, options = more.pop("topics", ["orders"]), more.pop("agent", {})
+    counts = app.Table(table, **more or {"default": int}) if table else {}
+    counts = counts.tumbling(window[0], grace=window[1]) if window else counts
+    source = app.topic(*topics, key_type=key_type, value_serializer="json")
+    source = app.group_by(source, key, name=name) if key else source
+
+    @app.agent(source, **{"name": "count", "sink": sink and [sink], **options})
+    async def count(stream):
+        async for each in stream:
+            counts[each] += 1
+            yield {"n": 1}
+
+
+def by_lambda(app):
+    counts = app.Table("t", default=int)
+
+    @app.agent(app.topic("orders", key_type=str), name="count")
+    async def count(stream):
+        async for each in stream.group_by(lambda order: order["customer"], name="by"):
+            counts[each] += 1
+
+
+def by_field(field, app):
+    counts = app.Table("t", default=int)
+
+    @app.agent(app.topic("orders", key_type=str), name="count")
+    async def count(stream):
+        async for each in stream.group_by(field, name="by"):
+            counts[each] += 1
+
+
+class Aliased(pydantic.BaseModel):
+    amount: int = pydantic.Field(0, alias="cents")
+
+
+def describe(declare):
+    app = onceflow.App("shop", broker="onceflow://localhost:1", topic_partitions=2)
+    shop(app, **declare) if isinstance(declare, dict) else declare(app)
+    return DeploymentReview(prepare_runtime(app), NO_METADATA).new
+
+
+def compare(old, new, counts=()):
+    stored = msgspec.json.decode(
+        msgspec.json.encode(describe(old)), type=type(now := describe(new))
+    )
+    before, after = stored.program, now.program
+    counts = dict.fromkeys([*before.topics, *after.topics], 2) | dict(counts)
+    tables = (
+        {e.name: e for e in list_table_versions(each) if not e.name.endswith("-finished")}
+        for each in (stored, now)
+    )
+    return [
+        *topology_changes.compare_agents(before, after),
+        *topology_changes.compare_topics(before, after, "shop", counts),
+        *topology_changes.compare_sinks(before, after),
+        *compare_state(*tables),
+    ]
+
+
+def values(kind):
+    return {"value_type": kind}
+
+
+def outbox(name):
+    return {"sink": SQLite("rows.db", table="rows", name=name)}
+
+
+CARD, CASH, CENTS = define("Card", number=""), define("Cash", till=0), values(define(cents=0))
+KEY_ORDER = {"agent": {"concurrency": 4, "in_order": "key"}}
+CHANGES = {
+    "same code": ({}, {}, ""),
+    "same group_by": ({"key": "customer"}, {"key": "customer"}, ""),
+    "field as lambda": ({"key": "customer"}, {"key": lambda e: e["customer"]}, ""),
+    "field as getter": ({"key": Order.customer}, {"key": itemgetter("customer")}, ""),
+    "inline lambda": (by_lambda, partial(by_field, Order.customer), ""),
+    "unknown key": ({"key": "customer"}, {"key": len}, ""),
+    "class renamed": (CENTS, values(define("Wallet", cents=0)), ""),
+    "member renamed": (values(CARD | CASH), values(CARD | define("Coins", till=0)), ""),
+    "agent renamed": ({}, {"agent": {"name": "sum"}}, "agent_added agent_removed"),
+    "input added": ({}, {"topics": ["orders", "refunds"]}, "topic_added"),
+    "input removed": ({"topics": ["orders", "refunds"]}, {}, "input_removed"),
+    "key order added": ({}, KEY_ORDER, "key_order_added"),
+    "key order removed": (KEY_ORDER, {}, "internal_topic_removed"),
+    "sink renamed": (outbox("a"), outbox("b"), "sink_added outbox_sink_removed"),
+    "table added": ({"table": None}, {}, "table_added"),
+    "table removed": ({}, {"table": None}, "table_removed"),
+    "table renamed": ({}, {"table": "u"}, "table_renamed"),
+    "table replaced": ({}, {"table": "u", "window": (60, 5)}, "table_removed table_added"),
+    "grace": ({"window": (60, 5)}, {"window": (60, 9)}, "retention_changed"),
+    "window size": ({"window": (60, 5)}, {"window": (30, 5)}, "definition_changed"),
+    "key type": ({}, {"key_type": None}, "key_type_changed"),
+    "group_by added": ({}, {"key": "customer"}, "topic_added partitioning_changed"),
+    "computed key added": ({}, {"key": len}, "topic_added partitioning_changed"),
+    "group_by removed": (by_lambda, {}, "internal_topic_removed partitioning_changed"),
+    "group_by renamed": (
+        {"key": "customer"},
+        {"key": "customer", "name": "to"},
+        "internal_topic_removed topic_added",
+    ),
+    "other key": ({"key": "customer"}, {"key": "city"}, "partitioning_changed"),
+    "other inline key": (by_lambda, partial(by_field, "city"), "partitioning_changed"),
+    "field added": (CENTS, values(define(cents=0, points=0)), "field_added"),
+    "required field": (CENTS, values(define(points=int, cents=0)), "required_field_added"),
+    "field removed": (values(define(cents=0, points=0)), CENTS, "field_removed"),
+    "required field removed": (
+        values(define(points=int, cents=0)),
+        CENTS,
+        "field_removed required_field_removed",
+    ),
+    "field renamed": (CENTS, values(define(amount=0)), "field_renamed"),
+    "field aliased": (CENTS, values(Aliased), "field_aliased"),
+    "field retyped": (CENTS, values(define(cents="")), "definition_changed"),
+    "member added": (values(CARD), values(CARD | CASH), "class_added"),
+    "member removed": (values(CARD | CASH), values(CARD), "class_removed field_removed"),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_each_edit_is_found_as_its_kind(name):
+    old, new, expected = CHANGES[name]
+    assert [each.kind for each in compare(old, new)] == expected.split()
+
+
+def test_an_input_with_a_partition_count_of_its_own_needs_no_stop():
+    changes = compare({}, {"topics": ["orders", "rates"]}, {"rates": 3})
+    assert [each.kind for each in changes] == ["separate_topic_changed"]
+
+
+def test_a_new_subclass_needs_a_stop():
+    old, new = define("Payment", cents=0), define("Payment", cents=0)
+    refund = define("Refund", (new,), reason="")
+    [change] = compare(values(old), values(new))
+    assert (change.kind, change.detail.split()[-1]) == ("class_added", refund.__name__)
+
+
+def test_every_kind_has_a_rule():
+    assert [*RULES] == [*ChangeKind]
+
+
+def test_ignore_diagnostics_accepts_a_change_of_state_but_no_lost_rows():
+    changes = compare({}, {"key": "customer"})
+    assert choose_method(changes, []) is Method.REBUILD
+    assert choose_method(changes, ["unsafe_deployment:t"]) is Method.STOP_AND_START
+    assert choose_method(compare(outbox("a"), {}), ["unsafe_deployment"]) is Method.DRAIN_FIRST
+
+
+@pytest.mark.parametrize(
+    ("has_rows", "actions"),
+    [
+        (False, "start_workers"),
+        (True, "stop_producers start_workers wait stop_workers run start_workers start_producers"),
+    ],
+)
+def test_a_stopped_application_is_started_again_only_to_drain_it(has_rows, actions):
+    changes = compare(outbox("a"), {})
+    changes += [Change(ChangeKind.RECORDS_LEFT_BEHIND, "", "", "shop-a-outbox")] * has_rows
+    plan = plan_deployment(changes, Situation("shop:app", is_running=False), [])
+    assert [each.action for each in plan.steps if not each.is_optional] == actions.split()
