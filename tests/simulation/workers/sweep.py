@@ -13,6 +13,7 @@ TARGET = "simulation.workers.run:run_request"
 CHAIN_TARGET = "simulation.workers.chains:run_request"
 OUTAGE_TARGET = "simulation.workers.outages:run_request"
 REFACTORING_TARGET = "simulation.workers.refactoring:run_request"
+OPERATIONS_TARGET = "simulation.operations.run:run_request"
 
 UPGRADE_EVERY = 10
 """One seed in so many upgrades its program."""

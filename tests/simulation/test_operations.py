@@ -1,0 +1,59 @@
+"""Sequences of operations are exact or refused; see ``operations/README.md``."""
+
+import msgspec
+import pytest
+
+from simulation.operations.alerts import WITHOUT_THRESHOLD, read_thresholds, read_watched_rules
+from simulation.operations.design import OPERATIONS, Design, Step, draw_design
+from simulation.operations.faults import FAULTS
+from simulation.workers.sweep import OPERATIONS_TARGET, run_requests
+
+SAMPLE = [
+    Design(
+        (Step("rescale", has_bad_payments=True, is_service_down=True), Step("replay")),
+        has_key_order=True,
+        has_two_phase=True,
+        partitions=1,
+    ),
+    Design(
+        (Step("restore", is_outbox_down=True, saved_at=0), Step("import"), Step("reset")),
+        has_group_by=True,
+        has_outbox=True,
+        partitions=1,
+    ),
+    Design((Step("cutover", has_bad_payments=True), Step("rollback")), partitions=1),
+]
+
+
+def expect_no_problems(requests):
+    outcomes = run_requests(requests, OPERATIONS_TARGET)
+    assert not {each.seed: each.problems for each in outcomes if each.problems}
+
+
+def test_a_sample_of_sequences_is_exact():
+    designs = map(msgspec.to_builtins, SAMPLE)
+    expect_no_problems({"seed": n, "design": each} for n, each in enumerate(designs))
+
+
+@pytest.mark.long
+def test_drawn_sequences_are_exact():
+    expect_no_problems({"seed": seed} for seed in range(60))
+
+
+@pytest.mark.long
+def test_the_oracles_find_known_faults():
+    requests = [{"seed": seed, "fault": name} for seed, name in enumerate(FAULTS)]
+    found = {each.seed: each.kinds for each in run_requests(requests, OPERATIONS_TARGET)}
+    for seed, (name, fault) in enumerate(FAULTS.items()):
+        assert fault.kind in found[seed], (name, found[seed])
+
+
+def test_the_seeds_draw_three_to_five_of_all_operations():
+    sequences = [draw_design(seed).steps for seed in range(100)]
+    assert {*map(len, sequences)} == {3, 4, 5}
+    assert {step.operation for steps in sequences for step in steps} == {*OPERATIONS}
+
+
+def test_every_critical_alert_is_watched():
+    unwatched = {each.name for each in read_watched_rules() if not read_thresholds(each)}
+    assert unwatched == WITHOUT_THRESHOLD.keys()
