@@ -11,7 +11,7 @@ from onceflow.simulation.worker import SimulatedWorker
 from simulation.operations.alerts import AlertMonitor
 from simulation.operations.coordinator import MemoryCoordinator
 from simulation.operations.design import Design
-from simulation.operations.ledger import Ledger, require
+from simulation.operations.ledger import Ledger, ViolationError, require
 from simulation.operations.terminal import Result, Terminal
 from simulation.operations.wallet import INPUT, OUTPUT, Code, Surroundings, make_app
 
@@ -89,7 +89,10 @@ class Installation:
         """Wait for a condition, but not beyond the first problem."""
         problems = self.simulation.problems
         is_met = self.simulation.wait_until(lambda: problems or condition(), timeout_s)
-        require(not problems, *problems[0] if problems else [""])
+        if problems:
+            self.simulation.sleep(0.5)  # Let an alert's cause show in the results, if it has one.
+            self.ledger.check_new_entries()
+            raise ViolationError(*problems[0])
         return is_met
 
     def start(self, *workers: SimulatedWorker) -> None:

@@ -54,10 +54,12 @@ class Operator:
         site.settle()
         for index, step in enumerate(steps):
             self._scheduler.trace("step", index, step.operation)
-            self._cause_trouble(step)
             if any(each.saved_at == index for each in steps):
+                # A savepoint waits for the outbox, and the operator would then end all outages.
+                is_outbox_down = step.is_outbox_down and self._chance(0.2)
+                self._cause_trouble(replace(step, is_outbox_down=is_outbox_down))
                 self._save(index)
-                self._cause_trouble(step)
+            self._cause_trouble(step)
             procedures[step.operation](step)
             site.start()
             if not step.is_trouble_kept:

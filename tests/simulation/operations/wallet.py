@@ -87,6 +87,7 @@ def make_app(design: Design, code: Code, surroundings: Surroundings, **settings)
         broker=f"onceflow://{CONFIG.bootstrap_servers}",
         topic_partitions=code.partitions,
         strict=design.is_strict,
+        drain_timeout_s=0.2,
         **({"upgrade_from": code.upgrade_from} if code.upgrade_from else {}),
         **({"coordinator": ADDRESS} if design.has_two_phase else {}),
         **settings,
