@@ -26,7 +26,7 @@ from simulation.workers.oracle import compare
 
 BEFORE, AFTER = 3, 5
 KEYS = [f"account-{number}" for number in range(12)]
-RESCALE = f"'onceflow rescale MODULE:APP in={AFTER} --execute'"
+RESCALE = f"'onceflow rescale MODULE:APP in={AFTER} --execute --settled in'"
 WINDOW_S = 2
 PATIENCE_S = 60
 
