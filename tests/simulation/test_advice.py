@@ -9,7 +9,8 @@ REGULAR = "grown_input", "late_payments_between_the_runs", "upgrade_with_the_old
 LONG = [
     name
     for name, (run, _) in SCENARIOS.items()
-    if run.__module__.endswith(("upgrades", "rescales")) or name.startswith("restore_")
+    if run.__module__.endswith(("upgrades", "rescales"))
+    or name.startswith(("restore_", "rebuild_with_"))
     if name not in REGULAR
 ]
 

@@ -165,6 +165,7 @@ def reset(
         check_reset_allowed,
         plan_reset,
     )
+    from onceflow.operate.reset.replayed_copies import describe_separated_copies
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
     from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
 
@@ -185,24 +186,27 @@ def reset(
         plan = asyncio.run(add_unrecorded_move_to_reset_plan(runtime, plan, request, state))
     lost = [*iter_lost_input(plan, request, state)]
     rescale = asyncio.run(read_last_rescale(runtime.clients.config, plan.app_id))
-    for line in (
+    skips = begin.sent_back_skipped
+    warnings = [
         *iter_reset_warnings(rescale, plan.moves),
         *(each.format_warning() for each in lost),
         *format_duplicate_output_warnings(
             plan.again, state.topology.sinks if state.topology else ()
         ),
+        *asyncio.run(describe_separated_copies(runtime, plan, state, skips_copies=skips)),
         *iter_key_warnings(plan, request, state),
         *_iter_kept_table_warnings(plan, is_dry_run=not execute),
-    ):
-        print_message(line)
+    ]
     if plan.obsolete_letters:
-        print_message(
+        warnings.append(
             f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
             "after the reset, because the original input is processed again."
         )
+    for line in warnings:
+        print_message(line)
     emptied = execute_reset(application, plan, print_message) if execute else None
     print_result(
-        build_reset_document(plan, emptied, lost),
+        build_reset_document(plan, emptied, lost, warnings),
         output,
         partial(print_reset_plan, is_each=is_each),
     )
@@ -274,7 +278,10 @@ def parse_partition_offset(text: str) -> tuple[Partition, int]:
 
 
 def build_reset_document(
-    plan: ResetPlan, emptied: Mapping[str, int] | None, lost: Sequence[LostInput] = ()
+    plan: ResetPlan,
+    emptied: Mapping[str, int] | None,
+    lost: Sequence[LostInput] = (),
+    warnings: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Return the JSON output of ``onceflow reset``. The field names are a public interface.
 
@@ -285,6 +292,7 @@ def build_reset_document(
         "is_executed": emptied is not None,
         "is_unfinished": plan.is_unfinished and emptied is None,
         "refusals": plan.refusals,
+        "warnings": warnings,
         "offsets": [
             {"topic": topic, "partition": number, "from": before, "to": after}
             for (topic, number), before, after in plan.moves

@@ -16,6 +16,7 @@ from simulation.advice import (  # noqa: F401
     rescales,
     restores,
     topics,
+    traps,
     upgrades,
 )
 from simulation.advice.shop import SCENARIOS, Shop

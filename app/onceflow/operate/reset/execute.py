@@ -8,9 +8,12 @@ each member gets a "discard" record.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
+from onceflow.engine.metadata.upgrade_records import find_stored_edges
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.kafka.changelog_reader import open_reader_pool
 from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition
@@ -27,7 +30,10 @@ async def collect_app_state(
 ) -> StoppedAppState:
     """Return the facts for the plan of a reset. Nothing is changed."""
     time_ms = request.time_ms if request.start_at is ResetStartPosition.TIME else None
-    return await read_app_state(app, in_doubt, time_ms=time_ms)
+    state, runtime = await read_app_state(app, in_doubt, time_ms=time_ms), get_runtime(app)
+    # Workers may have observed sends that the code does not show.
+    runtime.graph.add_stored_edges(find_stored_edges(state.metadata))
+    return replace(state, topology=describe_topology(runtime))
 
 
 def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int]:

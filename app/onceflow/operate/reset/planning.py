@@ -18,6 +18,7 @@ time. The plan lists the affected topics and sinks.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -229,6 +230,9 @@ def _find_duplicated_outputs(
     written = {edge.end for edge in edges if edge.start in reprocessed}
     topics = [e.name for e in topology.topics if not e.is_own and f"topic:{e.name}" in written]
     unread = {p.topic for p, _, after in moves if after < state.bounds[p].high}
+    readers = Counter(edge.start for edge in edges if edge.kind is EdgeKind.READS)
+    # A materialized table ends up the same, however often it gets its records.
+    unread -= {each for each in state.followed if readers[f"topic:{each}"] == 1}
     sinks = [each for each in topology.sinks if f"sink:{each.name}" in written]
     return DuplicatedOutputs(
         tuple(sorted(topics)),

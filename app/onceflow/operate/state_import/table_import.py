@@ -149,6 +149,11 @@ class TableImport:
                     "file. Agents find an entry only for records with its key."
                 )
         self.plan = self._plan_offsets(state)
+        # A merge into existing state is a correction, which need not include the latest input.
+        is_correction = request.existing is ExistingEntries.MERGE and request.end == ExportEnd()
+        written_ms = None if is_correction else int(request.file.path.stat().st_mtime * 1000)
+        planner = self._create_planner(state)
+        self.warnings += asyncio.run(planner.list_warnings(self.plan, written_ms))
 
     async def _check_application(self) -> None:
         app, runtime, state, topic = self._app, self._runtime, self._state, self._rows.topic
@@ -232,10 +237,13 @@ class TableImport:
         number = numbers.pop() if numbers else partition_for(to_record_key(store_key), self._count)
         return key, Entry(line, number or 0, store_key, stored)
 
+    def _create_planner(self, state: StoppedAppState) -> StartPlanner:
+        request, inputs = self._request, [each.name for each in self._inputs]
+        return StartPlanner(self._runtime, request.table, inputs, request.end, state)
+
     def _plan_offsets(self, state: StoppedAppState) -> ResetPlan:
-        request, counts, inputs = self._request, self.staged.counts, [e.name for e in self._inputs]
-        planner = StartPlanner(self._runtime, request.table, inputs, request.end, state)
-        plan = planner.plan(keeps_entries=counts["kept"] > 0)
+        request, counts = self._request, self.staged.counts
+        plan = self._create_planner(state).plan(keeps_entries=counts["kept"] > 0)
         changed = counts["changed"] + counts["deleted"]
         if request.existing is not ExistingEntries.REFUSE or not changed + counts["kept"]:
             return plan

@@ -45,6 +45,7 @@ from onceflow.kafka.changelog_reader import (
 )
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
+from onceflow.operate.upgrade.carried_reads import CarriedRead, find_carried_reads
 from onceflow.operate.upgrade.cutover_readiness import (
     BacklogKind,
     BacklogRange,
@@ -126,6 +127,7 @@ class _RebuiltTableCheckState:
             version, but not in the standby.
         unrecorded: The manual edits that were made with earlier onceflow releases, which
             kept no record of such edits.
+        carried_reads: The carried tables whose current contents may have made the table wrong.
     """
 
     name: str
@@ -136,6 +138,7 @@ class _RebuiltTableCheckState:
     missing: str = ""
     corrections: list[bytes] = field(default_factory=list[bytes])
     unrecorded: list[StateCorrection] = field(default_factory=list[StateCorrection])
+    carried_reads: list[CarriedRead] = field(default_factory=list[CarriedRead])
 
     def apply_run(self, run: RecordRun, downtimes: Sequence[AppDowntime]) -> None:
         """Pass changelog records to ``self.comparison``, and detect manual edits among them.
@@ -224,6 +227,13 @@ class RebuiltTableChecker:
             await self._start_table_comparisons(plan)
         if not is_paused:
             await self._compare_while_running()
+            for table in [] if self._was_standby_active_before else self._tables:
+                is_suspect = table.differences or not table.is_comparable
+                table.carried_reads = (
+                    await find_carried_reads(self._runtime, active, standby, table.name)
+                    if is_suspect and plan.shared_reads
+                    else []
+                )
         inputs = {topic for table in self._tables for topic in table.plan.inputs}
         await self._coverage.refresh(self._active, self._standby, inputs, is_paused=is_paused)
         for table in self._tables:
@@ -489,6 +499,7 @@ class RebuiltTableChecker:
                 f"the workers of {self._standby.name}, run 'onceflow reset MODULE:APP "
                 "--keep-tables --to kept --execute' with their code, and start them again."
             )
+        self._report_carried_reads(table, report)
         if not table.plan.source and table.missing:
             report.warnings.append(
                 f"The new table {table.name} lacks a part of the input: {table.missing}. It "
@@ -509,6 +520,31 @@ class RebuiltTableChecker:
                 f"{self._standby.name} has not caught up."
             )
         return report
+
+    def _report_carried_reads(
+        self, table: _RebuiltTableCheckState, report: RebuiltTableReport
+    ) -> None:
+        if not (names := ", ".join(each.table for each in table.carried_reads)):
+            return
+        cause = (
+            f"{self._standby.name} computes {table.name} from old records, but with the current "
+            f"contents of the carried table {names}."
+        )
+        remedy = (
+            f"add {names} to rebuild=, run 'onceflow reset MODULE:APP --execute' for the new "
+            "version, and start it again."
+        )
+        lost = sum(each.standby is None for each in table.differences)
+        if any(each.is_own for each in table.carried_reads) and 0 < lost == report.compared:
+            report.blockers.append(
+                f"{cause} It has none of the entries of {self._active.name}, as if every record "
+                f"were a duplicate: {remedy}"
+            )
+        else:
+            report.warnings.append(
+                f"{cause} If the results depend on earlier contents, such as prices or the ids of "
+                f"processed records, {remedy}"
+            )
 
     def _format_examples(
         self, table: _RebuiltTableCheckState, differences: Collection[VersionEntryDifference]

@@ -240,6 +240,7 @@ def test_a_reset_is_printed_readably_and_its_json_is_complete(capsys):
         "directories": ["data/v1/onceflow"],
         "fenced": ["w"],
         "lost_input": [],
+        "warnings": [],
         "untouched": 0,
         "again": {
             "topics": ["totals"],
