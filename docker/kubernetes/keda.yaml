@@ -1,8 +1,8 @@
 # Scales the workers by time lag, with KEDA (https://keda.sh) and Prometheus. Remove `replicas` from
 # the StatefulSet in workers.yaml.
 #
-# KEDA's Kafka trigger counts offsets. Each transaction marker occupies an offset, so a fully
-# caught-up application still shows a lag of 1 per partition, whereas its time lag is 0.
+# KEDA's Kafka trigger counts offsets. Transaction markers and aborted records occupy offsets too,
+# and the count does not say how long records have waited.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:

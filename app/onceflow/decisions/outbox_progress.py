@@ -38,6 +38,25 @@ class OutboxPartitionBounds(NamedTuple):
     high: int
 
 
+class MarkerRange(NamedTuple):
+    """The offsets from ``start`` up to ``end``, which hold only markers and aborted records."""
+
+    topic_id: str
+    start: int
+    end: int
+
+
+def skip_deleted_markers(progress: Progress, low: int, markers: MarkerRange | None) -> Progress:
+    """Advance ``progress`` to the log start offset ``low``, if no message lay between the two."""
+    if (
+        markers is not None
+        and is_same_topic(markers.topic_id, progress.topic_id)
+        and markers.start <= progress.offset < low <= markers.end
+    ):
+        return progress._replace(offset=low)
+    return progress
+
+
 def find_progress_mismatch(progress: Progress | None, log: OutboxPartitionBounds) -> str | None:
     """Check an outbox sink's stored progress against the partition in Kafka.
 
@@ -60,7 +79,7 @@ def find_progress_mismatch(progress: Progress | None, log: OutboxPartitionBounds
         return (
             f"the database has the rows before offset {progress.offset}, but the topic starts at "
             f"{log.low}: the rows in between were written, and the database was then restored to "
-            "an earlier state"
+            "an earlier state, or else retention has deleted them"
         )
     if progress.offset > log.high:
         return (

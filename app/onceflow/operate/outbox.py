@@ -10,15 +10,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.outbox_progress import (
+    MarkerRange,
     OutboxPartitionBounds,
     Progress,
     find_progress_mismatch,
+    skip_deleted_markers,
 )
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.topic_creation import outbox_topic_name
@@ -63,6 +65,7 @@ class OutboxStatus:
     identity: str
     partitions: Mapping[int, OutboxPartitionStatus]
     has_offset_backup: bool
+    markers: Mapping[Partition, MarkerRange] = field(default_factory=dict[Partition, MarkerRange])
 
     def find_next_offset(self, number: int) -> int | str:
         """Return the offset at which delivery continues, or the reason why it is unknown."""
@@ -76,6 +79,7 @@ class OutboxStatus:
                 return 0
             is_kafka = isinstance(self.sink, Kafka)
             return KAFKA_PROGRESS_MISSING if is_kafka else "the database has no progress row"
+        row = skip_deleted_markers(row, bounds.low, self.markers.get(Partition(self.topic, number)))
         return find_progress_mismatch(row, bounds) or row.offset
 
 
@@ -118,7 +122,8 @@ async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> Outbox
         )
         for each, mark in sorted(marks.items())
     }
-    return OutboxStatus(sink, name, scope, identity, partitions, has_backup)
+    markers = metadata.scan(kinds.OUTBOX_MARKERS)
+    return OutboxStatus(sink, name, scope, identity, partitions, has_backup, markers)
 
 
 def read_messages(

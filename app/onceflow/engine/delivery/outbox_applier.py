@@ -35,6 +35,7 @@ from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
 from onceflow.engine.delivery.outbox_dead_letters import OutboxDeadLetterSender
 from onceflow.engine.delivery.outbox_delivery_state import OutboxState
+from onceflow.engine.delivery.outbox_markers import OutboxMarkerRecorder
 from onceflow.engine.delivery.outbox_progress_check import RECOVERY_ADVICE, OutboxProgressChecker
 from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
 from onceflow.engine.serde.kafka_sink_codecs import install_sink_codecs
@@ -99,6 +100,7 @@ class OutboxMonitor:
         self.context = context
         self.clients = clients
         self.outbox = outbox
+        self.markers = OutboxMarkerRecorder(clients, outbox.checkpoints.backup)
         self._trimmed_s = env.monotonic()
 
     async def run(self) -> None:
@@ -111,6 +113,7 @@ class OutboxMonitor:
             try:
                 await self._check_topic_and_measure_lag()
                 await self._delete_applied_records()
+                await self.markers.write_if_due()
             except OnceflowError as error:
                 self.context.transient_errors.record_or_raise(error)
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
@@ -294,6 +297,7 @@ class OutboxSinkWriter(OutboxState):
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._monitor.markers.write()
         with suppress(OutcomeUnknown):
             await self.thread.run(self._close, timeout_s=PARTICIPANT_STOP_S)
         self.thread.stop()
@@ -450,7 +454,9 @@ class OutboxSinkWriter(OutboxState):
             await self._write_batches_to_sink(self._take_buffered_runs())
         for partition in self.partitions:
             if partition.number not in self._buffer.messages:
-                self.read_to[partition.number] = reader.position(partition)
+                read_to = self.read_to[partition.number] = reader.position(partition)
+                progress = self._get_checkpoint_offset(partition.number)
+                self._monitor.markers.note(partition, self.topic_id, progress, read_to)
         unverified_s = env.monotonic() - self._verified_s
         if self._verifications or unverified_s > max(OUTBOX_MEASURE_S, self.interval_s):
             await self._verify_progress()
@@ -567,7 +573,8 @@ class OutboxSinkWriter(OutboxState):
         self._reader = reader
         reader.takes_turns = True
         for partition, wanted in positions.items():
-            if reader.position(partition) != wanted:
+            row, start = Progress(self.topic_id, wanted), reader.position(partition)
+            if (await self._checker.skip_deleted_markers(partition, row, start)).offset != start:
                 raise ProgressMoved(
                     f"The offsets of {self.topic} changed while it was being opened; retrying."
                 )

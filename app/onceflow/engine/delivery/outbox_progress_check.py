@@ -17,8 +17,10 @@ from onceflow.decisions.outbox_progress import (
     OutboxPartitionBounds,
     Progress,
     find_progress_mismatch,
+    skip_deleted_markers,
 )
 from onceflow.engine.clients.topic_creation import outbox_topic_name
+from onceflow.engine.metadata import kinds
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition, is_same_topic
@@ -169,14 +171,16 @@ class OutboxProgressChecker:
                 "the application last ran on another Kafka cluster, so it is unknown which "
                 "messages of this topic the database already has"
             )
+        partition = Partition(outbox.topic, number)
         if not self._needs_row(number, row):
-            return find_progress_mismatch(row, bounds) or self._find_lost_progress(row, at)
+            mismatch = await self._find_mismatch(partition, row, bounds)
+            return mismatch or self._find_lost_progress(row, at)
         if at is not None and not is_same_topic(at.topic_id, bounds.topic_id):
             return "the topic was deleted and recreated, with any rows that were not delivered"
         if at is not None and bounds.high and at.identity != outbox.identity.decode():
             return f"the rows were produced for a different target, with the identity {at.identity}"
         if at is not None and not at.has_row and number not in self._seen_rows:
-            return find_progress_mismatch(Progress(at.topic_id, at.offset), bounds)
+            return await self._find_mismatch(partition, Progress(at.topic_id, at.offset), bounds)
         problem = find_progress_mismatch(None, bounds) or (
             "the database has no progress row, but it may have rows from this topic: the progress "
             "row was deleted or lost, or the topic is a copy from another Kafka cluster"
@@ -184,6 +188,19 @@ class OutboxProgressChecker:
             else None
         )
         return KAFKA_PROGRESS_MISSING if problem and isinstance(outbox.sink, Kafka) else problem
+
+    async def skip_deleted_markers(self, partition: Partition, row: Progress, low: int) -> Progress:
+        """Advance ``row`` to the log start offset ``low``, if no message lay between the two."""
+        if row.offset >= low:
+            return row
+        metadata = await self._outbox.checkpoints.backup.refresh()
+        return skip_deleted_markers(row, low, metadata.get(kinds.OUTBOX_MARKERS, partition))
+
+    async def _find_mismatch(
+        self, partition: Partition, row: Progress | None, bounds: OutboxPartitionBounds
+    ) -> str | None:
+        row = row and await self.skip_deleted_markers(partition, row, bounds.low)
+        return find_progress_mismatch(row, bounds)
 
     def _find_lost_progress(self, row: Progress | None, at: OutboxCheckpoint | None) -> str | None:
         if self._outbox.sink.loses_rows_with_progress or row is None or at is None:
@@ -276,9 +293,10 @@ class OutboxProgressChecker:
         """Return whether an outbox has messages that a worker with its sink would deliver."""
         try:
             bounds = await self._fetch_bounds(topic)
-            if not bounds or any(find_progress_mismatch(rows.get(n), bounds[n]) for n in bounds):
-                return False
-            return await self._has_messages(
+            for number, each in bounds.items():
+                if await self._find_mismatch(Partition(topic, number), rows.get(number), each):
+                    return False
+            return bool(bounds) and await self._has_messages(
                 {Partition(topic, n): rows[n].offset if n in rows else 0 for n in bounds}
             )
         except ConfigError:  # The application needs no ACLs for a topic that it does not use.

@@ -214,16 +214,13 @@ class SortedInputs(EpochListener):
     def publish_progress(self, offsets: MutableMapping[Partition, Offset]) -> bool:
         """Advance ``offsets`` over transaction markers, and return whether a commit is needed.
 
-        Once retention has deleted a trailing marker, it looks like a lost record. Repartition
-        topics have no retention, but readers downstream would take the marker for lag. They also
-        need to see how far a sorted source has been read, even if it has released nothing.
+        Once Kafka has deleted a trailing marker, it looks like a lost record. Until then, readers
+        downstream would take it for lag. They also need to see how far a sorted source has been
+        read, even if it has released nothing.
         """
         sources, inputs, is_needed = self._graph.polled_topics, self._intake.inputs, False
-        unobserved = self._context.topology.repartition_topics - sources
         for partition in [*offsets]:
             offset = offsets[partition]
-            if partition.topic in unobserved and partition not in self.committed and offset >= 0:
-                continue
             if inputs[partition].progress.fetched_to <= offset and partition not in self.sorters:
                 continue
             end = self.skip_markers(partition, offset)

@@ -18,6 +18,7 @@ from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogRepa
 from onceflow.decisions.commit.sink_commit_history import SinkCommitHistory
 from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
+from onceflow.decisions.outbox_progress import MarkerRange
 from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,
@@ -254,6 +255,12 @@ OUTBOX_DEAD_LETTERS = Kind(
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
 """The dead-lettered messages of an outbox, by partition and block of offsets."""
+
+OUTBOX_MARKERS = Kind(
+    "outbox-markers ", keys.PARTITION, values.json(MarkerRange),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The offsets after an outbox's last delivered message, which Kafka may delete without a loss."""
 
 OUTBOX_REMOVAL = Kind(
     "outbox-removed ", keys.PARTITION, values.json(str),

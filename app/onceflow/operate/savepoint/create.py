@@ -264,11 +264,7 @@ class _StateSaver:
 
     def _iter_unprocessed(self, saved: SavedInput) -> Iterator[RecordRun]:
         partition, start = saved.partition, find_first_unprocessed(saved)
-        # The retention of a user's topic may delete the transaction marker at the offset.
-        if (
-            start is not None
-            and start + (saved.kind is InputKind.LOOP) < self.follower.starts[partition]
-        ):
+        if start is not None and start < self.follower.starts[partition]:
             raise build_refusal(
                 f"Records of {saved.topic}[{saved.number}] were deleted before they were processed",
                 "Start a worker, and follow the advice in its error",

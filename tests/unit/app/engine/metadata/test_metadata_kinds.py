@@ -14,6 +14,7 @@ from onceflow.decisions.changelog_loss import ChangelogRepair
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.dataflow import Access, Edge, EdgeOrigin, WatermarkLink
 from onceflow.decisions.event_time.watermark_holds import CloseDelay
+from onceflow.decisions.outbox_progress import MarkerRange
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.decisions.upgrade.cutover import (
     UpgradeRole,
@@ -76,6 +77,7 @@ EXAMPLES = {
     "SINK_BASELINE": (values.SinkKey("db", is_outbox=False), values.SinkBaseline()),
     "OUTBOX_DEAD_LETTERS": ((P, 2), values.DeadLetterBitmap("id", 26)),
     "DIRECT_ROWS": (P, "abc"),
+    "OUTBOX_MARKERS": (P, MarkerRange("id", 6, 9)),
     "OUTBOX_REMOVAL": (P, "id"),
     "ROLE": (None, UpgradeRole(UpgradeStage.DRAINING, "v2", 3)),
     "VERSION_INFO": (None, values.AppVersionInfo("v1", frozenset("ba"), {"new": "old"})),
