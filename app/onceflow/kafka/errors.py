@@ -224,6 +224,29 @@ _MEANING: dict[type[OnceflowError], str] = {
 }
 
 
+_MEANING_FOR_SINK: dict[type[OnceflowError], str] = {
+    Unreachable: (
+        "check that its brokers are running, and that their bootstrap and advertised addresses are "
+        "reachable from this host"
+    ),
+    ConfigError: "fix the sink's client_config, or the ACLs in that cluster",
+    TopologyError: "create the topic in that cluster, or correct its name",
+    **dict.fromkeys(
+        (DataAtRisk, Fenced, TransactionAborted, OutcomeUnknown),
+        "delivery resumes from the progress that is stored in that cluster",
+    ),
+}
+"""Replaces `_MEANING` for the cluster of a Kafka sink, on which processing does not depend."""
+
+
+def describe_sink_error(error: OnceflowError) -> str:
+    """Return the message of an error, with the advice for the cluster of a Kafka sink."""
+    message = str(error)
+    for kind, meaning in _MEANING_FOR_SINK.items():
+        message = message.replace(_MEANING[kind], meaning)
+    return message
+
+
 _MEANING_OF_CODE: dict[int, str] = {
     _K.INVALID_TIMESTAMP: (
         "the record's timestamp is too far from the broker's clock. Correct it, or raise the "

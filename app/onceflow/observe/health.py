@@ -120,8 +120,8 @@ _ADVICE = {
         "check the brokers and the network; the worker resumes by itself, and no data is lost"
     ),
     HealthReason.OUTBOX_STALLED: (
-        "check the sink's database, and participant_unavailable in the log; the rows wait in "
-        "Kafka, and delivery resumes by itself"
+        "check that target, and participant_unavailable in the log; the rows wait in the outbox "
+        "topic, and delivery resumes by itself"
     ),
     HealthReason.NOT_ACTIVE: (
         "send requests to the active version; 'onceflow upgrade status' shows the roles"
@@ -314,7 +314,7 @@ class WorkerHealth:
     def set_outbox_stall(self, sink: str, why: str) -> None:
         """Record why an outbox sink makes no progress; "" if it does."""
         with self._lock:
-            self._facts.outbox_stalls[sink] = why
+            self._facts.outbox_stalls[sink] = redact_text(why)
 
     def set_warm_up_progress(self, progress: str) -> None:
         """Say what a starting worker waits for; "" ends the warm-up."""

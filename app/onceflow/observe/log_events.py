@@ -667,7 +667,8 @@ class LogEvent(StrEnum):
     until it does, and no data is lost. For an outbox sink, processing continues and the rows wait
     in Kafka.
 
-    Action: Check the database or file system of the sink; ``error`` has the cause."""
+    Action: Check the sink's database, file system, catalog or Kafka cluster; ``error`` has the
+    cause."""
 
     PREPARE_FAILED = "prepare_failed"
     """warning: A two-phase-commit sink did not prepare the rows of an epoch, so the transaction is

@@ -274,16 +274,18 @@ TABLE_WAITS_EXPIRED = define_metric(
 )
 CALLS_RUNNING = define_metric(
     "onceflow_calls_running{agent}",
-    "Async I/O calls (ahead=) in progress. Compare it with the concurrency limit at_once=.",
+    "Async I/O calls (ahead=), or records of an agent in key order, in progress. Compare it with "
+    "the concurrency limit at_once= or concurrency=.",
 )
 CALL_DURATION = define_metric(
     "onceflow_call_duration_seconds{agent}",
-    "Duration of async I/O calls (ahead=), including failed calls.",
+    "Duration of async I/O calls (ahead=), or of records in key order, including failed ones.",
     LONG_BUCKETS_S,
 )
 CALL_FAILURES = define_metric(
     "onceflow_call_failures_total{agent}",
-    "Async I/O calls (ahead=) that raised or exceeded the timeout call_timeout_s=.",
+    "Async I/O calls (ahead=), or records of an agent in key order, that raised or exceeded the "
+    "timeout call_timeout_s=.",
 )
 CALL_CONFLICTS = define_metric(
     "onceflow_call_conflicts_total{agent}",

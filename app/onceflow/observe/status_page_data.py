@@ -59,7 +59,7 @@ def count_agent_failure(
     """
     records, since_s = (0, at_s) if before is None else (before.records, before.since_unix_s)
     do = (
-        "fix the agent or its sink's database table, as the error indicates; then replay the "
+        "fix the agent or its sink's target, as the error indicates; then replay the "
         f"records: onceflow dlq replay MODULE:APP --agent {shlex.quote(agent)}"
     )
     return FailingAgentRow(agent, records + 1, since_s, at_s, error, do)

@@ -144,9 +144,13 @@ class OutboxMonitor:
         if not lag:
             outbox.advanced_s = now_s
         stalled_s = now_s - outbox.advanced_s
-        why = f"rows are waiting in the outbox, and none was delivered for {stalled_s:.0f} s"
-        is_stalled = stalled_s > OUTBOX_STALL_S + (outbox.policy.timeout_s if outbox.policy else 0)
-        self.context.health.set_outbox_stall(outbox.sink.name, why if is_stalled else "")
+        why = ""
+        if stalled_s > OUTBOX_STALL_S + (outbox.policy.timeout_s if outbox.policy else 0):
+            why = (
+                f"rows for {outbox.describe_target()} are waiting in the outbox, and none was "
+                f"delivered for {stalled_s:.0f} s"
+            )
+        self.context.health.set_outbox_stall(outbox.sink.name, why)
 
     def _update_metrics(self, lag: int, behind_s: float) -> None:
         update, name = self.context.metrics.update, self.outbox.sink.name
@@ -429,14 +433,16 @@ class OutboxSinkWriter(OutboxState):
         if self.failing_since_s is None:
             self.failing_since_s = env.monotonic()
         self.context.metrics.update(metric_definitions.PARTICIPANT_FAILURES, 1, self.sink.name)
+        effect = "processing continues, and the rows wait in the outbox topic"
+        if not self._tasks:
+            effect = "processing begins once the worker has read the sink's progress"
         log.error(
             LogEvent.PARTICIPANT_UNAVAILABLE,
             participant=self.sink.name,
             operation="apply",
             since_s=round(self.sink_failure_duration_s, 1),
             error=str(error),
-            meaning="processing continues, and the rows wait in the outbox topic; the worker "
-            "retries until the sink is available",
+            meaning=f"{effect}; the worker retries until the sink is available",
         )
 
     async def _poll_and_apply(self) -> None:

@@ -105,6 +105,11 @@ class OutboxState:
         """Return a copy of the sink's progress rows."""
         return dict(await self.call_sink(self.sink.progress))
 
+    def describe_target(self) -> str:
+        """Return the sink's table or topic, and its address."""
+        label, where = self.sink.label, getattr(self.sink, "where", self.sink.name)
+        return f"{label} in {where}" if label and f" {label} " not in f"{where} " else where
+
     @property
     def partitions(self) -> list[Partition]:
         """The outbox partitions whose messages this worker writes to the sink."""

@@ -274,6 +274,17 @@ class AsyncCallManager(EpochListener):
             count = min(count, each.count_deliverable(run))
         return count
 
+    def describe_wait(self, partition: Partition) -> str:
+        """Return what the next record of a partition waits for, if `count_deliverable` is 0."""
+        if self.contention.is_held_back(partition):
+            return "a table that an agent in key order is using"
+        names = {each.name for each in self._get_receiving_agents(partition.topic)}
+        in_order = names & self.contention.key_ordered_agents
+        causes = [f"{name}, which runs in key order, to finish it" for name in sorted(in_order)]
+        if names != in_order or not names:
+            causes.append("an async I/O call (ahead=)")
+        return ", or for ".join(causes)
+
     def on_reader_idle(self, cursor: SubscriptionCursor) -> None:
         """Tell the runners that an agent has nothing to read."""
         for each in self.agents.values():

@@ -380,7 +380,8 @@ class StatusCollector(EpochListener):
         elif at.held_by is DeliveryWaitReason.COLUMNS:
             why = DeliveryWaitReason.COLUMNS.value
         elif at.held_by is DeliveryWaitReason.CALLS:
-            why = "its next record is waiting for an async I/O call (ahead=)"
+            cause = self._runtime.intake.calls.describe_wait(at.partition)
+            why = f"its next record is waiting for {cause}"
         elif at.held_by is DeliveryWaitReason.OTHER_VERSION:
             role = self._runtime.context.upgrade.role
             why = (

@@ -244,7 +244,7 @@ async def _check_sink_opens(
             await asyncio.to_thread(sink.open, scope)
     except TimeoutError:
         return report.failure(
-            f"no response within {timeout_s:g} s", "Check that the sink's database is running."
+            f"no response within {timeout_s:g} s", "Check that the sink's target is available."
         )
     except MissingTargetError as missing:
         found = await check_outbox_history(runtime, sink, has_target=False) if runtime else None

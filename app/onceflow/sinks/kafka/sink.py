@@ -48,6 +48,7 @@ from onceflow.sinks.kafka.messages import (
 from onceflow.sinks.kafka.progress_log import ProgressLog
 from onceflow.sinks.kafka.target import TargetCluster
 from onceflow.sinks.kafka.topics import NotCompactedError, TopicReplacedError
+from onceflow.kafka.errors import describe_sink_error
 from onceflow.sinks.outbox import (
     BatchPolicy,
     OutboxRun,
@@ -198,9 +199,9 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink, KeyedSink):
                 target.connect_producer()
         except ConfigError as error:
             self.close()
+            reason = redact_text(describe_sink_error(error)).rstrip(".")
             raise ConfigError(
-                f"Cannot open {self.where}: {redact_text(str(error)).rstrip('.')}. See "
-                "'onceflow docs sinks-kafka'."
+                f"Cannot open {self.where}: {reason}. See 'onceflow docs sinks-kafka'."
             ) from None
         # Without the topics' ids, so that waiting records can be delivered to a recreated topic.
         return hashlib.sha256(f"{target.topics.cluster_id}/{self.label}".encode()).hexdigest()[:16]
@@ -397,7 +398,8 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink, KeyedSink):
             target.abort()
             if isinstance(error, DataAtRisk):  # A reader has lost its position, so start over.
                 target.release_clients()
-            raise ParticipantUnavailable(f"{self.where}: {redact_text(str(error))}") from None
+            reason = redact_text(describe_sink_error(error))
+            raise ParticipantUnavailable(f"{self.where}: {reason}") from None
 
 
 def _check_topic_name(argument: str, name: object, taken: str = "") -> str:

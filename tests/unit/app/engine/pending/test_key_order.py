@@ -65,6 +65,8 @@ async def test_a_slow_call_delays_only_its_key(tmp_path):
         await commit_until(driver, lambda: len(outputs(driver)) == 2)
         assert outputs(driver) == [[3], [3, 4]]
         assert len(driver.table("answer-finished")) == 2
+        [row] = [each for each in get_runtime(desk.app).status._build_partition_rows() if each.why]
+        assert row.why.endswith("waiting for answer, which runs in key order, to finish it")
         slow.set()
         await driver.settle()
         assert outputs(driver)[2:] == [[1], [1, 2]]
