@@ -31,6 +31,24 @@ services:
       timeout: 3s
       retries: 3
 
+  # Serves the files of `onceflow worker --metrics`, because a worker cannot report its own exit.
+  exit-codes:
+    image: prom/node-exporter:v1.9.1
+    command:
+      - --collector.disable-defaults
+      - --collector.textfile
+      - --collector.textfile.directory=/shared
+    user: "10001"
+    restart: unless-stopped
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    mem_limit: 64m
+    cpus: 0.1
+    volumes: ["shared:/shared:ro"]
+    # The first container that mounts the volume gives it its owner.
+    depends_on: [worker-1]
+
   grafana:
     image: grafana/grafana:12.0.2
     restart: unless-stopped
@@ -66,5 +84,6 @@ services:
       prometheus: { condition: service_healthy }
 
 volumes:
+  shared:
   prometheus:
   grafana:

@@ -61,7 +61,6 @@ x-member: &member
 
 x-worker: &worker
   <<: *onceflow
-  command: [worker, "onceflow.demo.app:app"]
   # Longer than twice record_timeout_s, the maximum time for draining.
   stop_grace_period: 40s
   mem_limit: 1g
@@ -158,6 +157,7 @@ services:
 
   worker-1:
     <<: *worker
+    command: [worker, "onceflow.demo.app:app", --metrics=/var/lib/onceflow-shared/worker-1.prom]
     environment:
       <<: *worker-environment
       # Static membership: a quick restart after a crash causes no rebalance.
@@ -167,6 +167,7 @@ services:
     volumes: ["worker-1:/var/lib/onceflow", "shared:/var/lib/onceflow-shared"]
   worker-2:
     <<: *worker
+    command: [worker, "onceflow.demo.app:app", --metrics=/var/lib/onceflow-shared/worker-2.prom]
     environment:
       <<: *worker-environment
       ONCEFLOW_WORKER_ID: worker-2

@@ -86,6 +86,7 @@ class Environment:
         worker_processes: The number of workers that ``onceflow worker`` runs, in such a worker.
         was_restarted: Whether a supervisor started this process to replace an earlier worker. A
             restart after a configuration error does not count.
+        before_exit: A function that `exit` calls with the exit code. It must return promptly.
     """
 
     def __init__(self) -> None:
@@ -97,6 +98,7 @@ class Environment:
         self.memory_limit: Callable[[], int | None] = cache(read_memory_limit)
         self.worker_processes: int | None = None
         self.was_restarted = False
+        self.before_exit: Callable[[int], None] | None = None
 
     def token_bytes(self, count: int) -> bytes:
         """Return random bytes for an id that must never repeat."""
@@ -190,8 +192,12 @@ class Environment:
         multiprocessing.util.Finalize(None, function, exitpriority=0)
 
     def exit(self, code: int) -> NoReturn:
-        """End the process immediately, without running any cleanup code."""
-        os._exit(code)
+        """End the process immediately, without running any cleanup code but ``before_exit``."""
+        try:
+            if self.before_exit is not None:
+                self.before_exit(code)
+        finally:
+            os._exit(code)
 
     def signal_self(self, number: signal.Signals) -> None:
         """Send a signal to this process: SIGTERM for a graceful shutdown, SIGKILL for a crash."""

@@ -109,6 +109,26 @@ groups:
 
   - name: onceflow-progress
     rules:
+      # A restart does not fix the cause of exit code 2 or 4. The worker cannot report its exit, so
+      # the code comes from the file of `onceflow worker --metrics`, or from kube-state-metrics.
+      # Kubernetes keeps the last code after a recovery, so that counts only while the container
+      # keeps restarting, which it does at least every five minutes.
+      - alert: OnceflowWorkerNeedsAttention
+        expr: >-
+          max by (instance, worker) (onceflow_exit_code == 2 or onceflow_exit_code == 4)
+          or label_replace(
+            max by (namespace, pod) (
+              (kube_pod_container_status_last_terminated_exitcode == 2
+                or kube_pod_container_status_last_terminated_exitcode == 4)
+              and on (namespace, pod, container)
+                increase(kube_pod_container_status_restarts_total[10m]) > 0
+              and on (namespace, pod) last_over_time(onceflow_build_info[7d])),
+            "worker", "$1", "pod", "(.*)")
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.worker }}: the worker exited with code {{ $value }}, and a restart will not fix the cause"
+          runbook_url: app/docs/alerts.md#onceflowworkerneedsattention
+
       # A target counts as a worker if it was one within the last week, so no job name is assumed.
       # Remove a decommissioned worker from the scrape targets. The minute allows for a rolling
       # restart.

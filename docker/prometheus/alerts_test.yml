@@ -226,6 +226,76 @@ tests:
       - eval_time: 10m
         alertname: OnceflowRecordIncomplete
         exp_alerts: []
+  - name: "OnceflowWorkerNeedsAttention fires: codes 2 and 4, from files and from pods in a crash loop"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_exit_code{job="node", instance="h:1", worker="a"}'
+        values: "0x3 2x30"
+      - series: 'onceflow_exit_code{job="node", instance="h:1", worker="b"}'
+        values: "0x3 4x30"
+      - series: 'kube_pod_container_status_last_terminated_exitcode{job="ksm", instance="k:1", namespace="n", pod="shop-0", container="worker"}'
+        values: "_x3 2x30"
+      - series: 'kube_pod_container_status_restarts_total{job="ksm", instance="k:1", namespace="n", pod="shop-0", container="worker"}'
+        values: "0x3 1+1x30"
+      - series: 'onceflow_build_info{job="w", instance="shop-0:1", namespace="n", pod="shop-0", app="shop"}'
+        values: "1x3 stale"
+      - series: 'kube_pod_container_status_last_terminated_exitcode{job="ksm", instance="k:1", namespace="n", pod="shop-1", container="worker"}'
+        values: "_x3 4x30"
+      - series: 'kube_pod_container_status_restarts_total{job="ksm", instance="k:1", namespace="n", pod="shop-1", container="worker"}'
+        values: "0x3 1x4 2x4 3x4 4x4 5x4 6x4"
+      - series: 'onceflow_build_info{job="w", instance="shop-1:1", namespace="n", pod="shop-1", app="shop"}'
+        values: "1x3 stale"
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: OnceflowWorkerNeedsAttention
+        exp_alerts:
+          - exp_labels: {severity: "critical", instance: "h:1", worker: "a"}
+            exp_annotations:
+              summary: "a: the worker exited with code 2, and a restart will not fix the cause"
+              runbook_url: "app/docs/alerts.md#onceflowworkerneedsattention"
+          - exp_labels: {severity: "critical", instance: "h:1", worker: "b"}
+            exp_annotations:
+              summary: "b: the worker exited with code 4, and a restart will not fix the cause"
+              runbook_url: "app/docs/alerts.md#onceflowworkerneedsattention"
+          - exp_labels: {severity: "critical", namespace: "n", pod: "shop-0", worker: "shop-0"}
+            exp_annotations:
+              summary: "shop-0: the worker exited with code 2, and a restart will not fix the cause"
+              runbook_url: "app/docs/alerts.md#onceflowworkerneedsattention"
+          - exp_labels: {severity: "critical", namespace: "n", pod: "shop-1", worker: "shop-1"}
+            exp_annotations:
+              summary: "shop-1: the worker exited with code 4, and a restart will not fix the cause"
+              runbook_url: "app/docs/alerts.md#onceflowworkerneedsattention"
+  - name: "OnceflowWorkerNeedsAttention is silent: a shutdown, other codes, a recovery, another program"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_exit_code{job="node", instance="h:1", worker="stopped"}'
+        values: "0x30"
+      - series: 'onceflow_exit_code{job="node", instance="h:1", worker="failed"}'
+        values: "0x3 1x30"
+      - series: 'onceflow_exit_code{job="node", instance="h:1", worker="unreachable"}'
+        values: "0x3 3x30"
+      - series: 'onceflow_exit_code{job="node", instance="h:1", worker="recovered"}'
+        values: "0x3 4x5 0x30"
+      - series: 'kube_pod_container_status_last_terminated_exitcode{job="ksm", instance="k:1", namespace="n", pod="stopped", container="worker"}'
+        values: "_x20 0x10"
+      - series: 'kube_pod_container_status_restarts_total{job="ksm", instance="k:1", namespace="n", pod="stopped", container="worker"}'
+        values: "0x20 1x10"
+      - series: 'onceflow_build_info{job="w", instance="stopped:1", namespace="n", pod="stopped", app="shop"}'
+        values: "1x3 stale"
+      - series: 'kube_pod_container_status_last_terminated_exitcode{job="ksm", instance="k:1", namespace="n", pod="recovered", container="worker"}'
+        values: "_x3 4x30"
+      - series: 'kube_pod_container_status_restarts_total{job="ksm", instance="k:1", namespace="n", pod="recovered", container="worker"}'
+        values: "0x3 1x30"
+      - series: 'onceflow_build_info{job="w", instance="recovered:1", namespace="n", pod="recovered", app="shop"}'
+        values: "1x3 stale"
+      - series: 'kube_pod_container_status_last_terminated_exitcode{job="ksm", instance="k:1", namespace="n", pod="database", container="worker"}'
+        values: "_x3 2x30"
+      - series: 'kube_pod_container_status_restarts_total{job="ksm", instance="k:1", namespace="n", pod="database", container="worker"}'
+        values: "0x3 1+1x30"
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: OnceflowWorkerNeedsAttention
+        exp_alerts: []
   - name: "OnceflowWorkerDown fires: a worker that was there does not answer"
     interval: 1m
     input_series:

@@ -15,3 +15,6 @@ scrape_configs:
   - job_name: onceflow-meta
     static_configs:
       - targets: ["meta-1:9464", "meta-2:9464", "meta-3:9464"]
+  - job_name: onceflow-exit-codes
+    static_configs:
+      - targets: ["exit-codes:9100"]

@@ -30,7 +30,12 @@ from onceflow import cli, errors
 from onceflow.observe.coordinator_monitoring import NodeHealthReason
 from onceflow.observe.health import HealthReason
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.metric_definitions import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
+from onceflow.observe.metric_definitions import (
+    AUDIT_CATALOGUE,
+    CATALOGUE,
+    EXIT_CATALOGUE,
+    MEMBER_CATALOGUE,
+)
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import ALIASES, Settings
 
@@ -196,7 +201,13 @@ def operating() -> Iterator[str]:
         yield f"setting {name}={getattr(field.default, 'value', field.default)}"
         yield from (f"setting {name} {choice}" for choice in choices(field.annotation))
     yield from (f"setting {alias} means {name}" for alias, name in ALIASES.items())
-    for spec in (*CATALOGUE, *AUDIT_CATALOGUE, *MEMBER_CATALOGUE, *STATISTICS_CATALOGUE):
+    for spec in (
+        *CATALOGUE,
+        *AUDIT_CATALOGUE,
+        *EXIT_CATALOGUE,
+        *MEMBER_CATALOGUE,
+        *STATISTICS_CATALOGUE,
+    ):
         yield f"metric {spec.name} {spec.kind.value} {{{','.join(spec.labels)}}}"
         yield from (f"metric {spec.name} bucket {bound}" for bound in spec.buckets or ())
     yield from (f"event {event.value}" for event in LogEvent)

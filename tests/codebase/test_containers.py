@@ -322,8 +322,8 @@ def test_prometheus_scrapes_every_process_and_reads_every_rule():
         for target in targets["targets"]
     }
     with_metrics = {name for name, each in ours().items() if "ONCEFLOW_HTTP" in each["environment"]}
-    assert targets == {f"{name}:9464" for name in with_metrics}
-    assert len(targets) == 5
+    assert targets == {f"{name}:9464" for name in with_metrics} | {"exit-codes:9100"}
+    assert len(targets) == 6
     mounted = {source for name, source in mounts(OBSERVABILITY) if name == "prometheus"}
     for file in config["rule_files"]:
         assert (DOCKER / "prometheus" / file).exists()

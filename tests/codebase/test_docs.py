@@ -9,7 +9,12 @@ from codebase.sources import ROOT, expect_none, production
 from onceflow.cli.manual import read_manual
 from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.metric_definitions import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
+from onceflow.observe.metric_definitions import (
+    AUDIT_CATALOGUE,
+    CATALOGUE,
+    EXIT_CATALOGUE,
+    MEMBER_CATALOGUE,
+)
 from onceflow.settings import SETTING_NAMES
 
 GUIDES = ROOT / "app" / "docs"
@@ -44,7 +49,9 @@ TABLES = {"onceflow_markers", "onceflow_progress", "onceflow_refused", "onceflow
 
 
 def test_metrics_in_documents_exist():
-    known = {spec.name for spec in (*CATALOGUE, *AUDIT_CATALOGUE, *MEMBER_CATALOGUE)} | TABLES
+    known = {
+        spec.name for spec in (*CATALOGUE, *AUDIT_CATALOGUE, *EXIT_CATALOGUE, *MEMBER_CATALOGUE)
+    } | TABLES
     found = named(r"`(onceflow_[a-z_]+)(?=[`{])")
     assert found
     expect_none(f"{place}: {name}" for place, name in found if name not in known)

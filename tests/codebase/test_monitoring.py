@@ -26,12 +26,13 @@ from harness.monitoring.dashboards import (
 from onceflow.observe.metric_definitions import (
     AUDIT_CATALOGUE,
     CATALOGUE,
+    EXIT_CATALOGUE,
     MEMBER_CATALOGUE,
     MetricKind,
 )
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 
-CATALOGUES = (CATALOGUE, AUDIT_CATALOGUE, MEMBER_CATALOGUE, STATISTICS_CATALOGUE)
+CATALOGUES = (CATALOGUE, AUDIT_CATALOGUE, EXIT_CATALOGUE, MEMBER_CATALOGUE, STATISTICS_CATALOGUE)
 SPECS = {spec.name: spec for catalogue in CATALOGUES for spec in catalogue}
 RECORDED = {rule.name for rule in rules() if rule.kind == "record"}
 ALERTS = [rule for rule in rules() if rule.kind == "alert"]

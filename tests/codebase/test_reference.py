@@ -15,7 +15,12 @@ from harness.commands.command_line import walk_commands
 from onceflow import errors
 from onceflow.observe.diagnostics import DIAGNOSTICS
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.metric_definitions import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
+from onceflow.observe.metric_definitions import (
+    AUDIT_CATALOGUE,
+    CATALOGUE,
+    EXIT_CATALOGUE,
+    MEMBER_CATALOGUE,
+)
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, Settings
 from onceflow.supervisor.restart_policy import REACTIONS
@@ -94,7 +99,13 @@ def test_every_setting_is_listed_with_its_variable():
 def test_every_metric_is_listed_with_its_type_and_labels():
     rows = re.findall(r"^\| `(\w+)` \| (\w+) \| ([^|]*) \|", checked_in("metrics.md"), re.MULTILINE)
     listed = {name: (kind, tuple(re.findall(r"\w+", labels))) for name, kind, labels in rows}
-    specs = (*CATALOGUE, *STATISTICS_CATALOGUE, *AUDIT_CATALOGUE, *MEMBER_CATALOGUE)
+    specs = (
+        *CATALOGUE,
+        *STATISTICS_CATALOGUE,
+        *AUDIT_CATALOGUE,
+        *EXIT_CATALOGUE,
+        *MEMBER_CATALOGUE,
+    )
     assert listed == {spec.name: (spec.kind, spec.labels) for spec in specs}
 
 

@@ -24,7 +24,7 @@ from harness.monitoring.dashboards import RULE_FILES, queries, rules, selectors
 from harness.monitoring.prometheus_server import PrometheusServer
 from harness.workers.app_workers import Program, on_thread
 from onceflow.localkafka.cluster_config import find_free_ports
-from onceflow.observe.metric_definitions import AUDIT_DIFFERENCES, AUDIT_TIMESTAMP
+from onceflow.observe.metric_definitions import AUDIT_DIFFERENCES, AUDIT_TIMESTAMP, EXIT_CODE
 from onceflow.observe.textfile_exporter import write_textfile
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(900)]
@@ -210,8 +210,8 @@ class Scene:
         }
 
     def export_audit_result(self):
-        """Serve the file that ``onceflow audit --metrics`` writes."""
-        values = {AUDIT_DIFFERENCES: 0, AUDIT_TIMESTAMP: time.time()}
+        """Serve what ``--metrics`` of ``onceflow audit`` and ``onceflow worker`` write."""
+        values = {AUDIT_DIFFERENCES: 0, AUDIT_TIMESTAMP: time.time(), EXIT_CODE: 0}
         write_textfile(self.textfiles / "metrics", values, self.program.app_id)
         Thread(target=self.exporter.serve_forever).start()
 

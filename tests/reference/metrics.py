@@ -91,6 +91,11 @@ AUDIT = """
 Prometheus's node exporter. See [Point-in-time replay and audit](../replay.md).
 """
 
+EXIT = """
+`onceflow worker --metrics` writes this metric to a file in the same way. See
+[Exit codes](../metrics.md#exit-codes).
+"""
+
 NODES = """
 Each node of the coordinator cluster (`onceflow meta serve`) exports these metrics. Only
 applications with [two-phase-commit sinks](../concepts/two-phase-commit.md) use a coordinator.
@@ -118,5 +123,6 @@ def pages() -> dict[str, str]:
         parts += [f"### {title}", listed(specs[name] for name in names)]
     parts += ["## Kafka client metrics", CLIENTS, listed(STATISTICS_CATALOGUE)]
     parts += ["## Audit metrics", AUDIT, listed(metric_definitions.AUDIT_CATALOGUE)]
+    parts += ["## Exit metrics", EXIT, listed(metric_definitions.EXIT_CATALOGUE)]
     parts += ["## Coordinator metrics", NODES, listed(metric_definitions.MEMBER_CATALOGUE)]
     return {"reference/metrics.md": page(*parts)}

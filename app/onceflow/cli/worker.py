@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
@@ -145,6 +147,15 @@ def worker(
         ),
     ] = False,
     log_level: LogLevelOption = "info",
+    metrics: Annotated[
+        Path | None,
+        typer.Option(
+            "--metrics",
+            metavar="FILE",
+            help="Keep the exit code in this file, such as shop-1.prom, for the textfile collector "
+            "of the Prometheus node exporter.",
+        ),
+    ] = None,
 ) -> None:
     """Run workers of an application until SIGTERM or Ctrl-C.
 
@@ -157,6 +168,23 @@ def worker(
 
     Example: onceflow worker shop:app --processes 4
     """
+    run = partial(_run_workers, beside, app_path, processes, log_level, until_end=until_end)
+    if metrics is None:
+        raise typer.Exit(run())
+
+    from onceflow.observe.exit_code_file import ExitCodeFile
+
+    raise typer.Exit(ExitCodeFile(metrics.absolute()).run(run))
+
+
+def _run_workers(
+    beside: BlueGreenWorkerOptions,
+    app_path: str,
+    processes: int | None,
+    log_level: str,
+    *,
+    until_end: bool,
+) -> int:
     os.environ.update(
         beside.to_environment()
     )  # The application's module reads its settings itself.
@@ -168,9 +196,9 @@ def worker(
 
         env.worker_processes = 1
         until = WorkerExitCondition.CLOSED if until_end else WorkerExitCondition.STOPPED
-        raise typer.Exit(run_single_worker(app_path, log_level, until))
+        return run_single_worker(app_path, log_level, until)
 
     from onceflow.supervisor.worker_supervisor import WorkerPoolConfig, supervise_with_coordinator
 
     pool_config = WorkerPoolConfig(app_path, log_level, settings, os.environ, is_bounded=until_end)
-    raise typer.Exit(supervise_with_coordinator(pool_config))
+    return supervise_with_coordinator(pool_config)

@@ -473,6 +473,15 @@ AUDIT_TIMESTAMP = define_metric(
 AUDIT_CATALOGUE = (AUDIT_DIFFERENCES, AUDIT_TIMESTAMP)
 """The metrics that ``onceflow audit --metrics`` writes."""
 
+EXIT_CODE = define_metric(
+    "onceflow_exit_code{worker}",
+    "Exit code of the last 'onceflow worker' command. It is 0 again once the next one has run for "
+    "two minutes.",
+)
+
+EXIT_CATALOGUE = (EXIT_CODE,)
+"""The metrics that ``onceflow worker --metrics`` writes."""
+
 
 NODE_METRIC_PREFIX = "onceflow_meta_"
 

@@ -30,7 +30,7 @@ from onceflow.errors import (
 from onceflow.ids import is_same_topic
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.errors import CorruptedInTransit
+from onceflow.kafka.errors import CorruptedInTransit, describe_sink_error
 from onceflow.kafka.record_size import RecordSizeLimit
 from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
 from onceflow.observe.logs import get_librdkafka_logger
@@ -48,7 +48,6 @@ from onceflow.sinks.kafka.messages import (
 from onceflow.sinks.kafka.progress_log import ProgressLog
 from onceflow.sinks.kafka.target import TargetCluster
 from onceflow.sinks.kafka.topics import NotCompactedError, TopicReplacedError
-from onceflow.kafka.errors import describe_sink_error
 from onceflow.sinks.outbox import (
     BatchPolicy,
     OutboxRun,

@@ -9,6 +9,7 @@ import pytest
 from onceflow.observe.metric_definitions import (
     AUDIT_CATALOGUE,
     CATALOGUE,
+    EXIT_CATALOGUE,
     MEMBER_CATALOGUE,
     MetricKind,
     MetricSpec,
@@ -52,7 +53,13 @@ PROMISED = {
     "rdkafka_eos_producer_epoch",
 }
 
-EVERYTHING = [*CATALOGUE, *AUDIT_CATALOGUE, *MEMBER_CATALOGUE, *STATISTICS_CATALOGUE]
+EVERYTHING = [
+    *CATALOGUE,
+    *AUDIT_CATALOGUE,
+    *EXIT_CATALOGUE,
+    *MEMBER_CATALOGUE,
+    *STATISTICS_CATALOGUE,
+]
 EVERY = pytest.mark.parametrize("spec", EVERYTHING, ids=lambda spec: spec.name)
 
 
