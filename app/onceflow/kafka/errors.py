@@ -213,8 +213,8 @@ _MEANING: dict[type[OnceflowError], str] = {
         "the transaction must be aborted. Its input will be reprocessed, so no data is lost"
     ),
     Unreachable: (
-        "no data is lost, but processing waits for Kafka. Check that the brokers are running and "
-        "that their bootstrap and advertised addresses are reachable from this host"
+        "no data is lost. Check that the brokers are running and that their bootstrap and "
+        "advertised addresses are reachable from this host"
     ),
     OutcomeUnknown: (
         "it is unknown whether the operation took effect. The producer will not be reused, and "
@@ -225,10 +225,6 @@ _MEANING: dict[type[OnceflowError], str] = {
 
 
 _MEANING_FOR_SINK: dict[type[OnceflowError], str] = {
-    Unreachable: (
-        "check that its brokers are running, and that their bootstrap and advertised addresses are "
-        "reachable from this host"
-    ),
     ConfigError: "fix the sink's client_config, or the ACLs in that cluster",
     TopologyError: "create the topic in that cluster, or correct its name",
     **dict.fromkeys(
@@ -604,8 +600,7 @@ class ConnectionMonitor:
             return auth_error
         detail = f" Last client error: {self.last.str()}." if self.last is not None else ""
         return Unreachable(
-            f"{operation}: no response within {timeout_s:g} s. No data is lost, but processing "
-            f"waits for Kafka.{detail} Check that the brokers are running, that their bootstrap "
-            "and advertised addresses are reachable from this host, and that security.protocol "
-            "matches their listener"
+            f"{operation}: no response within {timeout_s:g} s. No data is lost.{detail} Check "
+            "that the brokers are running, that their bootstrap and advertised addresses are "
+            "reachable from this host, and that security.protocol matches their listener"
         )

@@ -15,7 +15,7 @@ from onceflow.decisions.compatibility import Compatibility
 from onceflow.engine.serde.kafka_sink_codecs import install_sink_codecs
 from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow, split_yielded_rows
 from onceflow.errors import ConfigError, SerializationError
-from onceflow.kafka.errors import classify_error
+from onceflow.kafka.errors import classify_error, describe_sink_error
 from onceflow.sinks import Delete, Kafka, KafkaRecord
 from onceflow.sinks.kafka.messages import decode_message
 
@@ -112,6 +112,14 @@ async def test_a_key_of_another_type_is_written_as_the_error_advises():
     with pytest.raises(SerializationError, match=r"int does not fit.*key_serializer='json'"):
         encode(await create_sink(key_type=str), record)
     assert encode(await create_sink(key_type=str, key_serializer="json"), record) == [(b"5", b"1")]
+
+
+@pytest.mark.parametrize(
+    "code",
+    [KafkaError._FENCED, KafkaError.OFFSET_OUT_OF_RANGE, KafkaError.TOPIC_AUTHORIZATION_FAILED],
+)
+def test_an_error_of_the_target_has_advice_for_that_cluster(code):
+    assert describe_sink_error(classify_error(KafkaError(code))).endswith("in that cluster")
 
 
 def test_a_rejected_timestamp_is_not_blamed_on_the_size():
