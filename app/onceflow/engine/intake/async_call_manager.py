@@ -104,6 +104,8 @@ class CallRunner(Protocol):
 class TableUse(Protocol):
     """What calls need of `pending.table_contention.TableContention`."""
 
+    key_ordered_agents: set[str]
+
     def is_held_back(self, partition: Partition) -> bool:
         """Return whether a partition waits for a record in key order that has reserved tables."""
         ...
