@@ -21,6 +21,7 @@ from typing import Any, cast
 
 from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic, RescaleStage
 from onceflow.engine.intake.misrouted_records import route_shuffled_record
+from onceflow.engine.pending.earlier_offsets import is_earlier_offset
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.key_mismatch_warnings import iter_misplaced_records
 from onceflow.engine.stores.table_base import StoredTable
@@ -116,8 +117,12 @@ def explain_immovable_table(
             "is part of a table-table or foreign-key join, whose state cannot be moved. Instead, "
             f"{REPARTITION_ADVICE}"
         )
+    # The earlier offsets of a restore can stay for good, so waiting for them would never end.
     if marks_pending_records(runtime, source) and _has_live_rows(
-        runtime.clients.config, rows, old_count
+        runtime.clients.config,
+        rows,
+        old_count,
+        lambda key: not is_earlier_offset(rows.shape.format_key(key)),
     ):
         return (
             "marks pending records, which cannot be moved: let the workers finish them first "
@@ -140,12 +145,17 @@ def marks_pending_records(runtime: EngineRuntime, source: Any) -> bool:
     return any(each.key_order and each.key_order.finished is source for each in agents)
 
 
-def _has_live_rows(config: ClientConfig, rows: ChangelogRowAccessor, old_count: int) -> bool:
+def _has_live_rows(
+    config: ClientConfig,
+    rows: ChangelogRowAccessor,
+    old_count: int,
+    is_counted: Callable[[bytes], bool] = lambda _: True,
+) -> bool:
     with ScratchStore() as scratch:
         for number in range(old_count):
             live = rows.load_partition(config, number, scratch, keys_only=True)
             live.delete([*rows.get_metadata_keys()])
-            if any(live.iter_batches()):
+            if any(is_counted(key) for batch in live.iter_batches() for key in batch.keys):
                 return True
     return False
 
