@@ -179,7 +179,7 @@ def reset(
     plan, replayed = asyncio.run(add_version_effects_to_reset_plan(runtime, plan, state))
     plan = asyncio.run(block_reset_if_kept_tables_are_lost(application, plan, state))
     if not begin.sent_back_skipped:
-        plan = block_reset_if_redrives_duplicate(plan, replayed)
+        plan = block_reset_if_redrives_duplicate(plan, [(e.source, e.offset) for e in replayed])
     if execute:
         check_reset_allowed(plan)
         plan = asyncio.run(add_repairs_to_reset_plan(application, plan))

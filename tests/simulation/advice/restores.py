@@ -246,6 +246,38 @@ def restore_with_dead_letters_on_both_sides_of_the_cut(shop):
         expect_total(shop)
 
 
+@follows("only the records whose header")
+def restore_with_replayed_input_from_both_sides_of_the_cut(shop):
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.start()
+    shop.pay()
+    command = save(shop)
+    shop.pay()
+    shop.stop()
+    shop.run("dlq replay MODULE:APP --all --execute")
+    [(queue, first, last)] = re.findall(r"(\S+)/N for N from (\d+) to (\d+)", refuse(shop, command))
+    tags = {f"{queue}/{n}".encode() for n in range(int(first), int(last) + 1)}
+    shop.deploy(
+        partial(balances, accepts=lambda event: event.headers.get("onceflow-replay-of") not in tags)
+    )
+    assert f"{queue}/N" in shop.run(f"{command} --sent-back-skipped")
+    shop.work()
+
+
+@follows()
+def restore_in_key_order_and_then_a_rescale(shop):
+    shop.deploy(partial(balances, concurrency=20, in_order="key"))
+    shop.work()
+    command = save(shop)
+    shop.work()
+    shop.run(command)
+    shop.work()
+    shop.run(
+        "rescale MODULE:APP payments=4 --producers-stopped --record-key balance=same --execute"
+    )
+    shop.work()
+
+
 @follows()
 def restore_of_an_outer_join_whose_offsets_repeat(shop):
     def declare(app):

@@ -413,7 +413,7 @@ def _iter_refusals(request: ResetRequest, state: StoppedAppState, guard: str) ->
 
 
 def block_reset_if_redrives_duplicate(
-    plan: ResetPlan, redriven: Iterable[tuple[Partition, int]]
+    plan: ResetPlan, redriven: Iterable[tuple[Partition, int]], copies: str = ""
 ) -> ResetPlan:
     """Block a reset that would make the application process a replayed dead letter twice.
 
@@ -421,7 +421,8 @@ def block_reset_if_redrives_duplicate(
     reset rewinds to the original record or earlier, the application reads both of them.
 
     ``redriven`` has the partition and offset of each original. Return ``plan``, with a reason
-    added to its ``refusals`` if any original would be read again.
+    added to its ``refusals`` if any original would be read again. ``copies`` describes the
+    records that the agents must skip, unless they may skip all replayed records.
     """
     starts = {partition: after for partition, _, after in plan.moves}
     duplicates = [at for partition, at in redriven if at >= starts.get(partition, at + 1)]
@@ -430,9 +431,9 @@ def block_reset_if_redrives_duplicate(
     noun = "record" if len(duplicates) == 1 else "records"
     reason = (
         f"{len(duplicates)} {noun} that 'onceflow dlq replay' resent would count twice, because "
-        "the application would read both the original and the copy: make the agents skip records "
-        "with the header onceflow-replay-of until all existing input is processed, and add "
-        "--sent-back-skipped"
+        "the application would read both the original and the copy: make the agents skip "
+        f"{copies or 'records with the header onceflow-replay-of'} until all existing input is "
+        "processed, and add --sent-back-skipped"
     )
     return replace(plan, refusals=[*plan.refusals, reason])
 

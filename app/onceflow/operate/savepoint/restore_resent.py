@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.rescale_plan import RescaledTopic
@@ -69,12 +70,40 @@ async def plan_resent_records(
             f"{pluralize(count, 'dead-letter record')} can no longer be replayed after the "
             "restore, because the original input is processed again."
         )
+    originals = [(each.source, each.offset) for each in replayed]
     if not plan.refusals:
         found = await asyncio.to_thread(_count_copies, plan, pool, report)
-        replayed += _judge_copies(plan, found)
+        originals += _judge_copies(plan, found)
+    copies = _describe_copies_to_skip(replayed, is_reprocessed)
     if not plan.request.skips_replayed:
-        plan.reset = block_reset_if_redrives_duplicate(plan.reset, replayed)
+        plan.reset = block_reset_if_redrives_duplicate(plan.reset, originals, copies)
+    elif copies:
+        plan.warnings.append(f"The agents must skip {copies}.")
     await _withdraw_receipts(runtime, plan, family)
+
+
+def _describe_copies_to_skip(
+    replayed: Sequence[DeadLetterLocation], is_reprocessed: Callable[[DeadLetterLocation], bool]
+) -> str:
+    """Name the copies whose originals are read again; return "" if that is all of them, or none.
+
+    A record that failed before the cut takes effect only through its copy.
+    """
+    if all(map(is_reprocessed, replayed)):
+        return ""
+    ranges: list[str] = []
+    groups = groupby(replayed, lambda each: (each.version, each.place[0], is_reprocessed(each)))
+    for (version, number, is_skipped), members in groups:
+        if is_skipped:
+            offsets = [each.place[1] for each in members]
+            queue = f"{version}{_DLQ_SUFFIX}/{number}"
+            ranges.append(f"{queue}/N for N from {min(offsets)} to {max(offsets)}")
+    if not ranges:
+        return ""
+    return (
+        f"only the records whose header {REPLAY_HEADER} is {' or '.join(ranges)} (the other "
+        "copies would be lost, because their originals failed before the cut)"
+    )
 
 
 def _iter_revived_ranges(plan: RestorePlan) -> Iterator[MetadataRecord]:

@@ -149,15 +149,15 @@ async def add_version_effects_to_reset_plan(
     plan: ResetPlan,
     state: StoppedAppState,
     is_reprocessed: Callable[[DeadLetterLocation], bool] | None = None,
-) -> tuple[ResetPlan, list[tuple[Partition, int]]]:
+) -> tuple[ResetPlan, list[DeadLetterLocation]]:
     """Complete a reset plan with its effects on dead letters and on other app versions.
 
     ``is_reprocessed`` is for a caller that knows better than the offsets which failures repeat.
 
     Returns:
-        The completed plan, and the original (partition, offset) of each failed record that
-        has been replayed from the DLQ. After the reset, the app could process such a record
-        twice: once as the original, and once as the replayed copy.
+        The completed plan, and each dead letter that has been replayed from the DLQ. After the
+        reset, the app could process such a record twice: once as the original, and once as the
+        replayed copy.
     """
     own, family = plan.app_id, await read_version_family(runtime)
     metadata, is_standby = family.notes[own], family.get_role(own).stage in SHADOW_STAGES
@@ -176,7 +176,7 @@ async def add_version_effects_to_reset_plan(
     records += build_obsolete_dead_letter_records(failures, obsolete)
     has_repairs = is_standby and plan.tables is TableResetMode.KEPT
     replayed = [
-        (each.source, each.offset)
+        each
         for each in affected
         if each.was_replayed and each.offset < NO_OFFSET and (has_repairs or not each.is_shadow)
     ]
