@@ -73,6 +73,20 @@ groups:
           summary: "{{ $labels.app }}: records of {{ $labels.topic }} were sent to the dead-letter queue"
           runbook_url: app/docs/alerts.md#onceflowdeadletters
 
+      # OnceflowDeadLetters ends by itself, so this alert takes over until a person has acted.
+      # Several workers can report the same queue, and none does for a moment during a restart.
+      - alert: OnceflowDeadLettersWaiting
+        expr: >-
+          max by (app) (
+            max_over_time(onceflow_dead_letters_waiting[3m])
+            * on (job, instance) group_left (app)
+            max by (job, instance, app) (max_over_time(onceflow_build_info[3m]))) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.app }}: {{ $value }} dead-letter records have not been replayed"
+          runbook_url: app/docs/alerts.md#onceflowdeadletterswaiting
+
       # Rejected rows are not retried, so each of them is missing from the database.
       - alert: OnceflowOutboxRefused
         expr: sum by (job, instance, sink) (increase(onceflow_outbox_refused_total[15m])) > 0

@@ -182,6 +182,50 @@ tests:
       - eval_time: 40m
         alertname: OnceflowDeadLetters
         exp_alerts: []
+  - name: "OnceflowDeadLettersWaiting fires: across a gap, and with two workers that count"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_build_info{job="w", instance="a:1", app="shop", worker=""}'
+        values: "1x9 stale"
+      - series: 'onceflow_dead_letters_waiting{job="w", instance="a:1", queue="shop-dead-letter"}'
+        values: "3x9 stale"
+      - series: 'onceflow_build_info{job="w", instance="b:1", app="shop", worker=""}'
+        values: "_x11 1x30"
+      - series: 'onceflow_dead_letters_waiting{job="w", instance="b:1", queue="shop-dead-letter"}'
+        values: "_x11 3x30"
+      - series: 'onceflow_build_info{job="w", instance="c:1", app="shop", worker=""}'
+        values: "1x41"
+      - series: 'onceflow_dead_letters_waiting{job="w", instance="c:1", queue="shop-dead-letter"}'
+        values: "_x14 3x27"
+    alert_rule_test:
+      - eval_time: 17m
+        alertname: OnceflowDeadLettersWaiting
+        exp_alerts:
+          - exp_labels: {severity: "warning", app: "shop"}
+            exp_annotations:
+              summary: "shop: 3 dead-letter records have not been replayed"
+              runbook_url: "app/docs/alerts.md#onceflowdeadletterswaiting"
+      - eval_time: 40m
+        alertname: OnceflowDeadLettersWaiting
+        exp_alerts:
+          - exp_labels: {severity: "warning", app: "shop"}
+            exp_annotations:
+              summary: "shop: 3 dead-letter records have not been replayed"
+              runbook_url: "app/docs/alerts.md#onceflowdeadletterswaiting"
+  - name: "OnceflowDeadLettersWaiting is silent: at first, and after the replay"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_build_info{job="w", instance="a:1", app="shop", worker=""}'
+        values: "1x40"
+      - series: 'onceflow_dead_letters_waiting{job="w", instance="a:1", queue="shop-dead-letter"}'
+        values: "3x20 0x19"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OnceflowDeadLettersWaiting
+        exp_alerts: []
+      - eval_time: 25m
+        alertname: OnceflowDeadLettersWaiting
+        exp_alerts: []
   - name: "OnceflowOutboxRefused fires: a row is refused"
     interval: 1m
     input_series:

@@ -82,6 +82,7 @@ SOURCES = {
             "operate.dlq.late_records:LateDeadLetterSummary",
             "operate.dlq.redrive:RedriveStatus",
         ],
+        "`dlq discard`": ["cli.dlq:discard"],
         "`savepoint restore`": ["cli.savepoint_restore:_build_document"],
         "`reset`": ["cli.reset:build_reset_document", "operate.reset.planning:DuplicatedOutputs"],
         "`outbox status`": ["cli.outbox:status"],

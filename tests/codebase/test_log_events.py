@@ -32,6 +32,7 @@ LEVELS_KEPT = {
         local_time_guessed agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
+        dead_letters_not_counted
         partition_counts_differ lookup_saw_future global_lookup_stale
         data_file_damaged ambiguous_key implausible_window_time
         records_reordered retry_overtaken retry_blocks_table ttl_time_ahead

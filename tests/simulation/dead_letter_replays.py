@@ -1,14 +1,19 @@
-"""Dead letters that are replayed after keys have moved, for `test_dead_letter_replays`."""
+"""Replays of dead letters, and the gauge of those that wait, for `test_dead_letter_replays`."""
 
 from __future__ import annotations
 
+import json
+import re
 import traceback
 from functools import partial
 
 import faust
 import pytest
 
+from onceflow.engine.runtime import waiting_dead_letters
 from onceflow.engine.tables.deduplication_table import DeduplicationTable
+from onceflow.errors import ConfigError
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.partitioner import PARTITIONERS
 from onceflow.operate.dlq import redrive
 from onceflow.simulation.runner import temporary_run_directory
@@ -240,3 +245,125 @@ def between_the_steps_of_deduplicate(shop):
     rescale(shop, 4, STOPPED)
     shop.run(REPLAY)
     expect_each_payment_once(shop)
+
+
+@scenario()
+def into_a_compacted_topic(shop):
+    def replay(*flags, code):
+        messages = shop.run(f"dlq replay MODULE:APP --all --output json {' '.join(flags)}", code)
+        assert "payments is compacted" in messages
+        return [each["standing"] for each in json.loads(shop.output)["letters"]]
+
+    def find_last_values():
+        return dict(shop.read("payments"))
+
+    shop.recreate("payments", **{"cleanup.policy": "compact"})
+    shop.deploy(partial(stateless, accepts=lambda e: e.value > 0 or fail(e)))
+    for key, value in (
+        ("new", -1),
+        ("last", 1),
+        ("last", -2),
+        ("same", -3),
+        ("same", -3),
+        ("new", 2),
+    ):
+        shop.kafka.append("payments", key.encode(), b"%d" % value, partition=0)
+    shop.start()
+    shop.stop()
+    before = find_last_values()
+    assert replay(code=1) == replay("--execute", code=1) == ["superseded", *["ready"] * 3]
+    assert (find_last_values(), len(shop.read("payments"))) == (before, 9)
+    assert replay("--execute --accept", code=0) == ["ready"]
+    assert find_last_values() == {**before, "new": -1}
+
+
+def read_gauge(shop, *workers):
+    """Wait for the next count, and return what the alert would see."""
+    shop.sleep(35)
+    texts = [e.runtime.context.metrics.render_prometheus() for e in workers or [shop.worker]]
+    found = re.findall(rb"^onceflow_dead_letters_waiting\S* (.*)", b"".join(texts), re.MULTILINE)
+    return max(map(float, found), default=None)
+
+
+@scenario()
+def gauge_follows_replays_and_discards(shop):
+    dead_letter_a_round(shop, plain)
+    first, second = shop.start(), shop.start(shop.add_machine())
+    assert read_gauge(shop, first, second) == 12
+    shop.run("dlq list MODULE:APP --output json")
+    ids = [each["id"] for each in json.loads(shop.output)["letters"]]
+    shop.run(f"dlq replay MODULE:APP {ids[0]} {ids[1]} --execute")
+    shop.run(f"dlq discard MODULE:APP {ids[1]} {ids[2]} {ids[3]} --execute")
+    shop.run(f"dlq discard MODULE:APP {ids[4]}")
+    shop.run(f"dlq discard MODULE:APP {ids[4]} 0:999 --execute", code=1)
+    assert read_gauge(shop, first, second) == 8
+    shop.stop(first)
+    assert read_gauge(shop, second) == 8
+    shop.stop(second)
+    shop.start(first)
+    assert read_gauge(shop) == 8
+    shop.run(REPLAY)
+    assert (read_gauge(shop), len(shop.read("totals"))) == (0, 22)
+    shop.run(f"dlq replay MODULE:APP {ids[2]} --execute")
+    assert (read_gauge(shop), len(shop.read("totals"))) == (0, 23)
+
+
+@scenario()
+def gauge_after_a_reset_and_a_restore(shop):
+    dead_letter_a_round(shop, plain)
+    restore = save(shop)
+    shop.run(RESET)
+    shop.start()
+    assert read_gauge(shop) == 0
+    shop.stop()
+    shop.run(restore)
+    shop.start()
+    assert read_gauge(shop) == 12
+
+
+@scenario()
+def gauge_beyond_its_limit(shop):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(waiting_dead_letters, "WAITING_MAX", 5)
+        dead_letter_a_round(shop, plain)
+        shop.start()
+        assert read_gauge(shop) == 5
+        shop.kafka.append("shop-dead-letter", b"of another program", b"")
+        shop.run(f"{REPLAY} --limit 10")
+        assert read_gauge(shop) == 3
+        shop.run("dlq discard MODULE:APP --all --execute")
+        assert read_gauge(shop) == 0
+
+
+@scenario()
+def gauge_of_failures_in_shadow_mode(shop):
+    old = shop.start()
+    shop.pay()
+    shop.deploy(partial(plain, accepts=lambda e: e.value != 10 or fail(e)), 2, after="shop")
+    new = shop.start(shop.add_machine(2))
+    assert (read_gauge(shop, old), read_gauge(shop, new)) == (0, 12)
+    shop.run(f"{CUTOVER} --accept")
+    assert read_gauge(shop, old, new) == 0
+
+
+@scenario()
+def gauge_without_the_acl(shop):
+    describe, warnings = KafkaAdmin.describe_topics, []
+
+    async def deny_receipts(admin, names):
+        if "shop-dead-letter-replayed" in (names := [*names]):
+            raise ConfigError("Kafka denied access to shop-dead-letter-replayed")
+        return await describe(admin, names)
+
+    shop.simulation.on_log.append(lambda record: warnings.append(record.getMessage()))
+    shop.deploy(partial(plain, accepts=lambda e: e.value != 10 or fail(e)), strict=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(KafkaAdmin, "describe_topics", deny_receipts)
+        patch.setattr(waiting_dead_letters, "_AFTER_FAILURE_S", 0)
+        shop.start()
+        assert read_gauge(shop) == 0
+        shop.expected -= shop.pay()
+        assert read_gauge(shop) is read_gauge(shop) is None
+        shop.expect_exact()
+        assert sum("dead_letters_not_counted" in each for each in warnings) == 1
+    assert read_gauge(shop) == 12

@@ -1,4 +1,4 @@
-"""A replayed dead letter takes effect once, in the partition that has its key's state."""
+"""A replayed dead letter takes effect once, in its key's partition, and stops counting."""
 
 import pytest
 
@@ -11,6 +11,9 @@ MAIN = [
     "after_a_rescale_and_a_cutover input",
     "after_a_growth crc32",
     "between_the_steps_of_deduplicate",
+    "into_a_compacted_topic",
+    "gauge_follows_replays_and_discards",
+    "gauge_without_the_acl",
 ]
 
 
@@ -19,6 +22,6 @@ MAIN = [
     [MAIN, pytest.param(sorted(SCENARIOS.keys() - MAIN), marks=pytest.mark.long)],
     ids=["main", "others"],
 )
-def test_a_replayed_record_reaches_its_key(scenarios):
+def test_dead_letters_are_replayed_and_counted_correctly(scenarios):
     failures = dict(run_in_subprocesses("simulation.dead_letter_replays:play", scenarios))
     assert failures == dict.fromkeys(scenarios, "")

@@ -75,7 +75,7 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
         "onceflow.cli.state_commands", "Read or edit entries of state tables."
     ),
     "dlq": _CommandModuleAndHelp(
-        "onceflow.cli.dlq", "List, inspect and replay dead-letter records."
+        "onceflow.cli.dlq", "List, inspect, replay and discard dead-letter records."
     ),
     "agent": _CommandModuleAndHelp("onceflow.cli.agent_pause", "Pause or resume an agent."),
     "outbox": _CommandModuleAndHelp(

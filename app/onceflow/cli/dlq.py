@@ -1,4 +1,4 @@
-"""``onceflow dlq``: lists, shows and replays the records in the dead-letter queue.
+"""``onceflow dlq``: lists, shows, replays and discards the records in the dead-letter queue.
 
 ``operate.dlq`` contains the logic, and ``cli.record_formatting`` formats the output.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -48,8 +48,8 @@ digits.
 """
 
 app = typer.Typer(
-    help="List, inspect and replay dead-letter records.\n\nThe dead-letter queue (DLQ) holds the "
-    "records that failed permanently. See 'onceflow docs error-handling'.",
+    help="List, inspect, replay and discard dead-letter records.\n\nThe dead-letter queue (DLQ) "
+    "holds the records that failed permanently. See 'onceflow docs error-handling'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 a dead-letter record was not found or cannot be replayed, 2 usage "
     "or configuration error, 3 Kafka is not reachable, 4 fenced by another 'dlq replay', or a "
@@ -130,7 +130,35 @@ class RedriveOptions(DeadLetterFilter):
             "they count in windows that are still open",
         ),
     ] = None
+    is_accepted: Annotated[
+        bool,
+        typer.Option(
+            "--accept",
+            help="Also replay records that replace a newer value in a compacted topic.",
+        ),
+    ] = False
     by: ByOption = "somebody"
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardOptions(DeadLetterFilter):
+    """The options of ``dlq discard``, in addition to the filters that select the records."""
+
+    everything: Annotated[
+        bool,
+        typer.Option(
+            "--all", help="Discard all dead-letter records. Without --all, specify ids or filters."
+        ),
+    ] = False
+    by: ByOption = "somebody"
+
+
+PlacesArgument = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[PARTITION:OFFSET]...", help="Ids of dead-letter records, as shown by 'dlq list'."
+    ),
+]
 
 
 @app.command("list")
@@ -161,9 +189,11 @@ def list_records(
         if chosen.matches(dead_letter):
             total += 1
             newest.append(dead_letter)
-    receipts = dlq.read_receipts()
+    receipts, discards = dlq.read_receipts_and_discards()
+    discarded = discards.keys() - receipts.keys()
     summaries = [
         summarize_dead_letter(dead_letter, receipts.get(dead_letter.place))
+        | ({"standing": "discarded"} if dead_letter.place in discarded else {})
         | ({"standing": "reprocessed"} if dlq.is_reprocessed_by_reset(dead_letter) else {})
         for dead_letter in newest
     ]
@@ -225,13 +255,7 @@ def show(
 def replay(
     chosen: RedriveOptions,
     app_path: AppPath,
-    places: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[PARTITION:OFFSET]...",
-            help="Ids of dead-letter records, as shown by 'dlq list'.",
-        ),
-    ] = None,
+    places: PlacesArgument = None,
     *,
     limit: Annotated[
         int,
@@ -266,11 +290,13 @@ def replay(
     """
     from onceflow.cli.record_formatting import (
         build_redrive_document,
+        format_compaction_warnings,
         format_late_record_warnings,
         print_redrive_result,
     )
     from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
     from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.operate.dlq.compacted_topics import check_compacted_topics
     from onceflow.operate.dlq.dead_letters import RedriveReceipt
     from onceflow.operate.dlq.key_placement import find_key_placements
     from onceflow.operate.dlq.late_records import find_late_dead_letters
@@ -292,6 +318,17 @@ def replay(
     plan, is_truncated = _plan_redrive(application, dlq, chosen, selected_ids, limit)
     ready = [each.letter for each in plan if each.standing is RedriveStatus.READY]
     placements = asyncio.run(find_key_placements(application, dlq, ready))
+    compaction = asyncio.run(check_compacted_topics(dlq.config, ready, placements))
+    for line in format_compaction_warnings(compaction, is_accepted=chosen.is_accepted):
+        print_message(line)
+    if (superseded := compaction.superseded) and not chosen.is_accepted:
+        ready = [each for each in ready if each.place not in superseded]
+        plan = [
+            each._replace(standing=RedriveStatus.SUPERSEDED)
+            if each.letter.place in superseded
+            else each
+            for each in plan
+        ]
     load_stored_topology(get_runtime(application))
     late = asyncio.run(find_late_dead_letters(application, ready, chosen.time_ms, placements))
     for line in format_late_record_warnings(late):
@@ -313,6 +350,61 @@ def replay(
     _report_unreplayed_dead_letters(document, selected_ids)
 
 
+@app.command()
+@with_dataclass_options(DiscardOptions)
+def discard(
+    chosen: DiscardOptions,
+    app_path: AppPath,
+    places: PlacesArgument = None,
+    *,
+    execute: ExecuteOption = False,
+    broker: BrokerOption = None,
+    output: OutputOption = "table",
+) -> None:
+    """Mark dead-letter records that will never be replayed, which ends their alert.
+
+    The records stay in the queue. 'dlq replay' leaves them out unless you give
+    their ids. The command is a dry run unless you pass --execute.
+
+    Example: onceflow dlq discard shop:app 0:12 --execute
+    """
+    from onceflow.cli.record_formatting import print_discard_result, summarize_dead_letter
+    from onceflow.operate.dlq.dead_letters import RedriveReceipt
+    from onceflow.operate.dlq.redrive import discard_dead_letters, ensure_receipt_topic
+
+    selected_ids = frozenset(parse_dead_letter_id(each) for each in places or [])
+    _check_dead_letter_selection(chosen, selected_ids)
+    application = load_connected_app(app_path, broker)
+    dlq = _open_dlq(application, chosen.of)
+    settled = {place for found in dlq.read_receipts_and_discards() for place in found}
+    missing, summaries = {*selected_ids}, dict[Any, dict[str, Any]]()
+    for each in filter(chosen.matches, _read_dead_letters(dlq, None)):
+        missing.discard(each.place)
+        is_selected = (
+            each.place in selected_ids if selected_ids else not dlq.is_reprocessed_by_reset(each)
+        )
+        if is_selected and each.place not in settled:
+            summaries[each.place] = summarize_dead_letter(each, None) | {"standing": "discarded"}
+    if missing:
+        print_message(f"{_describe_missing(map(str, missing))}. Nothing was discarded.")
+        raise typer.Exit(1)
+    if execute and summaries:
+        dlq = asyncio.run(ensure_receipt_topic(application, dlq))
+        receipt = RedriveReceipt(now_ms(), f"{chosen.by}@{socket.gethostname()}")
+        discard_dead_letters(dlq, [*summaries], receipt)
+    document = {"topic": dlq.topic, "is_executed": execute, "letters": [*summaries.values()]}
+    print_result(document, output, print_discard_result)
+    if summaries and not execute:
+        print_message("dry run: nothing was changed; add --execute to discard the records")
+
+
+def _describe_missing(ids: Iterable[str]) -> str:
+    return (
+        f"there is no dead-letter record {', '.join(sorted(ids))}; 'onceflow dlq list' shows the "
+        "ids"
+    )
+
+
 def _check_replay_time_plausible(time_ms: int | None) -> None:
     """Raise `ConfigError` if the ``--time`` of ``dlq replay`` is probably not in milliseconds.
 
@@ -329,9 +421,9 @@ def _check_replay_time_plausible(time_ms: int | None) -> None:
 
 
 def _check_dead_letter_selection(
-    filters: RedriveOptions, selected_ids: Collection[DeadLetterId]
+    filters: RedriveOptions | DiscardOptions, selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Check that the user selected the dead-letter records for ``dlq replay``.
+    """Check that the user selected the dead-letter records for ``dlq replay`` or ``dlq discard``.
 
     The user must either pass ``--all``, or pick records by ids, filters or both. Raise
     `ConfigError` if the user did neither, or combined ``--all`` with ids or filters.
@@ -368,13 +460,14 @@ def _plan_redrive(
         recover_original_record,
     )
 
-    receipts, routing = dlq.read_receipts(), dlq.shared_routing
+    (receipts, discards), routing = dlq.read_receipts_and_discards(), dlq.shared_routing
 
     def is_selected(dead_letter: DeadLetter) -> bool:
         if selected_ids:
             return dead_letter.place in selected_ids
-        # Skip replayed and obsolete records, so that the next run continues with the rest.
-        return dead_letter.place not in receipts and not dlq.is_reprocessed_by_reset(dead_letter)
+        # Skip settled and obsolete records, so that the next run continues with the rest.
+        is_settled = dead_letter.place in receipts or dead_letter.place in discards
+        return not is_settled and not dlq.is_reprocessed_by_reset(dead_letter)
 
     matching = (
         dead_letter if routing is None else routing.redirect_to_recipient(dead_letter)
@@ -411,12 +504,8 @@ def _report_unreplayed_dead_letters(
     if not document["is_executed"] and document["ready"]:
         print_message("dry run: nothing was sent; add --execute to replay the records")
     known = {each["id"] for each in document["letters"]}
-    missing = sorted({str(each) for each in selected_ids} - known)
-    if missing:
-        print_message(
-            f"there is no dead-letter record {', '.join(missing)}; 'onceflow dlq list' shows the "
-            "ids"
-        )
+    if missing := {str(each) for each in selected_ids} - known:
+        print_message(_describe_missing(missing))
     if document["refused"]:
         print_message(
             f"{pluralize(document['refused'], 'dead-letter record')} cannot be replayed; the "

@@ -25,6 +25,7 @@ from onceflow.cli.console_output import (
 from onceflow.cli.shared_options import OutputOption
 from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.kafka.records import RecordRun
+from onceflow.operate.dlq.compacted_topics import CompactionReport
 from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
     DeadLetterQueue,
@@ -203,6 +204,33 @@ def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
             "with --time now, the records get the current time and count in the windows that are "
             "open"
         )
+
+
+def format_compaction_warnings(report: CompactionReport, *, is_accepted: bool) -> Iterator[str]:
+    """Yield what a replay into compacted topics does to their other readers."""
+    for topic in report.topics:
+        unchecked = " It could not be searched for newer values." * (topic in report.unchecked)
+        yield (
+            f"{topic} is compacted, so a replayed record replaces all earlier records of its key. "
+            "Only the agents that failed receive it: a table or application that reads the topic "
+            f"from its start afterwards can miss that key.{unchecked}"
+        )
+    if report.superseded:
+        records = pluralize(len(report.superseded), "record")
+        yield (
+            f"{records} will replace a newer value of the same key"
+            if is_accepted
+            else f"{records} would replace a newer value of the same key, and will not be "
+            "replayed. Discard such records with 'onceflow dlq discard'. If the agent needs them "
+            "and no reader needs the newer values, add --accept."
+        )
+
+
+def print_discard_result(document: Mapping[str, Any]) -> None:
+    """Print how many dead-letter records ``dlq discard`` has discarded or would discard."""
+    records = pluralize(len(document["letters"]), "dead-letter record")
+    print_text(f"{records} {'discarded' if document['is_executed'] else 'would be discarded'}")
+    _print_error_counts(document["letters"])
 
 
 def print_dead_letters(document: Mapping[str, Any]) -> None:

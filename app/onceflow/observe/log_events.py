@@ -801,6 +801,13 @@ class LogEvent(StrEnum):
     Action: Inspect it with ``onceflow dlq list``, fix the cause, and replay it with ``onceflow dlq
     replay``."""
 
+    DEAD_LETTERS_NOT_COUNTED = "dead_letters_not_counted"
+    """warning: The worker cannot read the dead-letter queue or the topic that lists its replayed
+    records, so the metric ``onceflow_dead_letters_waiting`` is missing. Processing is not affected.
+
+    Action: Allow the workers ``Read`` and ``Describe`` on both topics.
+    """
+
     RECORD_SKIPPED = "record_skipped"
     """warning: A record failed and was dropped, because the error policy is ``skip``.
 

@@ -186,6 +186,11 @@ DEAD_LETTERS = define_metric(
     "onceflow_dead_letters_total{topic}",
     "Records written to the dead-letter queue, by source topic.",
 )
+DEAD_LETTERS_WAITING = define_metric(
+    "onceflow_dead_letters_waiting{queue}",
+    "Dead-letter records that are neither replayed, discarded nor obsolete, up to 10,000. Each "
+    "worker with partition 0 of an input counts the whole queue every 30 s, so aggregate with max.",
+)
 RECORD_LATENCY = define_metric(
     "onceflow_record_latency_seconds",
     "Time from receiving a record until it is processed, without the commit. There is one "

@@ -19,8 +19,8 @@ from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_topic_name
 from onceflow.engine.clients.upgrade_role_writer import role_writer_txn_id
 from onceflow.engine.clients.worker_context import dead_letter_topic_name, offset_backup_topic_name
+from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
 from onceflow.engine.runtime.topology_description import EdgeKind, TopicNode, TopicRole, Topology
-from onceflow.operate.dlq.dead_letters import receipt_topic_name
 from onceflow.operate.state_history_cost import StateHistoryCost
 from onceflow.settings import Settings
 

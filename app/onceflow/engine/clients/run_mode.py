@@ -83,6 +83,7 @@ class RunMode:
         waits_for_producers: Whether a sort allows for input that is about to be written.
         waits_for_sources: Whether readers of an intermediate topic wait for its senders.
         follows_global_tables: Whether records wait until the replicas of global tables catch up.
+        counts_dead_letters: Whether the dead-letter queue is read for a gauge.
         recorded_watermarks: Replaces the computation of the tables' watermarks.
         on_repeated_call: If set, the records were processed before, so an external call would be a
             duplicate. The function gets the error of a blocked call, and must stop the run.
@@ -103,6 +104,7 @@ class RunMode:
     waits_for_producers: bool = True
     waits_for_sources: bool = True
     follows_global_tables: bool = True
+    counts_dead_letters: bool = True
     recorded_watermarks: RecordedWatermarks | None = None
     on_repeated_call: Callable[[ConfigError], None] | None = None
 
@@ -169,6 +171,7 @@ def build_test_mode(clock: Clock, *, enforces_size_limits: bool) -> RunMode:
         spaces_watermark_commits=False,  # The clock stands still between two commits.
         progress_poll_s=0.001,  # A poll of the log in memory costs nothing.
         waits_for_producers=False,  # No record arrives while the test waits for results.
+        counts_dead_letters=False,  # Nothing scrapes the gauge.
     )
 
 

@@ -75,6 +75,7 @@ from onceflow.engine.runtime.rejected_start import RejectedStartCleaner
 from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
 from onceflow.engine.runtime.table_lookup import copy_uncommitted_rows
 from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
+from onceflow.engine.runtime.waiting_dead_letters import WaitingDeadLetterCounter
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
 from onceflow.engine.stores.store_manager import StoreManager
@@ -500,6 +501,7 @@ class EngineComponents:
             outbox_sinks=self.outbox_sinks,
             stop_epochs=lambda timeout_s: self.epochs.stop(timeout_s),  # noqa: PLW0108
         )
+        self.waiting_dead_letters = WaitingDeadLetterCounter(context, clients, self.offset_backup)
         self.topic_watcher = TopicChangeWatcher(
             context=context,
             state_registry=state_registry,

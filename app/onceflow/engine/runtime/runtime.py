@@ -573,6 +573,7 @@ class EngineRuntime(EngineComponents):
         self.clients.poll_producers()
         self.context.health.set_outage_reason(self.membership.outage)
         self.topic_watcher.schedule_check_if_due(now_s)  # also while idle: it notices paused agents
+        self.waiting_dead_letters.schedule_count_if_due(now_s, self.membership.assigned)
         self.callback_rows.pauser.watch_next_owners()
         seen = self.inbox.machine.commit_epoch, self.membership.assigned
         if seen == self._seen and now_s - self._housekeeping_s < _IDLE_S and self.epochs.is_idle():
@@ -653,6 +654,7 @@ class EngineRuntime(EngineComponents):
 
         Uncommitted records are reprocessed by the next worker that gets their partitions.
         """
+        self.waiting_dead_letters.stop()
         await self.upgrade_watcher.stop()
         await self.status.stop()
         await self.queries.stop()

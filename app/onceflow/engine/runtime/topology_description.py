@@ -72,7 +72,7 @@ class TopicRole(StrEnum):
     REPLAYED = "replayed"
     """The topic that lists the dead-letter records that were already replayed.
 
-    Only CLI commands use this topic.
+    Only CLI commands write to this topic.
     """
     STANDBYS = "standbys"
     """The topic in which workers say which standby replicas they have."""

@@ -6,10 +6,9 @@ dead letter is listed, but cannot be replayed.
 
 To *replay* a dead letter is to send its record to the original topic again. The same transaction
 writes a *receipt*, which marks the dead letter as replayed. Receipts are kept forever in the
-compacted topic ``<app>-dead-letter-replayed``. A receipt's key has the dead letter's topic id,
-partition and offset, so old receipts do not match a recreated topic. Committed offsets could not
-replace receipts: they cannot mark individual records, and they expire after a week in an empty
-group.
+compacted topic ``<app>-dead-letter-replayed``. `dead_letter_receipts` describes its keys.
+Committed offsets could not replace receipts: they cannot mark individual records, and they expire
+after a week in an empty group.
 """
 
 from __future__ import annotations
@@ -24,6 +23,11 @@ import orjson
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.failures import dead_letters as named
+from onceflow.engine.failures.dead_letter_receipts import (
+    encode_receipt_key,
+    parse_receipts,
+    receipt_topic_name,
+)
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.cross_version_dead_letters import (
     ObsoleteDeadLetters,
@@ -32,16 +36,11 @@ from onceflow.engine.metadata.cross_version_dead_letters import (
 from onceflow.engine.metadata.upgrade_records import find_manifest, find_standby_plan
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import DataAtRisk
-from onceflow.ids import Partition, is_same_topic
+from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
-
-
-def receipt_topic_name(dead_letters: str) -> str:
-    """Return the name of the topic that records which dead letters were replayed."""
-    return f"{dead_letters}-replayed"
 
 
 class DeadLetterId(NamedTuple):
@@ -391,29 +390,36 @@ class DeadLetterQueue:
         A receipt says when the dead letter was replayed, and by whom. This call does blocking
         I/O.
         """
-        receipts: dict[DeadLetterId, RedriveReceipt] = {}
-        if not self.has_notes:
-            return receipts
-        for runs, _ in read_to_end(self.config, Partition(self.replayed_topic, 0)):
-            for run in runs:
-                for key, value in zip(run.keys, run.values, strict=True):
-                    topic_id, number, offset = orjson.loads(key or b"[null,0,0]")
-                    is_own = is_same_topic(topic_id, self.topic_id or "")
-                    if is_own and value is None:  # A restore has undone the replay.
-                        receipts.pop(DeadLetterId(number, offset), None)
-                    elif is_own and value is not None:
-                        fields = orjson.loads(value)
-                        receipt = RedriveReceipt(
-                            fields["unix_ms"],
-                            fields["by"],
-                            fields.get("offset"),
-                            fields.get("partition"),
-                        )
-                        receipts[DeadLetterId(number, offset)] = receipt
-        return receipts
+        return self.read_receipts_and_discards()[0]
 
-    def build_receipt_key(self, dead_letter_id: DeadLetterId) -> bytes:
-        return orjson.dumps([self.topic_id, dead_letter_id.number, dead_letter_id.offset])
+    def read_receipts_and_discards(
+        self,
+    ) -> tuple[dict[DeadLetterId, RedriveReceipt], dict[DeadLetterId, RedriveReceipt]]:
+        """Return `read_receipts`, and the same for the dead letters that were discarded."""
+        receipts, discards = (
+            dict[DeadLetterId, RedriveReceipt](),
+            dict[DeadLetterId, RedriveReceipt](),
+        )
+        polls = (
+            read_to_end(self.config, Partition(self.replayed_topic, 0)) if self.has_notes else ()
+        )
+        for run in (run for runs, _ in polls for run in runs):
+            for place, is_discard, value in parse_receipts(self.topic_id or "", run):
+                found = discards if is_discard else receipts
+                if value is None:  # A restore has undone the replay.
+                    found.pop(DeadLetterId(*place), None)
+                else:
+                    fields = orjson.loads(value)
+                    found[DeadLetterId(*place)] = RedriveReceipt(
+                        fields["unix_ms"],
+                        fields["by"],
+                        fields.get("offset"),
+                        fields.get("partition"),
+                    )
+        return receipts, discards
+
+    def build_receipt_key(self, dead_letter_id: DeadLetterId, *, is_discard: bool = False) -> bytes:
+        return encode_receipt_key(self.topic_id, dead_letter_id, is_discard=is_discard)
 
 
 async def open_dead_letter_queue(app: Any, version: str | None = None) -> DeadLetterQueue:

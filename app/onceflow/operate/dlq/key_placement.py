@@ -154,7 +154,7 @@ def _identify_partitioner(
         if at.is_shuffled:
             return _hash_without_schema_id if at.omits_schema_id else murmur2
     failed = [(e.key, e.origin.partition) for e in dead_letters if e.origin and e.key is not None]
-    others = [] if rescaled else PARTITIONERS.values()
+    others: Collection[Partitioner] = [] if rescaled else PARTITIONERS.values()
     for each in (murmur2, _hash_without_schema_id, *others):
         of_input, own = (KeyPlacement(each, counts, n) for n in (counts[-1], partition_count))
         if all(of_input.explains(*at) for at in sample) and all(own.explains(*at) for at in failed):

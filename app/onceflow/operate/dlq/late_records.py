@@ -139,10 +139,11 @@ def _list_edges_that_keep_event_time(
 ) -> list[TopologyEdge]:
     """Leave out the sends of callbacks, and those that lead back in a cycle."""
     feedback = runtime.graph.predict_feedback_topics(topology.read_topics)
-    agents = {f"agent:{each.name}": each for each in runtime.app.agents.values()}
+    app: Any = runtime.app
+    agents: dict[str, Any] = {f"agent:{each.name}": each for each in app.agents.values()}
 
     def keeps_event_time(send: TopologyEdge) -> bool:
-        agent: Any = agents.get(send.start)
+        agent = agents.get(send.start)
         return agent is not None and (
             send.end.removeprefix("topic:") not in feedback
             or agent.referenced_objects.has_derived_streams

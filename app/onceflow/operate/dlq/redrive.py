@@ -88,6 +88,8 @@ class RedriveStatus(StrEnum):
     It failed in a version that was in shadow mode (output suppressed), and that has since
     become active. The other version was active at the time, and emitted the record's output.
     """
+    SUPERSEDED = "superseded"
+    """The topic is compacted, and has a newer value for the key, which the replay would replace."""
 
 
 class PlannedRedrive(NamedTuple):
@@ -306,6 +308,19 @@ def redrive_dead_letters(
     return sent
 
 
+def discard_dead_letters(
+    dlq: DeadLetterQueue, places: Sequence[DeadLetterId], receipt: RedriveReceipt
+) -> None:
+    """Record that nobody intends to replay these dead letters. This call does blocking I/O."""
+    owner = dlq.app_id if dlq.routing is None else dlq.routing.owner
+    with CliTransactionWriter(dlq.config, redrive_transactional_id(owner)) as writer:
+        for start in range(0, len(places), REPLAY_DEAD_LETTERS_MAX):
+            if not writer.holds_transactional_id:
+                writer.take_over()
+            batch = places[start : start + REPLAY_DEAD_LETTERS_MAX]
+            writer.write([_build_receipt_record(dlq, e, receipt, is_discard=True) for e in batch])
+
+
 def redrive_transactional_id(owner: str) -> str:
     """Return the transactional id for replaying the dead letters of the application ``owner``."""
     return transactional_id(owner, "dead-letter-replay")
@@ -350,12 +365,15 @@ def build_cutover_in_progress_error(active: str) -> DataAtRisk:
 
 
 def _build_receipt_record(
-    dlq: DeadLetterQueue, dead_letter_id: DeadLetterId, receipt: RedriveReceipt
+    dlq: DeadLetterQueue,
+    dead_letter_id: DeadLetterId,
+    receipt: RedriveReceipt,
+    *,
+    is_discard: bool = False,
 ) -> OutgoingRecord:
     fields = {name: value for name, value in receipt._asdict().items() if value is not None}
-    return OutgoingRecord(
-        dlq.replayed_topic, 0, dlq.build_receipt_key(dead_letter_id), orjson.dumps(fields)
-    )
+    key = dlq.build_receipt_key(dead_letter_id, is_discard=is_discard)
+    return OutgoingRecord(dlq.replayed_topic, 0, key, orjson.dumps(fields))
 
 
 def take_next_transaction_batch(dead_letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
@@ -385,7 +403,8 @@ def _build_replayed_records(
 ) -> Iterator[tuple[DeadLetterId, OutgoingRecord]]:
     for dead_letter in batch:
         original = recover_original_record(dlq.config, dead_letter)
-        if original is None:
+        source = get_source_partition(dead_letter)
+        if original is None or source is None:
             # The record was deleted since the plan was made. The next run reports that.
             continue
         tag = f"{dlq.topic}/{dead_letter.place.number}/{dead_letter.place.offset}".encode()
@@ -404,7 +423,7 @@ def _build_replayed_records(
             headers = add_readers_header(
                 routing.get_recipient_header_id(dead_letter), topic, headers, routing.owner
             )
-        _, number = find_destination(placements, Partition(topic, original.number), original.key)
+        _, number = find_destination(placements, source, original.key)
         yield (
             dead_letter.place,
             original._replace(number=number, headers=headers, timestamp_ms=at_ms),

@@ -37,6 +37,7 @@ from onceflow.engine.clients.worker_context import (
     offset_backup_topic_name,
     replay_checkpoint_topic,
 )
+from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.cross_version_dead_letters import (
     ObsoleteDeadLetters,
@@ -59,7 +60,6 @@ from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.operate.dlq.dead_letters import (
     RedriveVersionRouter,
     open_dlq_of_version,
-    receipt_topic_name,
 )
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.stopped_app.fencing import fence_former_workers
@@ -340,10 +340,11 @@ async def _count_unreplayed_dead_letters(
     )
 
     def count_unreplayed() -> int:
-        receipts = dlq.read_receipts()
+        receipts, discards = dlq.read_receipts_and_discards()
         return sum(
             not (
                 each.place in receipts
+                or each.place in discards
                 or dlq.is_reprocessed_by_reset(each)
                 or routing.failed_in_shadow_mode(each)
             )

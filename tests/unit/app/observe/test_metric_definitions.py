@@ -103,7 +103,7 @@ def test_labels_are_few_and_none_names_something_unbounded(spec: MetricSpec) -> 
         *("topic", "partition", "task", "store", "role", "state", "reason", "outcome", "phase"),
         *("participant", "sink", "app", "worker", "cluster", "member", "engine", "agent"),
         *("kind", "metric", "client", "broker", "version", "python", "librdkafka"),
-        *("lineage", "other", "name", "subject"),
+        *("lineage", "other", "name", "subject", "queue"),
     }
     assert set(spec.labels) <= bounded
     assert len(spec.labels) <= (5 if spec.kind is MetricKind.INFO else 3)
