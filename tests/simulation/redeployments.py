@@ -81,6 +81,16 @@ def aggregate(app, value="net"):
             sums.update(batch)
 
 
+def with_timers(app):
+    accounts(app)
+    due = app.Timers("due", on_due=lambda *_: None)
+
+    @app.agent(app.topic("payments", key_type=str, value_serializer="json"))
+    async def remind(stream):
+        async for event in stream.events():
+            due.set(event.key, 4 * 10**9)
+
+
 def _roll_back(*, is_replaced=False, points=Decimal(0), **options):
     new = partial(accounts, points=points, cents=0, **options)
     return new, partial(accounts, cents=0, is_replaced=is_replaced, **options), new
@@ -104,6 +114,8 @@ DEPLOYMENTS = {
     **{f"rollback, {each}": _roll_back(library=each) for each in LIBRARIES},
     "rollback, faust integer": _roll_back(library="faust", points=0),
     "rollback, nested": _roll_back(is_nested=True),
+    "rollback, timers": (accounts, with_timers, with_timers, accounts),
+    "removed timers": (with_timers, accounts),
     "rollback, replaced": _roll_back(is_replaced=True),
 }
 

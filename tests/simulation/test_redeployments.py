@@ -26,6 +26,8 @@ EXPECTED = {
             "nested",
         )
     },
+    "rollback, timers": (["added_table_missing", "history_skipped"], [], [None] * 4),
+    "removed timers": (["state_abandoned"], [2], [None]),
     "rollback, replaced": (["field_removed", "field_dropped"], [], [1, None, 1]),
 }
 

@@ -1164,6 +1164,14 @@ class LogEvent(StrEnum):
     Action: Return to the previous code, run ``onceflow check`` on the new code, and follow its
     plan."""
 
+    ADDED_TABLE_MISSING = "added_table_missing"
+    """warning: The program has exactly the tables from before the last deployment that added some,
+    as old code has during a rolling restart or after a rollback. The added state stays, but is not
+    updated, and its windows and timers do not fire.
+
+    Action: None during a rolling restart or a rollback. Otherwise declare the table again, or
+    delete its changelog topic once no worker has the table."""
+
     HISTORY_SKIPPED = "history_skipped"
     """warning: An agent was added for a topic that the application already reads. It starts at the
     committed offsets, and does not get the earlier records. This is not reported if the deployment

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.dataflow import AGENT
 from onceflow.decisions.deployment.rules import Change, ChangeKind
+from onceflow.decisions.upgrade.table_manifest import is_rollback_of_added_tables
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.deployment_review import DeploymentReview, map_pending_topics
 from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
@@ -117,9 +118,12 @@ async def check_stored_state(components: EngineComponents) -> DeploymentReview:
         before = stored.get(str(table.changelog_topic_name))
         if before and not before.fields and review.new.tables[table.name].fields:
             table.unknown_fields.detects_renames = await review.has_records(before.changelog)
+    is_rollback = is_rollback_of_added_tables(review.running, review.new.tables)
     for change in review.state_changes:
         if change.kind in _REPORTED_CHANGES and await review.has_records(change.topic):
-            _report_change(components.context.diagnostics, change)
+            is_undone = is_rollback and change.kind is ChangeKind.TABLE_REMOVED
+            report = _report_rollback if is_undone else _report_change
+            report(components.context.diagnostics, change)
     return review
 
 
@@ -137,6 +141,19 @@ async def check_pending_records(components: EngineComponents) -> None:
                 "them. See "
                 "'onceflow docs key-order#finish-pending-records'."
             )
+
+
+def _report_rollback(diagnostics: DiagnosticReporter, change: Change) -> None:
+    if diagnostics.is_wanted(LogEvent.STATE_ABANDONED, change.subject):
+        diagnostics.report(
+            LogEvent.ADDED_TABLE_MISSING,
+            table=change.subject,
+            meaning=f"a later deployment added {change.subject}, which this code lacks. Its state "
+            f"stays in {change.topic}, but misses this code's records, and none of its windows or "
+            "timers fire",
+            action="none during a rolling restart or a rollback. Otherwise declare it again, or "
+            "delete the topic only after all workers that have it have stopped",
+        )
 
 
 def _report_change(diagnostics: DiagnosticReporter, change: Change) -> None:

@@ -25,6 +25,7 @@ from onceflow.decisions.upgrade.standby_planning import (
 )
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
+    list_last_added,
     resolve_source_table_name,
 )
 from onceflow.engine.clients.topic_creation import outbox_topic_name
@@ -234,14 +235,16 @@ class StandbyPlanner:
             if name in context.topology.repartition_topics
         }
         outboxes, _ = collect_sinks(context.app, lambda agent: agent.outbox_sinks)
+        tables = build_table_definitions(context, self._state_registry)
+        program = describe_program(context, self._state_registry, self._graph)
         self._upgrade.manifest = replace(
             self._upgrade.manifest,
-            tables=build_table_definitions(context, self._state_registry),
+            tables=tables,
             repartition_counts=counts,
             agents=tuple(sorted(context.app.agents)),
             repartition_topics=tuple(sorted(context.topology.repartition_topics)),
             outbox_topics=tuple(outbox_topic_name(self._app_id, name) for name in sorted(outboxes)),
-            program=describe_program(context, self._state_registry, self._graph),
+            program=replace(program, last_added=list_last_added(self._upgrade.manifest, tables)),
         )
 
     def _get_peer_manifest(self, other: str, metadata: MetadataRecords) -> Manifest:
