@@ -153,6 +153,7 @@ def reset(
         add_repairs_to_reset_plan,
         block_reset_if_kept_tables_are_lost,
     )
+    from onceflow.operate.replayed_copies import describe_separated_copies
     from onceflow.operate.rescale_aftermath import iter_reset_warnings, read_last_rescale
     from onceflow.operate.reset.execute import collect_app_state, execute_reset
     from onceflow.operate.reset.idempotency_keys import (
@@ -165,7 +166,6 @@ def reset(
         check_reset_allowed,
         plan_reset,
     )
-    from onceflow.operate.reset.replayed_copies import describe_separated_copies
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
     from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
 

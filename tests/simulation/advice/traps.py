@@ -116,7 +116,7 @@ def start_rebuild(shop, declare, rebuild, version=2):
     shop.sleep(5)
 
 
-@follows("as if every record")
+@follows("as if every record", "to rebuild=, run")
 def rebuild_with_carried_ids(shop):
     shop.deploy(declare := partial(count, skips_seen=True))
     shop.start()

@@ -11,8 +11,7 @@ from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.operate.dlq.redrive import REPLAY_HEADER
 from onceflow.operate.progress_reporting import pluralize
-from onceflow.operate.reset.planning import ResetPlan
-from onceflow.operate.stopped_app.lockout_plan import TableResetMode
+from onceflow.operate.stopped_app.lockout_plan import LockoutPlan, TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
 from onceflow.operate.upgrade.dead_letter_impact import read_agent_failures
 from onceflow.operate.upgrade_version_history import read_version_family
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 
 
 async def describe_separated_copies(
-    runtime: EngineRuntime, plan: ResetPlan, state: StoppedAppState, *, skips_copies: bool
+    runtime: EngineRuntime, plan: LockoutPlan, state: StoppedAppState, *, skips_copies: bool
 ) -> list[str]:
     """Return a warning if the reset starts between failed records and their copies."""
     if plan.tables is TableResetMode.KEPT:
@@ -56,7 +55,7 @@ async def describe_separated_copies(
 
 def _iter_copies(
     runtime: EngineRuntime,
-    plan: ResetPlan,
+    plan: LockoutPlan,
     state: StoppedAppState,
     originals: Mapping[bytes, DeadLetterLocation],
 ) -> Iterator[tuple[DeadLetterLocation, str]]:
