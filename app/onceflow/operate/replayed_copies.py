@@ -71,5 +71,5 @@ def _iter_copies(
                 for run in runs
                 for offset, headers in zip(run.offsets, run.headers or (), strict=False)
                 for name, value in headers or ()
-                if name == REPLAY_HEADER and value in originals
+                if name == REPLAY_HEADER and value and value in originals
             )
