@@ -367,3 +367,22 @@ def gauge_without_the_acl(shop):
         shop.expect_exact()
         assert sum("dead_letters_not_counted" in each for each in warnings) == 1
     assert read_gauge(shop) == 12
+
+
+@scenario(at_once=(False,), later=(True,))
+def after_a_growth_and_a_reset(shop, is_later):
+    """The operator gives up the state instead of rescaling it."""
+    dead_letter_a_round(shop, plain)
+    for number in range(10):
+        shop.kafka.append("payments", b"other%d" % number, b"0")
+    shop.kafka.add_partitions("payments", 4)
+    shop.kafka.add_partitions("shop-balance-changelog", 4)
+    shop.run(f"{RESET} --to latest")
+    shop.expected.subtract(dict.fromkeys(CARDS, 10))
+    if is_later:
+        shop.start()
+        shop.pay()
+        shop.stop()
+    shop.run(REPLAY)
+    shop.start()
+    shop.expect_exact()

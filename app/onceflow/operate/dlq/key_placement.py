@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from onceflow.decisions.rescale_plan import RescaledTopic, RescaleState
+from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
 from onceflow.engine.clients.topic_creation import find_input_of_pending_topic
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
@@ -36,6 +36,9 @@ Partitioner: TypeAlias = Callable[[bytes, int], int]
 
 _SAMPLE_OFFSETS: Final = 100
 """How many of each partition's last offsets are read to identify a topic's partitioner."""
+
+_INFERENCE_KEYS_MIN: Final = 20
+"""How many keys must fit an unrecorded count. Fewer could fit by chance."""
 
 
 def _hash_without_schema_id(key: bytes, count: int) -> int:
@@ -99,6 +102,15 @@ class _CountHistory:
                 counts |= {before, after.partition_count}
         return counts
 
+    def find_count_in_use(self, version: str, topic: str) -> int:
+        """Return the count with which a version reads a topic from now on; 0 if it is missing."""
+        last = self.rescales[version]
+        if last is not None and last.stage is not RescaleStage.DONE and topic in last.topics:
+            return last.topics[topic].before
+        present = self.topics[topic].partition_count if topic in self.topics else 0
+        is_recorded = self.metadata[version].get(kinds.TOPIC, topic) is not None
+        return max(self.list_counts(version, topic), default=0) if is_recorded else present
+
     def _is_current(self, topic: str, topic_id: str) -> bool:
         return topic in self.topics and is_same_topic(self.topics[topic].topic_id, topic_id)
 
@@ -126,40 +138,66 @@ async def find_key_placements(
         found: dict[str, KeyPlacement] = {}
         for topic, letters in by_topic.items():
             recipient, source = routing.get_recipient_version(letters[0]), hashed[topic]
-            in_use, own = (
-                max(history.list_counts(recipient, each), default=0) for each in (source, topic)
-            )
+            in_use, own = (history.find_count_in_use(recipient, each) for each in (source, topic))
+            if not (in_use and own):
+                continue
             known = [(v, name) for v in notes for name in (source, earlier_names.get(source, ""))]
             earlier = sorted({n for at in known for n in history.list_counts(*at) if n < in_use})
-            if not (earlier and own):
+            usual = KeyPlacement(PARTITIONERS["murmur2"], [*earlier, in_use], own)
+            failed = [
+                (e.key, e.origin.partition) for e in letters if e.origin and e.key is not None
+            ]
+            if not earlier and all(usual.explains(*each) for each in failed):
                 continue
-            rescaled = [each for at in known if (each := history.find_rescale(*at))]
-            sample = await _sample_keys(dlq.config, admin, source, in_use)
-            counts = [*earlier, in_use]
-            if partitioner := _identify_partitioner(rescaled, counts, own, sample, letters):
-                found[topic] = KeyPlacement(partitioner, counts, own)
+            evidence = _Evidence(
+                await _sample_keys(dlq.config, admin, source, in_use),
+                failed,
+                [each for at in known if (each := history.find_rescale(*at))],
+                is_count_new=notes[recipient].get(kinds.TOPIC, source) is None,
+            )
+            if placement := evidence.identify_placement(usual):
+                found[topic] = placement
     return found
 
 
-def _identify_partitioner(
-    rescaled: Collection[RescaledTopic],
-    counts: Sequence[int],
-    partition_count: int,
-    sample: Collection[tuple[bytes, int]],
-    dead_letters: Collection[DeadLetter],
-) -> Partitioner | None:
-    """Return the partitioner that explains the topic's last records and its dead letters."""
-    murmur2 = PARTITIONERS["murmur2"]
-    for at in rescaled:
-        if at.is_shuffled:
-            return _hash_without_schema_id if at.omits_schema_id else murmur2
-    failed = [(e.key, e.origin.partition) for e in dead_letters if e.origin and e.key is not None]
-    others: Collection[Partitioner] = [] if rescaled else PARTITIONERS.values()
-    for each in (murmur2, _hash_without_schema_id, *others):
-        of_input, own = (KeyPlacement(each, counts, n) for n in (counts[-1], partition_count))
-        if all(of_input.explains(*at) for at in sample) and all(own.explains(*at) for at in failed):
-            return each
-    return murmur2 if rescaled else None  # A rescale has moved the state by murmur2.
+class _Evidence(NamedTuple):
+    """What shows how a topic's keys are placed.
+
+    Fields:
+        sample, failed: The keys and partitions of its last records, and of its dead letters.
+        is_count_new: Whether no worker has run with its partition count yet, as after a reset.
+    """
+
+    sample: Collection[tuple[bytes, int]]
+    failed: Collection[tuple[bytes, int]]
+    rescaled: Collection[RescaledTopic]
+    is_count_new: bool
+
+    def identify_placement(self, usual: KeyPlacement) -> KeyPlacement | None:
+        """Return the variant of ``usual`` that explains all records; None if they are to stay."""
+        partitioners: list[Partitioner] = [usual.partitioner, _hash_without_schema_id]
+        if shuffled := [each for each in self.rescaled if each.is_shuffled]:
+            partitioners = [partitioners[shuffled[0].omits_schema_id]]
+        elif not self.rescaled:
+            partitioners += PARTITIONERS.values()
+        known = [usual._replace(partitioner=each) for each in partitioners]
+        candidates = chain(known, self._iter_unrecorded_growths(known))
+        # A rescale has moved the state by murmur2, whatever some producer does.
+        return next(filter(self._is_explained, candidates), known[0] if self.rescaled else None)
+
+    def _iter_unrecorded_growths(self, known: Sequence[KeyPlacement]) -> Iterator[KeyPlacement]:
+        """Add an earlier count that a reset has forgotten. A count of 1 would explain too much."""
+        if len({key for key, _ in (*self.sample, *self.failed)}) < _INFERENCE_KEYS_MIN:
+            return
+        for count in range(2, known[0].counts[0]):
+            if self.is_count_new or any(number >= count for _, number in self.sample):
+                yield from (each._replace(counts=[count, *each.counts]) for each in known)
+
+    def _is_explained(self, placement: KeyPlacement) -> bool:
+        of_input = placement._replace(partition_count=placement.counts[-1])
+        return all(placement.explains(*each) for each in self.failed) and all(
+            of_input.explains(*each) for each in self.sample
+        )
 
 
 async def _sample_keys(
