@@ -140,7 +140,6 @@ nav:
           - Testing: reference/api-testing.md
       - reference/exceptions.md
       - reference/diagnostics.md
-      - reference/deployment-rules.md
       - reference/settings.md
       - reference/cli.md
       - reference/json-output.md

@@ -1,21 +1,18 @@
-"""``reference/deployment-rules.md``, from the rules of the deployment plan."""
+"""The tables at the end of ``deploying-changes.md``, from the rules of the deployment plan."""
 
 from __future__ import annotations
 
 from onceflow.decisions.deployment.rules import RULES, Method
 from reference.markdown import page
+from reference.registry import DOCS
 
-INTRODUCTION = """
-# Deployment rules
-
-`onceflow check` applies these rules to [plan a deployment](../deploying-changes.md). The plan uses
-the last method on this page that any change needs. A change with an entry under "Accept" counts as
-safe for a rolling restart if `ignore_diagnostics` has that entry.
-"""
+PAGE = "deploying-changes.md"
+END_OF_PROSE = "<!-- Edit only the text above this line. -->"
 
 
 def pages() -> dict[str, str]:
-    parts = [INTRODUCTION]
+    prose = (DOCS / PAGE).read_text("utf-8").partition(END_OF_PROSE)[0]
+    parts = [prose + END_OF_PROSE]
     for method in [each for each in Method if each is not Method.FIRST_START]:
         rows = ["| Kind | Change | Effect | Accept |", "|---|---|---|---|"]
         rows += [
@@ -24,5 +21,5 @@ def pages() -> dict[str, str]:
             for kind, rule in RULES.items()
             if rule.method is method
         ]
-        parts += [f"## {method.label.capitalize()}", "\n".join(rows)]
-    return {"reference/deployment-rules.md": page(*parts)}
+        parts += [f"### {method.label.capitalize()}", "\n".join(rows)]
+    return {PAGE: page(*parts)}

@@ -121,13 +121,14 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ChangeKind.TABLE_REMOVED: Rule(
         Method.ROLLING_RESTART,
         "Remove a table, an aggregate, timers or a join",
-        "Its state is abandoned: open windows are not emitted, and pending timers never fire.",
+        "Its state is abandoned: open windows are not emitted, and pending timers never fire. After a "
+        "rollback, it lacks the updates from the time in between.",
     ),
     ChangeKind.RETENTION_CHANGED: Rule(
         Method.ROLLING_RESTART,
         "Change a grace period, expires=, a TTL or the interval of a join",
-        "The stored state is kept, and windows that were emitted stay closed. Stored timers and "
-        "unmatched records may fire at their former times.",
+        "The stored state is kept. Windows that this or a later stage has emitted stay closed. "
+        "Stored sessions, timers and unmatched records may fire at their former times.",
     ),
     ChangeKind.FIELD_ADDED: Rule(
         Method.ROLLING_RESTART,
