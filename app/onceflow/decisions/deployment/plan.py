@@ -55,7 +55,7 @@ class Step:
 class PlannedChange:
     """A change with the method that it needs. Its fields are the JSON output."""
 
-    kind: ChangeKind
+    kind: str
     subject: str
     method: Method
     description: str
