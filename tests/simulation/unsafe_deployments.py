@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from onceflow.engine.commit import blocking_transaction_calls
+from onceflow.kafka import cluster_inspection
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.advice.shop import Shop, balances, topic
@@ -68,7 +69,9 @@ def an_added_input_is_reported_only_beside_old_workers(shop):
 def a_manifest_of_an_earlier_release_still_gives_a_plan(shop):
     real = blocking_transaction_calls.build_manifest_record
     shop._patch.setattr(
-        blocking_transaction_calls, "build_manifest_record", lambda e: real(replace(e, program=None))
+        blocking_transaction_calls,
+        "build_manifest_record",
+        lambda e: real(replace(e, program=None)),
     )
     shop.work()
     found = plan(shop)
@@ -114,6 +117,9 @@ def play(name: str) -> str:
     """Run the scenario with this name, and describe its failure; "" if it passes."""
     with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
         simulation = Simulation(0, directory)
+        # The simulated broker has no API versions.
+        versions = dict.fromkeys(range(100), 20)
+        patch.setattr(cluster_inspection, "fetch_api_versions", lambda *_: versions)
         try:
             simulation.run(lambda: SCENARIOS[name](Shop(simulation, patch)))
         except AssertionError:
