@@ -18,7 +18,9 @@ class Column(NamedTuple):
 
 
 COLUMNS = {
-    "worker": Column(Condition.RUNNING_WORKER, ("active members",), "_describe_running_workers"),
+    "worker": Column(
+        Condition.RUNNING_WORKER, ("active members are in",), "_describe_running_workers"
+    ),
     "changelog": Column(
         Condition.OPEN_TRANSACTION, ("a transaction is open",), "_describe_open_transactions"
     ),

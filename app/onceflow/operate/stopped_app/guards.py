@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from onceflow.decisions.commit.offset_metadata_codec import (
-    CommitMarker,
-    parse_marker,
-)
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, parse_marker
 from onceflow.errors import DataAtRisk
 
 RESET_GUARD = "unfinished onceflow reset: run it again with --execute"
@@ -70,7 +67,7 @@ def strip_offset_guard(metadata: str) -> str:
 def parse_marker_or_none(metadata: str) -> CommitMarker | None:
     """Parse offset metadata as onceflow's `CommitMarker`, or return None if it is not one.
 
-    Invalid metadata is not an error here, because a reset overwrites it.
+    Invalid metadata is not an error here, because the command overwrites it.
     """
     try:
         return parse_marker(strip_offset_guard(metadata))

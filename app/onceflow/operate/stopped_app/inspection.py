@@ -7,21 +7,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from onceflow.engine.clients.worker_context import (
-    offset_backup_topic_name,
-    replay_checkpoint_topic,
-)
+from onceflow.engine.clients.worker_context import offset_backup_topic_name, replay_checkpoint_topic
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
-from onceflow.kafka.cli_transaction_writer import (
-    choose_bulk_batch_bytes,
-)
-from onceflow.kafka.committed_offsets import (
-    OffsetReadConsistency,
-)
+from onceflow.kafka.cli_transaction_writer import choose_bulk_batch_bytes
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX
 from onceflow.operate.lag import (
     fetch_committed_offsets,

@@ -61,14 +61,9 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.stopped_app.fencing import RESET_WRITER_NAME, fence_former_workers
-from onceflow.operate.stopped_app.guards import (
-    EMPTYING_SUFFIX,
-)
+from onceflow.operate.stopped_app.guards import EMPTYING_SUFFIX
 from onceflow.operate.stopped_app.inspection import find_store_directories
-from onceflow.operate.stopped_app.lockout_plan import (
-    LockoutPlan,
-    TableResetMode,
-)
+from onceflow.operate.stopped_app.lockout_plan import LockoutPlan, TableResetMode
 from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
 

@@ -12,9 +12,7 @@ from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.ids import Incarnation, Partition
 from onceflow.kafka.cli_transaction_writer import SAFE_BATCH_BYTES
-from onceflow.operate.stopped_app.guards import (
-    RESET_GUARD,
-)
+from onceflow.operate.stopped_app.guards import RESET_GUARD
 
 
 class TableResetMode(StrEnum):
