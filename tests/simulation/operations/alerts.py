@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from harness.monitoring.dashboards import RULE_FILES, Rule, rules
+from onceflow.engine.runtime import waiting_dead_letters
 from onceflow.observe import metric_definitions
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.simulation.simulation import Simulation
@@ -22,6 +23,7 @@ from simulation.operations.coordinator import MemoryCoordinator
 WITHOUT_THRESHOLD = {
     "OnceflowNoActiveVersion": "`AlertMonitor` reads the roles",
     "OnceflowNoWorkerLeft": "every exit that the operator has not asked for fails the seed",
+    "OnceflowWorkerNeedsAttention": "every such exit fails the seed too",
     "OnceflowNoLeader": "the simulated coordinator holds no elections",
 }
 """The watched alerts that compare no metric with a threshold, and what covers them."""
@@ -94,6 +96,7 @@ class AlertMonitor:
                 self._evaluate(each, value, labels)
 
         patch.setattr(WorkerMetrics, "update", update_and_evaluate)
+        patch.setattr(waiting_dead_letters, "_INTERVAL_S", 1.5)  # Waiting 30 s would be slow.
         simulation.on_log.append(self._check_log_record)
 
     def _evaluate(self, threshold: Threshold, value: float, labels: tuple) -> None:

@@ -66,7 +66,7 @@ def draw_design(seed: int) -> Design:
     can_roll_back = False
     for index in range(random.choice((3, 3, 3, 4, 4, 5))):
         # A rollback needs a cutover before it, so it gets more weight where it is possible.
-        operation = random.choices(OPERATIONS, [2, 3, 3, 3, 2, 2, 2, 9 * can_roll_back])[0]
+        operation = random.choices(OPERATIONS, [3, 3, 3, 4, 3, 3, 2, 12 * can_roll_back])[0]
         can_roll_back = operation == "cutover" or (
             can_roll_back and operation in ("deployment", "replay", "import")
         )

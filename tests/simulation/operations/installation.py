@@ -48,6 +48,8 @@ class Installation:
         self.simulation, self.design, self.kafka = simulation, design, simulation.kafka
         self.kafka.create_topic(INPUT, design.partitions, {"retention.ms": "-1"})
         self.kafka.create_topic(OUTPUT, OUTPUT_PARTITIONS, {"retention.ms": "-1"})
+        # At their usual rates, these polls would take a third of all CPU time.
+        simulation.environment.limits |= {"cutover_poll_ms": 300, "role_look_ms": 500}
         self.surroundings = Surroundings(design, simulation.scheduler)
         self.ledger = ledger = Ledger(simulation, design, self.surroundings)
         self._terminal = Terminal(simulation, self.surroundings, patch)
@@ -61,6 +63,7 @@ class Installation:
         causes = {
             **dict.fromkeys(_OF_DEAD_LETTERS, has_bad_payments),
             **dict.fromkeys(("OnceflowStandsStill", "participant_unavailable"), has_outage),
+            "OnceflowDeadLettersWaiting": ledger.find_dead_lettered,
             "record_failed": lambda: has_bad_payments() or has_outage(),
         }
         coordinator = MemoryCoordinator(simulation.scheduler, patch)

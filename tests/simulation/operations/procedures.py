@@ -61,6 +61,8 @@ class Operator:
                 self._save(index)
             self._cause_trouble(step)
             procedures[step.operation](step)
+            if not site.active.is_running and self._chance(0.7):  # The fix ships with this start.
+                site.active.code = replace(site.active.code, newest_format=self._newest_format)
             site.start()
             if not step.is_trouble_kept:
                 site.settle()
@@ -155,7 +157,6 @@ class Operator:
             self._finish_upgrade()
         elif "dlq replay" in error and "--sent-back-skipped" not in error and "dlq" not in followed:
             followed.add("dlq")
-            site.settle()
             self._replay(is_fixed=True, name="advised replay")
             site.settle()
         elif "--sent-back-skipped" in error and "--sent-back-skipped" not in line:
@@ -192,9 +193,13 @@ class Operator:
         if is_fixed and site.active.code.newest_format < self._newest_format:
             self._deploy(newest_format=self._newest_format)
         line = "dlq replay MODULE:APP --all --execute"
-        self._execute(name, line)
-        if site.other:
+        if name == "replay" or self._has_dead_letters(site.active):
+            self._execute(name, line)
+        if site.other and self._has_dead_letters(site.other):
             self._execute(f"{name} --of", f"{line} --of {site.other.code.app_id}")
+
+    def _has_dead_letters(self, version: Version) -> bool:
+        return bool(self._site.kafka.records(f"{version.code.app_id}-dead-letter"))
 
     def _rescale(self) -> None:
         site = self._site
@@ -283,7 +288,7 @@ class Operator:
             self._newest_version += 1
             code = site.active.code
             code = replace(code, version=self._newest_version, upgrade_from=code.app_id)
-            if self._chance(0.7):
+            if self._chance(0.8):
                 code = replace(code, newest_format=self._newest_format)
             site.other = site.add_version(code)
         self._switch("cutover", site.other)
