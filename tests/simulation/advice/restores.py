@@ -264,6 +264,25 @@ def restore_with_replayed_input_from_both_sides_of_the_cut(shop):
     shop.work()
 
 
+@follows("would undo their replay")
+def restore_after_a_replay_from_a_removed_version(shop):
+    shop.deploy(partial(relay, accepts=fail, on_error="dead_letter", retries=0))
+    old = shop.start()
+    shop.pay()
+    shop.deploy(relay, 2, upgrade_from="shop")
+    shop.start(shop.add_machine(2))
+    shop.run(CUTOVER)
+    shop.stop(old)
+    before = save(shop)
+    shop.run("dlq replay MODULE:APP --of shop --all --execute")
+    after = save(shop, "tuesday")
+    shop.run("upgrade finish MODULE:APP --execute")
+    shop.stop()
+    assert "use a later savepoint" in refuse(shop, before)
+    shop.run(after)
+    expect_total(shop)
+
+
 @follows()
 def restore_in_key_order_and_then_a_rescale(shop):
     shop.deploy(partial(balances, concurrency=20, in_order="key"))

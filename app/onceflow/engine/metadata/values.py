@@ -137,6 +137,7 @@ class DeadLetterLocation(Struct, frozen=True, array_like=True):
         is_shadow: Whether the agents failed while the version was in shadow mode.
         was_replayed: Whether the record has been replayed from the queue. Only CLI commands set
             this field.
+        replayed_ms: The Unix time of that replay. It is 0 if 0.5.0 or earlier has stored this item.
     """
 
     version: str
@@ -147,6 +148,7 @@ class DeadLetterLocation(Struct, frozen=True, array_like=True):
     agents: tuple[str, ...]
     is_shadow: bool = False
     was_replayed: bool = False
+    replayed_ms: int = 0
 
 
 class SinkBaseline(Struct, frozen=True):

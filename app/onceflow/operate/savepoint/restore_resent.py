@@ -70,6 +70,7 @@ async def plan_resent_records(
             f"{pluralize(count, 'dead-letter record')} can no longer be replayed after the "
             "restore, because the original input is processed again."
         )
+    _refuse_to_undo_final_replays(plan, replayed)
     originals = [(each.source, each.offset) for each in replayed]
     if not plan.refusals:
         found = await asyncio.to_thread(_count_copies, plan, pool, report)
@@ -80,6 +81,27 @@ async def plan_resent_records(
     elif copies:
         plan.warnings.append(f"The agents must skip {copies}.")
     await _withdraw_receipts(runtime, plan, family)
+
+
+def _refuse_to_undo_final_replays(
+    plan: RestorePlan, replayed: Sequence[DeadLetterLocation]
+) -> None:
+    """Refuse to skip the copies of a former version's dead letters, whose queue may be deleted."""
+    read_again = {p for p, at in plan.inputs.items() if at.source is not OffsetSource.END}
+    lost = [
+        each
+        for each in replayed
+        if each.version != plan.app_id
+        and each.source not in read_again
+        and each.replayed_ms > plan.savepoint.manifest.created_ms
+        and _failed_before_cut(plan, each)
+    ]
+    if lost and not plan.request.start_at:
+        plan.refuse(
+            f"{pluralize(len(lost), 'record')} that failed in {lost[0].version} before the cut "
+            "would be lost, because the restore would undo their replay to an internal topic, "
+            "which cannot be repeated: use a later savepoint"
+        )
 
 
 def _describe_copies_to_skip(

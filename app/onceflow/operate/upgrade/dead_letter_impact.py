@@ -69,7 +69,12 @@ async def read_agent_failures(
     """Return the dead-letter records that one app version's agents wrote, in DLQ order."""
     failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
     receipts = await _read_redrive_receipts(runtime, family, version) if failures else {}
-    return [structs.replace(each, was_replayed=each.place in receipts) for each in failures]
+    return [
+        structs.replace(each, was_replayed=True, replayed_ms=receipt.unix_ms)
+        if (receipt := receipts.get(DeadLetterId(*each.place)))
+        else each
+        for each in failures
+    ]
 
 
 async def _read_redrive_receipts(

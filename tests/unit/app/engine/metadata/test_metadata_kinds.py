@@ -124,6 +124,8 @@ def test_a_stored_record_has_one_kind_which_writes_the_same_bytes(origin, name):
     if (origin, name) in WITH_LATER_FIELDS:
         both = kind.encode(key, value), stored
         assert includes(*[json.loads(json.loads(each)["marker"]) for _, each in both])
+    elif (origin, name) == ("0.2.0", "RETIRED_DEAD_LETTERS"):  # Its arrays have a later item.
+        assert kind.encode(key, value) == (stored[0], stored[1].replace(b"true]]", b"true,0]]"))
     else:
         assert kind.encode(key, value) == stored
 
