@@ -137,7 +137,7 @@ def test_an_application_starts_from_scratch_even_after_a_reset_killed_at_any_ste
 
 
 def _find_module(step):
-    return execute if hasattr(execute, step) else lockout
+    return execute if step in vars(execute) else lockout
 
 
 def _interrupt(monkeypatch, step):

@@ -138,7 +138,7 @@ async def reset(app, log, directory, monkeypatch, wish, *, killed_in=None):
         plan = plan_reset(app.conf.id, wish, await execute.collect_app_state(app, wish, []))
         check_reset_allowed(plan)
         if killed_in not in {None, "commit_as_non_member"}:
-            memory.setattr(execute if hasattr(execute, killed_in) else lockout, killed_in, killed)
+            memory.setattr(execute if killed_in in vars(execute) else lockout, killed_in, killed)
         execute.execute_reset(app, plan, lambda _: None)
     return plan
 
