@@ -41,6 +41,7 @@ WITHOUT_EXIT_CODE_4 = (
     "engine.adapter.worker",
     "engine.commit.edge_guard._report_late_edge",
     "engine.execution.external_call_guard",
+    "engine.runtime.deployment_review",
     "engine.runtime.program_checks",
     "engine.runtime.status_collector",
     "engine.stores.store_manager._format_alter_command",

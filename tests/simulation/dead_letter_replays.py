@@ -386,3 +386,13 @@ def after_a_growth_and_a_reset(shop, is_later):
     shop.run(REPLAY)
     shop.start()
     shop.expect_exact()
+
+
+@scenario()
+def after_a_growth_that_too_few_keys_show(shop):
+    dead_letter_a_round(shop, plain)
+    assert "go back to their partitions" not in shop.run(REPLAY.removesuffix(" --execute"))
+    shop.kafka.add_partitions("payments", 4)
+    shop.kafka.add_partitions("shop-balance-changelog", 4)
+    shop.run(f"{RESET} --to latest")
+    assert "with 2 partitions, but not with 4" in shop.run(REPLAY.removesuffix(" --execute"))

@@ -298,7 +298,7 @@ def replay(
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.dlq.compacted_topics import check_compacted_topics
     from onceflow.operate.dlq.dead_letters import RedriveReceipt
-    from onceflow.operate.dlq.key_placement import find_key_placements
+    from onceflow.operate.dlq.key_placement import find_key_placements, format_placement_warnings
     from onceflow.operate.dlq.late_records import find_late_dead_letters
     from onceflow.operate.dlq.redrive import (
         RedriveStatus,
@@ -318,6 +318,8 @@ def replay(
     plan, is_truncated = _plan_redrive(application, dlq, chosen, selected_ids, limit)
     ready = [each.letter for each in plan if each.standing is RedriveStatus.READY]
     placements = asyncio.run(find_key_placements(application, dlq, ready))
+    for line in format_placement_warnings(placements):
+        print_message(line)
     compaction = asyncio.run(check_compacted_topics(dlq.config, ready, placements))
     for line in format_compaction_warnings(compaction, is_accepted=chosen.is_accepted):
         print_message(line)

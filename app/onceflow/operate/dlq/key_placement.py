@@ -52,18 +52,20 @@ class KeyPlacement(NamedTuple):
         counts: The partition counts that keys have been hashed with. The last one is in use.
         partition_count: The count of the topic itself. A pending topic follows its input's
             ``counts``, but keeps its own count if another tool adds partitions to that input.
+        is_guess: Whether an earlier count is only suspected, so that records stay where they were.
     """
 
     partitioner: Partitioner
     counts: Sequence[int]
     partition_count: int
+    is_guess: bool = False
 
     def explains(self, key: bytes, number: int) -> bool:
         """Return whether one of the counts has put ``key`` into partition ``number``."""
         return any(self.partitioner(key, e) % self.partition_count == number for e in self.counts)
 
     def find_current_partition(self, key: bytes | None, number: int) -> int:
-        if key is None or not self.explains(key, number):
+        if key is None or self.is_guess or not self.explains(key, number):
             return number
         return self.partitioner(key, self.counts[-1]) % self.partition_count
 
@@ -76,6 +78,17 @@ def find_destination(
     if placement is None:
         return source
     return Partition(source.topic, placement.find_current_partition(key, source.number))
+
+
+def format_placement_warnings(placements: Mapping[str, KeyPlacement]) -> list[str]:
+    return [
+        f"warning: the dead letters of {topic} go back to their partitions, which their keys would "
+        f"have with {at.counts[0]} partitions, but not with {at.partition_count}. That is right if "
+        "their producer chooses the partition. If the topic has grown since, they miss their keys' "
+        "state: send them again with your producer instead, and discard them."
+        for topic, at in sorted(placements.items())
+        if at.is_guess
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +168,7 @@ async def find_key_placements(
                 [each for at in known if (each := history.find_rescale(*at))],
                 is_count_new=notes[recipient].get(kinds.TOPIC, source) is None,
             )
-            if placement := evidence.identify_placement(usual):
+            if placement := evidence.identify_placement(usual) or evidence.guess_growth(usual):
                 found[topic] = placement
     return found
 
@@ -184,6 +197,14 @@ class _Evidence(NamedTuple):
         candidates = chain(known, self._iter_unrecorded_growths(known))
         # A rescale has moved the state by murmur2, whatever some producer does.
         return next(filter(self._is_explained, candidates), known[0] if self.rescaled else None)
+
+    def guess_growth(self, usual: KeyPlacement) -> KeyPlacement | None:
+        """Return a placement with a smaller count that explains the dead letters, if one does."""
+        if all(usual.explains(*each) for each in self.failed):
+            return None
+        counts = range(usual.counts[0] - 1, 0, -1)
+        guesses = (usual._replace(counts=[count], is_guess=True) for count in counts)
+        return next((e for e in guesses if all(e.explains(*each) for each in self.failed)), None)
 
     def _iter_unrecorded_growths(self, known: Sequence[KeyPlacement]) -> Iterator[KeyPlacement]:
         """Add an earlier count that a reset has forgotten. A count of 1 would explain too much."""
