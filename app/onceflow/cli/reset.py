@@ -166,6 +166,7 @@ def reset(
         check_reset_allowed,
         plan_reset,
     )
+    from onceflow.operate.reset.rescaled_input import block_reset_if_input_is_misread
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
     from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
 
@@ -178,6 +179,7 @@ def reset(
     plan, runtime = plan_reset(application.conf.id, request, state), get_runtime(application)
     plan, replayed = asyncio.run(add_version_effects_to_reset_plan(runtime, plan, state))
     plan = asyncio.run(block_reset_if_kept_tables_are_lost(application, plan, state))
+    plan = asyncio.run(block_reset_if_input_is_misread(runtime, plan, state))
     if not begin.sent_back_skipped:
         plan = block_reset_if_redrives_duplicate(plan, [(e.source, e.offset) for e in replayed])
     if execute:

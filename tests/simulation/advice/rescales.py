@@ -437,3 +437,44 @@ def undo_with_timers(shop):
     shop.errors.append(warning := shop.run(f"{RESCALE} --undo"))
     assert "callbacks of unpaid wait" in warning
     assert follow_steps(shop, f"{RESCALE} --settled payments") == 1
+
+
+def _expect_reset_to_be_rejected(shop, cause):
+    assert cause in shop.run(RESET, 4)
+    shop.run(f"{RESET} --to latest")
+    shop.expected.clear()
+    shop.work()
+
+
+@follows()
+def second_reset_to_before_a_rescale(shop):
+    shop.work()
+    shop.run(STOPPED)
+    shop.run(RESET)
+    shop.work()
+    _expect_reset_to_be_rejected(shop, "would count twice")
+
+
+@follows()
+def reset_to_before_the_rescale_of_a_former_version(shop):
+    shop.work()
+    shop.run(STOPPED)
+    old = shop.start()
+    shop.deploy(balances, 2, upgrade_from="shop")
+    shop.start(shop.add_machine(2))
+    shop.run(CUTOVER)
+    shop.stop(old)
+    shop.stop()
+    shop.run("upgrade finish MODULE:APP --execute")
+    _expect_reset_to_be_rejected(shop, "would be split")
+
+
+@follows()
+def reset_during_the_backlog_of_a_shuffle(shop):
+    shop.work()
+    shop.pay()
+    follow = f"rescale MODULE:APP payments=3 {SAME} --producers-stopped --execute"
+    assert "backlog topic" in shop.run(follow)
+    assert "sent again" not in shop.run("reset MODULE:APP --to latest")
+    assert "sent again to totals" in shop.run(RESET)
+    shop.work()

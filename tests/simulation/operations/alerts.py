@@ -19,6 +19,7 @@ from onceflow.observe import metric_definitions
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.simulation.simulation import Simulation
 from simulation.operations.coordinator import MemoryCoordinator
+from simulation.operations.ledger import ViolationError
 
 WITHOUT_THRESHOLD = {
     "OnceflowNoActiveVersion": "`AlertMonitor` reads the roles",
@@ -120,7 +121,11 @@ class AlertMonitor:
             self._simulation.report_problem(f"false alert {name}", detail)
 
     def _has_cause(self, name: str) -> bool:
-        return name in self._causes and bool(self._causes[name]())
+        try:
+            return name in self._causes and bool(self._causes[name]())
+        except ViolationError as error:  # It must not end the worker that has raised the alert.
+            self._simulation.report_problem(*error.args)
+            return True
 
     def check_calm(self) -> None:
         """Require that all alerts without a cause end in time. Call it when no work is left."""

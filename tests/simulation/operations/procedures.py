@@ -17,7 +17,11 @@ from simulation.operations.wallet import INPUT, OUTPUT, TABLE
 _ATTEMPTS_MAX = 6
 _SETTLE_S = 1
 
-FINAL_REFUSALS = ("use a savepoint from after", "use a later savepoint")
+FINAL_REFUSALS = (
+    "use a savepoint from after",
+    "use a later savepoint",
+    "restore a savepoint instead",
+)
 """Advice which means that the operation cannot be done."""
 
 
@@ -166,7 +170,6 @@ class Operator:
             cause = re.sub(r"\d+", "N", error)[:70]
             require("waited" not in followed, f"refused without a remedy: {cause}", line, error)
             followed.add("waited")
-            self._scheduler.count_path(f"waited.{cause}")
             site.settle()
         return line
 

@@ -180,7 +180,9 @@ def plan_reset(
         rescale=state.rescale,
         batch_bytes=state.batch_bytes,
         guard=guard,
-        applied_twice=sorted({p.topic for p, to in resumed.items() if to < known.get(p, to)}),
+        applied_twice=sorted(
+            {p.topic for p, to in resumed.items() if state.is_rewind(p, known.get(p, to), to)}
+        ),
         uncertain=sorted({p.topic for p, to in resumed.items() if _may_be_processed(p, to, state)}),
         skipped=sorted({p.topic for p, to in resumed.items() if to > known.get(p, to)}),
         first_id_records=[
@@ -224,7 +226,7 @@ def _find_duplicated_outputs(
     topology = state.topology
     if topology is None:
         return DuplicatedOutputs()
-    earlier = [f"topic:{p.topic}" for p, _, after in moves if after < known.get(p, 0)]
+    earlier = [f"topic:{p.topic}" for p, _, to in moves if state.is_rewind(p, known.get(p, 0), to)]
     edges = [edge for edge in topology.edges if edge.kind is not EdgeKind.LOGS]
     reprocessed = find_reachable_nodes(earlier, edges)
     written = {edge.end for edge in edges if edge.start in reprocessed}

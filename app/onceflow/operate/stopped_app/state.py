@@ -78,3 +78,12 @@ class StoppedAppState(StoppedApp):
     compacted: frozenset[str] = frozenset()
     rescale: RescaleState | None = None
     batch_bytes: int = SAFE_BATCH_BYTES
+
+    def is_rewind(self, partition: Partition, before: int, after: int) -> bool:
+        """Return whether moving an offset may make the application read a record again.
+
+        A negative offset lies in the backlog of a rescale. The workers have then read some records
+        from before the offset at which the partition itself continues.
+        """
+        backlog = self.rescale.backlogs.get(partition) if self.rescale else None
+        return after < (backlog.resume if backlog and before < 0 <= after else before)

@@ -211,7 +211,7 @@ def _find_reprocessed_failures(
     starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
     # A dead-letter record does not say which input produced an original in a repartition topic. Any
     # rewind may therefore produce that original again.
-    is_rewound = any(before is None or after < before for _, before, after in plan.moves)
+    is_rewound = any(at is None or state.is_rewind(p, at, to) for p, at, to in plan.moves)
     return [
         each
         for each in failures
