@@ -214,8 +214,12 @@ def reset(
     )
     if execute:
         print_message("The reset is complete. Now start the workers.")
-        return
-    check_reset_allowed(plan)
+    else:
+        check_reset_allowed(plan)
+        _print_end_of_dry_run(plan)
+
+
+def _print_end_of_dry_run(plan: ResetPlan) -> None:
     if plan.is_unfinished:
         print_message(
             "An earlier reset was interrupted. Workers cannot start until a reset has finished."
