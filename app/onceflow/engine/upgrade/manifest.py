@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from inspect import isasyncgenfunction
 from numbers import Number
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, get_origin
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
 from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition, TtlDefinition
+from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
@@ -24,6 +25,7 @@ from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import may_call
 from onceflow.serialization.libraries.instance_state import ClassFieldDescription
+from onceflow.serialization.libraries.type_annotations import get_union_alternatives
 from onceflow.serialization.models.type_inspection import has_fields, is_named_tuple
 from onceflow.serialization.tables.field_paths import map_field_paths
 from onceflow.serialization.topics.json_codec import is_json_serializer
@@ -220,7 +222,16 @@ def _serializer_name(serializer: Any) -> str:
 
 
 def get_json_type_name(declared: object) -> str:
-    """Return the JSON type of a Python type, such as "number"; "" if it is unknown."""
+    """Return the JSON type of a Python type, such as "number"; "" if it is unknown.
+
+    A union has a type if all its members agree, apart from None.
+    """
+    members = [each for each in get_union_alternatives(declared) if each is not type(None)]
+    names = {_get_class_form(get_origin(each) or each) for each in members}
+    return names.pop() if len(names) == 1 else ""
+
+
+def _get_class_form(declared: object) -> str:
     if not isinstance(declared, type):
         return ""
     if has_fields(declared):
@@ -273,6 +284,10 @@ def _build_agent_processor(
 ) -> DataflowProcessor:
     flow, reads = graph.flow, frozenset(get_topic_names(agent.channel))
     sends = flow.get_targets(AGENT + name, Access.SENDS) - reads
+    ordered = agent.app.agents.get(name.removesuffix(PENDING_AGENT_SUFFIX), agent)
+    if ordered is not agent and ordered.key_order is not None:
+        # This agent copies the input of a key-ordered agent, which has no other source.
+        sends |= frozenset(get_topic_names(ordered.channel))
     followed = {table.name for table in state.list_tables() if table.follower == name}
     has_sinks = bool(agent._sinks) or isasyncgenfunction(agent.fun)  # noqa: SLF001 - Faust has no other way
     return DataflowProcessor(

@@ -27,6 +27,7 @@ from onceflow.engine.clients.upgrade_role_enforcement import (
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.metadata import kinds
+from onceflow.engine.runtime.deployment_review import map_pending_topics
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.operate.lag import fetch_last_rescale
@@ -226,7 +227,13 @@ def _describe_possible_renames(progress: Progress) -> Iterator[str]:
             f"lost or duplicated. {advice}"
         )
     elif carries_state and former is not None and plan is not None:
-        dropped = {name: table for name, table in former.tables.items() if name in plan.dropped}
+        # The cutover drains pending topics, so the marks of their finished records are no state.
+        marks = {*map_pending_topics(former.repartition_topics).values()}
+        dropped = {
+            name: table
+            for name, table in former.tables.items()
+            if name in plan.dropped and table.changelog not in marks
+        }
         twins = [
             f"{name}={old_name}"
             for name, new in sorted(plan.tables.items())
