@@ -158,6 +158,14 @@ def _iter_restart_steps(
         Code.RUNNING,
         is_optional=True,
     )
+    if situation.is_running and any(e.kind is ChangeKind.TWO_PHASE_SINK_REMOVED for e in changes):
+        yield Step(
+            Action.WAIT,
+            "Repeat this command until the sinks are available. Otherwise the old workers stop "
+            "with transactions in doubt, and must run again before the new code can start.",
+            situation.build_command("check", "--no-probe", "--sinks"),
+            Code.RUNNING,
+        )
     start = situation.build_command("worker")
     backlogs = (ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.PARTITIONS_ADDED)
     has_backlog = any(each.kind in backlogs for each in changes)
@@ -228,8 +236,9 @@ def _iter_upgrade_steps(situation: Situation) -> Iterator[Step]:
     )
     yield _STOP_WORKERS
     yield Step(
-        Action.RUN,
-        "Remove the old version, once you need no rollback.",
+        Action.WAIT,
+        "Remove the old version, once you need no rollback. Repeat the command while it reports "
+        "group members: a stopped worker can remain one until its session timeout.",
         situation.build_command("upgrade finish", "--execute"),
         is_optional=True,
     )

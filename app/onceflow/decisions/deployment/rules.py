@@ -40,6 +40,7 @@ class ChangeKind(StrEnum):
     TABLE_ADDED = auto()
     TABLE_REMOVED = auto()
     RETENTION_CHANGED = auto()
+    GAP_SHORTENED = auto()
     FIELD_ADDED = auto()
     FIELD_REMOVED = auto()
     RECORDS_ABANDONED = auto()
@@ -130,6 +131,12 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "The stored state is kept. Windows that this or a later stage has emitted stay closed. "
         "Stored sessions, timers and unmatched records may fire at their former times.",
     ),
+    ChangeKind.GAP_SHORTENED: Rule(
+        Method.ROLLING_RESTART,
+        "Shorten the gap of a table's sessions",
+        "Stored sessions may still close at their former times. Deploy this separately from any "
+        "change that needs a rebuild, whose cutover would be refused.",
+    ),
     ChangeKind.FIELD_ADDED: Rule(
         Method.ROLLING_RESTART,
         "Add a field with a default to the class of a table",
@@ -196,7 +203,8 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         Method.DRAIN_FIRST,
         "Raise the partition count of a table",
         "Workers do not start until a rescale has moved the state, and has added the partitions "
-        "to the input for good. 'onceflow docs rescaling' has a way without stopping producers.",
+        "to the input for good. 'onceflow docs rescaling' has a way without stopping producers. "
+        "Deploy any change that needs a rebuild separately, and first.",
     ),
     ChangeKind.TABLE_RENAMED: Rule(
         Method.REBUILD,

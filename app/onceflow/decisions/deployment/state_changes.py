@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -64,26 +65,33 @@ def _is_gone(table: TableVersion, owners: set[str]) -> bool:
 
 
 def _guess_renames(removed: list[TableVersion], added: list[TableVersion]) -> dict[str, str]:
-    """Map old names to new ones, where a table replaces an equal one on the same input."""
-    found: dict[str, str] = {}
-    for old in [each for each in removed if each.name == each.owner]:
-        candidates = [
-            new
-            for new in added
-            if new.name == new.owner
-            and new.name not in found.values()
-            and (not old.usage.inputs or new.usage.inputs == old.usage.inputs)
-            and new.definition.partitions == old.definition.partitions
-            and all(each.rule.method.is_rolling for each in _compare_table(old, new))
-        ]
-        if len(candidates) > 1:
-            candidates = [each for each in candidates if each.usage.keys == old.usage.keys]
-        if len(candidates) == 1:
-            found[old.name] = candidates[0].name
-    return found
+    """Map old names to new ones, where a table replaces an equal one on the same input.
+
+    If a table has several such partners, only one with the same agents counts.
+    """
+    pairs = [
+        (old, new)
+        for old in removed
+        for new in added
+        if (old.name, new.name) == (old.owner, new.owner)
+        and (not old.usage.inputs or new.usage.inputs == old.usage.inputs)
+        and new.definition.partitions == old.definition.partitions
+        and all(each.rule.method.is_rolling for each in _compare_table(old, new))
+    ]
+    alike = [(old, new) for old, new in pairs if old.usage.keys == new.usage.keys]
+    return _select_unique_pairs(pairs) | _select_unique_pairs(alike)
+
+
+def _select_unique_pairs(pairs: list[tuple[TableVersion, TableVersion]]) -> dict[str, str]:
+    olds, news = Counter(old.name for old, _ in pairs), Counter(new.name for _, new in pairs)
+    return {old.name: new.name for old, new in pairs if olds[old.name] == news[new.name] == 1}
 
 
 def _compare_table(old: TableVersion, new: TableVersion) -> Iterator[Change]:
+    if gaps := _find_shortened_gap(old.definition, new.definition):
+        yield Change(ChangeKind.GAP_SHORTENED, new.name, f"gap {gaps[1]} instead of {gaps[0]}")
+        traits = old.definition.traits | {"gap": gaps[1]}
+        old = old._replace(definition=replace(old.definition, traits=traits))
     if differences := ", ".join(filter(None, _iter_differences(old.definition, new.definition))):
         yield Change(ChangeKind.DEFINITION_CHANGED, new.name, differences)
     was, now = (_describe_retention(each) for each in (old, new))
@@ -98,6 +106,14 @@ def _compare_table(old: TableVersion, new: TableVersion) -> Iterator[Change]:
     classes = [*_compare_classes(old, new)]
     yield from classes
     yield from _compare_fields(old, new, has_other_classes=bool(classes))
+
+
+def _find_shortened_gap(before: TableDefinition, now: TableDefinition) -> tuple[str, str] | None:
+    """Return both gaps of a table whose sessions now close earlier. Aggregates do not count."""
+    old, new = (each.traits.get("gap") for each in (before, now))
+    if not (old and new) or "aggregates" in now.traits:
+        return None
+    return (old, new) if float(new.split()[0]) < float(old.split()[0]) else None
 
 
 def _iter_differences(before: TableDefinition, now: TableDefinition) -> Iterator[str]:
@@ -190,13 +206,22 @@ def _get_parent(path: str) -> str:
     return path[: path.rfind(".") + 1]
 
 
-def compare_partition_count(table: TableVersion, counts: Mapping[str, int]) -> Iterator[Change]:
-    """Compare a table of the new code with its changelog. ``counts`` has the existing topics."""
+def compare_partition_count(
+    table: TableVersion, counts: Mapping[str, int], default_count: int
+) -> Iterator[Change]:
+    """Compare a table of the new code with its changelog. ``counts`` has the existing topics.
+
+    A rescale also expands the input, permanently. That does not suit a ``group_by()`` that merely
+    asks for more partitions than ``default_count``, the application's ``topic_partitions``.
+    """
     topic, wanted = table.definition.changelog, table.definition.partitions
     if (count := counts.get(topic, wanted)) == wanted:
         return
     detail = f"it has {wanted} partitions instead of {count}"
-    inputs = [each for each in table.usage.inputs if counts.get(each) in (count, wanted)]
+    keys = {*table.usage.keys.values()}
+    may_grow = not keys or RECORD_KEY in keys or wanted == default_count
+    fitting = (count, wanted) if may_grow else (wanted,)
+    inputs = [each for each in table.usage.inputs if counts.get(each) in fitting]
     if wanted > count and inputs:
         target = f"{inputs[0]}={wanted}"
         yield Change(ChangeKind.PARTITIONS_ADDED, table.owner, detail, topic, new=(target,))

@@ -25,6 +25,7 @@ from onceflow.decisions.upgrade.standby_planning import (
 )
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan, TopicUse
 from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -112,7 +113,7 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
     removed = sorted({each.subject for each in changes if each.kind is ChangeKind.TABLE_REMOVED})
     errors = [f"{LogEvent.STATE_ABANDONED}:{name}" for name in removed]
     errors = [e for e in errors if {e, LogEvent.STATE_ABANDONED}.isdisjoint(situation.ignored)]
-    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(wall_ms() / 1000))
     situation = replace(
         situation,
         is_running=is_running,
@@ -175,7 +176,8 @@ async def _compare_partition_counts(
     topics = {name for each in tables for name in (each.definition.changelog, *each.usage.inputs)}
     described = await runtime.clients.admin.describe_topics(topics) if topics else {}
     counts = {name: each.partition_count for name, each in described.items()}
-    return [change for each in tables for change in compare_partition_count(each, counts)]
+    default = runtime.app.conf.topic_partitions
+    return [change for each in tables for change in compare_partition_count(each, counts, default)]
 
 
 def _list_unread_topics(
@@ -257,6 +259,16 @@ def _iter_unknown(review: DeploymentReview, changes: Sequence[Change]) -> Iterat
         yield (
             "Whether you need dead letters from a removed topic. Only the running version can "
             "replay them, so do that first ('onceflow dlq list')."
+        )
+    if ChangeKind.PARTITIONS_ADDED in kinds_found:
+        yield (
+            "Whether the rescale is possible, or needs --record-key. Run its command without "
+            "--execute before you stop anything: running workers must be its only obstacle."
+        )
+    if ChangeKind.TABLE_RENAMED in kinds_found:
+        yield (
+            "Whether a table was really renamed. If an unrelated table replaces it, accept that "
+            "with ignore_diagnostics, so that the new table does not get its entries."
         )
     if {ChangeKind.TABLE_REMOVED, ChangeKind.TABLE_ADDED} <= kinds_found:
         yield (

@@ -15,7 +15,11 @@ import onceflow
 from onceflow.decisions.deployment import topology_changes
 from onceflow.decisions.deployment.plan import Situation, choose_method, plan_deployment
 from onceflow.decisions.deployment.rules import RULES, Change, ChangeKind, Method
-from onceflow.decisions.deployment.state_changes import compare_state, list_table_versions
+from onceflow.decisions.deployment.state_changes import (
+    compare_partition_count,
+    compare_state,
+    list_table_versions,
+)
 from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.runtime.deployment_review import DeploymentReview
 from onceflow.operate.target_app import prepare_runtime
@@ -62,6 +66,19 @@ def by_field(field, app):
     async def count(stream):
         async for each in stream.group_by(field, name="by"):
             counts[each] += 1
+
+
+def with_cents(kind):
+    return dataclasses.make_dataclass("Account", [("cents", kind, None)])
+
+
+def sessions(gap_s, app):
+    app.Table("t", default=int).session(gap_s, merge=max)
+
+
+def counters(tables, app):
+    for agent, table in tables.items():
+        shop(app, table=table, agent={"name": agent})
 
 
 class Aliased(pydantic.BaseModel):
@@ -145,6 +162,12 @@ CHANGES = {
     "field renamed": (CENTS, values(define(amount=0)), "field_renamed"),
     "field aliased": (CENTS, values(Aliased), "field_aliased"),
     "field retyped": (CENTS, values(define(cents="")), "definition_changed"),
+    "field becomes a list": (CENTS, values(with_cents(list[int])), "definition_changed"),
+    "optional field retyped": (CENTS, values(with_cents(str | None)), "definition_changed"),
+    "field becomes optional": (CENTS, values(with_cents(int | None)), ""),
+    "values become lists": ({}, values(list[int]), "definition_changed"),
+    "gap shortened": (partial(sessions, 60), partial(sessions, 30), "gap_shortened"),
+    "gap lengthened": (partial(sessions, 30), partial(sessions, 60), "definition_changed"),
     "member added": (values(CARD), values(CARD | CASH), "class_added"),
     "member removed": (values(CARD | CASH), values(CARD), "class_removed field_removed"),
 }
@@ -166,6 +189,26 @@ def test_a_new_subclass_needs_a_stop():
     refund = define("Refund", (new,), reason="")
     [change] = compare(values(old), values(new))
     assert (change.kind, change.detail.split()[-1]) == ("class_added", refund.__name__)
+
+
+def test_a_renamed_table_does_not_get_the_state_of_a_removed_twin():
+    changes = compare(partial(counters, {"a": "s", "b": "t"}), partial(counters, {"b": "u"}))
+    found = {each.kind: (each.subject, each.old[0]) for each in changes if each.old}
+    assert found == {"table_removed": ("s", "s"), "table_renamed": ("u", "t")}
+
+
+@pytest.mark.parametrize(
+    ("key", "default_count", "kind"),
+    [
+        (None, 2, "partitions_added"),
+        ("customer", 4, "partitions_added"),
+        ("customer", 2, "partition_count_changed"),
+    ],
+)
+def test_the_input_is_not_expanded_for_a_group_by_alone(key, default_count, kind):
+    [table] = list_table_versions(describe({"key": key, "partitions": 4}))
+    counts = {"orders": 2, table.definition.changelog: 2}
+    assert [each.kind for each in compare_partition_count(table, counts, default_count)] == [kind]
 
 
 def test_every_kind_has_a_rule():
@@ -191,3 +234,17 @@ def test_a_stopped_application_is_started_again_only_to_drain_it(has_rows, actio
     changes += [Change(ChangeKind.RECORDS_LEFT_BEHIND, "", "", "shop-a-outbox")] * has_rows
     plan = plan_deployment(changes, Situation("shop:app", is_running=False), [])
     assert [each.action for each in plan.steps if not each.is_optional] == actions.split()
+
+
+def test_workers_are_stopped_only_while_a_removed_two_phase_sink_is_available():
+    changes = [Change(ChangeKind.TWO_PHASE_SINK_REMOVED, "ledger", "")]
+    steps = [
+        e for e in plan_deployment(changes, Situation("shop:app"), []).steps if not e.is_optional
+    ]
+    assert [each.action for each in steps] == ["wait", "stop_workers", "start_workers"]
+    assert (steps[0].command[-1], steps[0].code) == ("--sinks", "running")
+
+
+def test_finishing_an_upgrade_is_repeated_until_the_old_sessions_have_expired():
+    last = plan_deployment(compare({}, {"table": "u"}), Situation("shop:app"), []).steps[-1]
+    assert (last.action, last.command[1:3]) == ("wait", ["upgrade", "finish"])
