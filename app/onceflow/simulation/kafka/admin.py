@@ -47,7 +47,19 @@ _OPERATIONS: Final[list[Any]] = [
 The simulated broker does not enforce ACLs.
 """
 
-_API_VERSIONS: Final = (("Produce", 0, 13), ("EndTxn", 26, 5), ("DescribeLogDirs", 35, 5))
+_API_VERSIONS: Final = (
+    ("Produce", 0, 13),
+    ("Metadata", 3, 13),
+    ("OffsetFetch", 9, 10),
+    ("DescribeGroups", 15, 6),
+    ("CreateTopics", 19, 7),
+    ("DeleteRecords", 21, 2),
+    ("EndTxn", 26, 5),
+    ("TxnOffsetCommit", 28, 5),
+    ("DescribeConfigs", 32, 4),
+    ("DescribeLogDirs", 35, 5),
+    ("IncrementalAlterConfigs", 44, 1),
+)
 """The request types that the simulated broker lists in its ApiVersions response.
 
 Each tuple has the name, the API key and the highest version in Kafka 4.3.

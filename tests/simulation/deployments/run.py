@@ -1,0 +1,113 @@
+"""Runs one seed: the plan and the control. The subprocesses of a sweep call `run_request`."""
+
+from __future__ import annotations
+
+import importlib
+import time
+from functools import partial
+
+import pytest
+
+from onceflow.engine.upgrade import role_watcher
+from onceflow.kafka.backpressure import PollLimits
+from onceflow.simulation.runner import temporary_run_directory
+from onceflow.simulation.simulation import Simulation
+from simulation.deployments.deployer import CONTROL_PLAN, Operator, StepFailed
+from simulation.deployments.kinds import METHODS, ROLLING, Design, draw_design
+from simulation.deployments.oracle import LOST, find_problems
+from simulation.deployments.surroundings import KEYS, Site
+
+RESULTS_S_MAX = 15
+"""How long results may take once the deployment and the trouble have ended."""
+
+_POLL_S = 0.25
+"""Idle polls and role checks take most of the CPU time, so both happen five times less often."""
+
+_BACKLOG_S = 3
+_ROUNDS_BEFORE, _ROUNDS_AFTER = 2, 2
+
+
+class Deployment:
+    """One simulation, in which an operator deploys the new code of a design."""
+
+    def __init__(self, seed: int, design: Design, *, is_control: bool, is_verbose: bool) -> None:
+        self._design, self._is_control, self._is_verbose = design, is_control, is_verbose
+        self.method = ""
+        with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
+            patch.setattr(PollLimits, "poll_idle_s", property(lambda _: _POLL_S, lambda *_: None))
+            patch.setattr(role_watcher, "_FAST_POLL_MS", 500)
+            self.simulation = simulation = Simulation(seed, directory)
+            self._lines: list[str] = []
+            if is_verbose:
+                simulation.on_log.append(lambda record: self._log(record.getMessage()))
+            simulation.run(self._play)
+        if is_verbose:  # While a command runs, all that is printed would become its output.
+            print("\nThe control:" if is_control else "\nThe plan:", *self._lines, sep="\n")
+
+    def _log(self, text: str) -> None:
+        scheduler = self.simulation.scheduler
+        self._lines.append(f"{scheduler.now:.3f} {scheduler.current} {text}")
+
+    def _play(self) -> None:
+        site = Site(self.simulation, self._design)
+        try:
+            self._deploy(site, Operator(site, self._log))
+        except StepFailed as failure:
+            self.simulation.report_problem(*failure.args)
+
+    def _deploy(self, site: Site, operator: Operator) -> None:
+        simulation, design = self.simulation, self._design
+        operator.start_old_workers()
+        settled = len(site.payments)
+        simulation.sleep(_ROUNDS_BEFORE)
+        if design.trouble_s:
+            site.begin_trouble()
+        simulation.sleep(_BACKLOG_S if design.trouble_s else 1)
+        plan = CONTROL_PLAN if self._is_control else operator.fetch_plan()
+        self.method = plan["method"]
+        calm_s = simulation.scheduler.now + design.trouble_s
+        simulation.scheduler.call_later(design.trouble_s, site.end_trouble)
+        operator.follow(plan)
+        deployed = len(site.payments)
+        observe = partial(
+            site.observe,
+            settled=settled,
+            deployed=deployed,
+            due=deployed + _ROUNDS_AFTER * len(KEYS),
+        )
+        until_s = max(calm_s, simulation.scheduler.now) + RESULTS_S_MAX
+        while True:
+            simulation.sleep(1)
+            problems = dict(find_problems(design.old, design.new, observe()))
+            if {*problems} != {LOST} or simulation.problems or simulation.scheduler.now > until_s:
+                break
+        if simulation.scheduler.now <= until_s:
+            problems.pop(LOST, None)
+        for each in problems.items():
+            simulation.report_problem(*each)
+
+
+def run_request(request: dict) -> dict:
+    """Return the fields of an `Outcome`, whose paths name the method and the control's failure."""
+    seed, started_s = request["seed"], time.process_time()
+    design = draw_design(seed, request.get("kinds"))
+    deploy = partial(Deployment, seed, design, is_verbose=request.get("is_verbose", False))
+    planned = deploy(is_control=request.get("is_control", False))
+    simulation, method = planned.simulation, planned.method
+    if method in METHODS and METHODS.index(method) > METHODS.index(design.method_max):
+        simulation.report_problem("excessive plan", f"{method} instead of {design.method_max}")
+    needs_control = design.tried_kinds and method not in {ROLLING, ""}
+    control = deploy(is_control=True).simulation if needs_control else simulation
+    paths = {f"method.{method}": 1} | {f"control.{kind}": 1 for kind, _ in control.problems[:1]}
+    return {
+        "problems": simulation.problems[:20],
+        "digest": simulation.digest,
+        "paths": paths,
+        "virtual_s": sum(each.scheduler.now for each in {simulation, control}),
+        "cpu_s": time.process_time() - started_s,
+    }
+
+
+# Import once, before the server forks, what every run would otherwise import again.
+for module in ("simulation.workers.run", "onceflow.operate.check.runner", "pydantic", "attrs"):
+    importlib.import_module(module)
