@@ -446,7 +446,7 @@ def _expect_reset_to_be_rejected(shop, cause):
     shop.work()
 
 
-@follows()
+@follows("choose a later start with --to")
 def second_reset_to_before_a_rescale(shop):
     shop.work()
     shop.run(STOPPED)
