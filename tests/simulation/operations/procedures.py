@@ -145,7 +145,7 @@ class Operator:
                 return result
             if not attempt:
                 self._count(name, "refused" if result.code in REFUSAL_CODES else "timed out")
-            if any(each in result.error for each in FINAL_REFUSALS):
+            if self._is_final(result.error):
                 self._count(name, "given up")
                 return None
             if not (needs_stop and was_running):
@@ -153,6 +153,16 @@ class Operator:
             if needs_stop:
                 site.stop()
         return require(False, "the advice does not end", line, result.messages)
+
+    def _is_final(self, error: str) -> bool:
+        site = self._site
+        # A version does not know the counts from before the rescale of its predecessor.
+        has_unknown_count = site.active.code.version > 1 and (
+            site.active.code.partitions > site.design.partitions
+        )
+        return any(each in error for each in FINAL_REFUSALS) or (
+            has_unknown_count and "is not in the partition that murmur2 selects" in error
+        )
 
     def _follow_advice(self, line: str, result: Result, followed: set[str]) -> str:
         """Remove one cause of a failed command, and return the command to run next."""
@@ -213,6 +223,8 @@ class Operator:
         # The table has too few entries for the command to verify their keys.
         line = f"rescale MODULE:APP {INPUT}={count} {options} --record-key {TABLE}=same --execute"
         result = self._execute("rescale", line, needs_stop=True)
+        if result is None:
+            return
         for _ in range(_ATTEMPTS_MAX):
             if result.document["stage"] == "done":
                 site.active.code = replace(site.active.code, partitions=count)
