@@ -531,3 +531,28 @@ def restore_of_a_renamed_agent_in_key_order(shop):
     assert "bank.post" in shop.run(f"{command} --renamed post=book", 2)
     shop.run(f"{command} --renamed bank.post=bank.book")
     shop.work()
+
+
+@follows("forwarded since the cut")
+def restore_after_a_reset_has_forwarded_records(shop):
+    shop.work()
+    options = "--producers-stopped --record-key balance=same --execute"
+    shop.run(f"rescale MODULE:APP payments=4 {options}")
+    shop.work()
+    before = save(shop)
+    shop.run("reset MODULE:APP --execute")
+    shop.work()
+    refuse(shop, before)
+    shop.run(save(shop, "tuesday"))
+    shop.work()
+
+
+@follows()
+def refused_savepoint_in_key_order_writes_nothing(shop):
+    shop.deploy(partial(balances, concurrency=20, in_order="key"))
+    shop.work()
+    shop.pay()
+    options = "--producers-stopped --record-key balance=same --execute"
+    shop.run(f"rescale MODULE:APP payments=3 {options}")
+    error = refuse(shop, f"savepoint create MODULE:APP {shop.simulation.directory / 'monday'}")
+    assert "a rescale has moved" in error

@@ -107,9 +107,9 @@ async def _try_create(
     """Write all files but the manifest; return None if the cut does not cover the right topics."""
     rescale = await _read_finished_rescale(runtime)
     sources = await find_sources(runtime, await runtime.offset_backup.read_stable_metadata())
-    await keep_pending_records(runtime, sources, report)
     with closing(await _start_follower(runtime, sources, scratch, report)) as follower:
         generations, began_s = await _check_changelogs(runtime), env.monotonic()
+        await keep_pending_records(runtime, sources, report)  # It writes, so refusals come first.
         report(f"reading the changelogs of {pluralize(len(sources.tables), 'table')}")
         finder = CutFinder(runtime, sources, follower, report)
         cut = await finder.find_cut(options.max_pause_s)
@@ -122,6 +122,9 @@ async def _try_create(
         return None
     inputs = describe_inputs(sources, cut.committed, follower.metadata)
     inputs = await asyncio.to_thread(_add_anchors, runtime, inputs)
+    if rescale is not None:
+        ends = await runtime.clients.admin.fetch_end_offsets([each.partition for each in inputs])
+        inputs = [replace(each, high_watermark=ends[each.partition]) for each in inputs]
     await wait_for_sinks(runtime, inputs, cut.ends, options.timeout_s, report)
     marks = {str(e.topic): e.finished.changelog_topic_name for e in list_key_orders(runtime.app)}
     saver = _StateSaver(writer, follower, cut, marks, report)

@@ -67,6 +67,8 @@ class SavedInput(Struct, frozen=True):
             external topics.
         in_flight: The unprocessed records before ``end``, if there are any.
         anchor: Identifies the position in a mirror of the topic.
+        high_watermark: The partition's end just after the cut. None if the application has not been
+            rescaled, and in savepoints of 0.5.0 or earlier.
     """
 
     topic: str
@@ -81,6 +83,7 @@ class SavedInput(Struct, frozen=True):
     end: int | None = None
     in_flight: SavedFile | None = None
     anchor: Anchor | None = None
+    high_watermark: int | None = None
 
     @property
     def partition(self) -> Partition:

@@ -203,14 +203,18 @@ def _count_copies(
             report(
                 f"searching {partition.topic}[{partition.number}] for records that were sent again"
             )
+            end = at.saved.high_watermark if plan.is_same_cluster and not at.is_moved else None
             for runs, _ in read_to_end(pool, partition, at.offset):
                 found.update(
-                    (partition, e) for run in runs for e in _classify(manifest, run, rescaled)
+                    (partition, e) for run in runs for e in _classify(manifest, run, rescaled, end)
                 )
     return found
 
 
-def _classify(manifest: Manifest, run: RecordRun, rescaled: RescaledTopic | None) -> Iterator[str]:
+def _classify(
+    manifest: Manifest, run: RecordRun, rescaled: RescaledTopic | None, end: int | None
+) -> Iterator[str]:
+    """Yield the kinds of copies in ``run``. The records from ``end`` on came after the cut."""
     if rescaled is not None:
         places = (compute_correct_partition(key, run.number, rescaled) for key in run.keys)
         yield from ("misrouted" for each in places if each != run.number)
@@ -224,7 +228,8 @@ def _classify(manifest: Manifest, run: RecordRun, rescaled: RescaledTopic | None
             )
             yield "failed before" if is_old else "failed after"
         else:
-            yield "forwarded"
+            # A reset forwards records again that the savepoint's tables include already.
+            yield "forwarded" if end is None or run.offsets[index] < end else "forwarded after"
 
 
 def _judge_copies(
@@ -240,7 +245,7 @@ def _judge_copies(
                 f"were replayed or forwarded only to {original}. A later savepoint includes them."
             )
         return []
-    if total["forwarded"] and total["misrouted"]:
+    if total["forwarded after"] or (total["forwarded"] and total["misrouted"]):
         plan.refuse(
             "records that were produced with the partition count from before a rescale have been "
             "forwarded since the cut, and would count twice: use a later savepoint, or another "
