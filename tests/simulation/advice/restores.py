@@ -556,3 +556,17 @@ def refused_savepoint_in_key_order_writes_nothing(shop):
     shop.run(f"rescale MODULE:APP payments=3 {options}")
     error = refuse(shop, f"savepoint create MODULE:APP {shop.simulation.directory / 'monday'}")
     assert "a rescale has moved" in error
+
+
+@follows()
+def restore_after_a_reset_has_dead_lettered_records_again(shop):
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.pay()
+    shop.stop(shop.start())
+    command = save(shop)
+    shop.run("reset MODULE:APP --execute")
+    shop.stop(shop.start())
+    shop.run(command)
+    shop.deploy(balances)
+    shop.run("dlq replay MODULE:APP --all --execute")
+    shop.work()

@@ -57,7 +57,14 @@ async def plan_resent_records(
     def is_reprocessed(failure: DeadLetterLocation) -> bool:
         at = plan.inputs.get(failure.source)
         if at is not None and at.source is not OffsetSource.END:
-            return failure.source not in plan.state.made_again and failure.offset >= at.offset
+            # After a reset, a record from before the cut can fail again. The savepoint has its
+            # effect or its earlier dead letter.
+            is_undone = failure.version in (plan.app_id, plan.savepoint.manifest.app_id) and not (
+                at.is_moved or _failed_before_cut(plan, failure)
+            )
+            return failure.source not in plan.state.made_again and (
+                failure.offset >= at.offset or is_undone
+            )
         is_read_again = failure.offset >= starts.get(failure.source, failure.offset + 1)
         return is_read_again or not (plan.request.start_at or _failed_before_cut(plan, failure))
 
@@ -71,7 +78,13 @@ async def plan_resent_records(
             "restore, because the original input is processed again."
         )
     _refuse_to_undo_final_replays(plan, replayed)
-    originals = [(each.source, each.offset) for each in replayed]
+    # The savepoint's tables stand in for an original that is not read again.
+    originals = [
+        (each.source, max(each.offset, starts.get(each.source, 0)))
+        if _is_copy_read_again(plan, each) and is_reprocessed(each)
+        else (each.source, each.offset)
+        for each in replayed
+    ]
     if not plan.refusals:
         found = await asyncio.to_thread(_count_copies, plan, pool, report)
         originals += _judge_copies(plan, found)
@@ -83,16 +96,20 @@ async def plan_resent_records(
     await _withdraw_receipts(runtime, plan, family)
 
 
+def _is_copy_read_again(plan: RestorePlan, failure: DeadLetterLocation) -> bool:
+    at = plan.inputs.get(failure.source)
+    return at is not None and at.source is not OffsetSource.END
+
+
 def _refuse_to_undo_final_replays(
     plan: RestorePlan, replayed: Sequence[DeadLetterLocation]
 ) -> None:
     """Refuse to skip the copies of a former version's dead letters, whose queue may be deleted."""
-    read_again = {p for p, at in plan.inputs.items() if at.source is not OffsetSource.END}
     lost = [
         each
         for each in replayed
         if each.version != plan.app_id
-        and each.source not in read_again
+        and not _is_copy_read_again(plan, each)
         and each.replayed_ms > plan.savepoint.manifest.created_ms
         and _failed_before_cut(plan, each)
     ]
