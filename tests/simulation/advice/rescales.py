@@ -7,11 +7,14 @@ import re
 from functools import partial
 
 import faust
+from confluent_kafka import KafkaError
 
 from harness.commands.command_line import find_advised_command
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.operate.check.partition_growth import check_partition_growth
 from onceflow.operate.rescale.executor import RescaleExecutor
+from onceflow.simulation.kafka import admin as simulated_admin
+from onceflow.simulation.kafka.network import BrokerError
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.advice.refusals import RESET
 from simulation.advice.shop import CARDS, CHANGELOG, PAYMENTS, balances, follows, interrupt, topic
@@ -478,3 +481,31 @@ def reset_during_the_backlog_of_a_shuffle(shop):
     assert "sent again" not in shop.run("reset MODULE:APP --to latest")
     assert "sent again to totals" in shop.run(RESET)
     shop.work()
+
+
+@follows("event time does not advance, so the callbacks of")
+def timers_without_the_right_to_create_backlogs(shop):
+    """The ACLs of a split stay enough, because added partitions cannot be taken back."""
+    create = simulated_admin._validate_new_topic
+
+    def deny_backlogs(broker, new):
+        if new.topic.endswith("-backlog"):
+            raise BrokerError(KafkaError.TOPIC_AUTHORIZATION_FAILED)
+        create(broker, new)
+
+    shop._patch.setattr(simulated_admin, "_validate_new_topic", deny_backlogs)
+    shop.deploy(_timeouts)
+    shop.start()
+    shop.stop()
+    for card in CARDS:
+        shop.kafka.append("payments", card.encode(), b"0")
+    shop.errors.append(shop.run(command := f"{RESCALE} --record-key unpaid=same"))
+    shop.start()
+    shop.stop()
+    shop.sleep(900)
+    shop.run(command)
+    shop.start()
+    for card in CARDS:
+        shop.kafka.append("payments", card.encode(), b"1")
+    shop.sleep(10)
+    assert sorted(card for card, _ in shop.read("totals")) == sorted(CARDS)

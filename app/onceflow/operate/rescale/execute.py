@@ -23,6 +23,7 @@ from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
+from onceflow.kafka.cluster_inspection import find_uncreatable_topics
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
 from onceflow.operate.lag import fetch_last_rescale
@@ -55,7 +56,7 @@ from onceflow.operate.rescale.preconditions import (
 from onceflow.operate.rescale.row_migration import (
     inspect_row_placement,
 )
-from onceflow.operate.rescale.shuffle import ShuffleExecutor
+from onceflow.operate.rescale.shuffle import ShuffleExecutor, format_backlog_topic
 from onceflow.operate.rescale.unread_records import TopicBacklog, UnreadRecords, get_sort_state
 from onceflow.operate.stopped_app.inspection import read_app_state
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -107,6 +108,12 @@ async def collect_rescale_facts(
             rescale = None  # The last run was killed before all topics had their partitions.
         if rescale is not None and rescale.topics[request.topic].count != request.count:
             rescale = None  # Another tool has added yet more partitions.
+        backlogs = [format_backlog_topic(app.conf.id, e, request.count) for e in read & {*topics}]
+        shuffles_for_callbacks = (
+            rescale is None
+            and runtime.punctuator.is_needed
+            and not await find_uncreatable_topics(admin, frozenset(backlogs))
+        )
     is_new = last is None or last.stage is RescaleStage.DONE
     expected = counts if last is None or is_new else {n: e.count for n, e in last.topics.items()}
     has_more = any(present.get(name, 0) > expected.get(name, inf) for name in topics)
@@ -147,6 +154,7 @@ async def collect_rescale_facts(
         backlogs={} if last is None else last.backlogs,
         old_times=() if last is None else last.old_times,
         settled=request.settled & {n for n, count in present.items() if count == request.count},
+        shuffles_for_callbacks=shuffles_for_callbacks,
     )
     if is_moving:
         return facts
@@ -189,7 +197,7 @@ def _needs_shuffle(
     if request.count % before or not {present[each.topic] for each in starts} <= counts:
         return True
     moves_now = facts.growth is not None or not has_stale_producers(request, facts)
-    if not moves_now and runtime.punctuator.is_needed:
+    if not moves_now and facts.shuffles_for_callbacks:
         return True  # Event time stands still between the runs, so records would overtake timers.
     if any(at < 0 or (moves_now and get_sort_state(state, each)) for each, at in starts.items()):
         return True

@@ -132,6 +132,8 @@ class RescaleFacts:
             such record was found.
         backlogs, old_times: Those that the application has so far.
         settled: The topics of `RescaleRequest.settled` that have the new count already.
+        shuffles_for_callbacks: Whether the application has callbacks that records could overtake
+            while a split settles, and the ACLs allow a shuffle instead.
     """
 
     state: StoppedAppState
@@ -152,6 +154,7 @@ class RescaleFacts:
     backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
     old_times: tuple[OldPartitionTimes, ...] = ()
     settled: frozenset[str] = frozenset()
+    shuffles_for_callbacks: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import find_count_of_placement, partition_for
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.rescale.planning import RescaleFacts, RescalePlan
+from onceflow.operate.rescale.planning import RescaleDirection, RescaleFacts, RescalePlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 from onceflow.operate.state.scratch_store import ScratchStore
 
@@ -88,15 +88,20 @@ def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_
 def warn_of_delayed_callbacks(
     runtime: EngineRuntime, plan: RescalePlan, facts: RescaleFacts, report: Callable[[str], None]
 ) -> None:
-    """Warn if records could overtake callbacks after an undo, which cannot become a shuffle."""
+    """Warn if records could overtake callbacks in an undo or split that cannot become a shuffle."""
     names = ", ".join(sorted(each.name for each in runtime.punctuator.order_sensitive_tables))
     if not names or plan.stage is not RescaleStage.SETTLING or facts.is_shuffle:
         return
+    remedy = (
+        "start no worker until you have run this command again without --undo"
+        if plan.way is RescaleDirection.BACK
+        else "stop the producers and pass --producers-stopped, or allow the creation of the "
+        f"topics {plan.app_id}-*-{plan.count}-backlog before the first run"
+    )
     report(
         f"Warning: until the next run, event time does not advance, so the callbacks of {names} "
         "wait. Records in that period can cancel timers and renew entries that were due before "
-        "them, and do not see the results of due windows. To avoid that, start no worker until you "
-        "have run this command again without --undo."
+        f"them, and do not see the results of due windows. To avoid that, {remedy}."
     )
 
 

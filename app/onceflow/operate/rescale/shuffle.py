@@ -48,6 +48,10 @@ _RECORD_BYTES_MAX: Final = 1_000_000
 _BATCH_OVERHEAD_BYTES: Final = 4096
 
 
+def format_backlog_topic(app_id: str, topic: str, count: int) -> str:
+    return f"{app_id}-{topic.replace(f'{app_id}-', '_', 1)}-{count}-backlog"
+
+
 class ShuffleExecutor(RescaleExecutor):
     """Moves unread records along with the entries, and merges the partitions' event times."""
 
@@ -65,8 +69,7 @@ class ShuffleExecutor(RescaleExecutor):
             return super().migrate_state()
 
     def _format_backlog_topic(self, topic: str) -> str:
-        app_id = self.plan.app_id
-        return f"{app_id}-{topic.replace(f'{app_id}-', '_', 1)}-{self.plan.count}-backlog"
+        return format_backlog_topic(self.plan.app_id, topic, self.plan.count)
 
     async def _create_backlog_topics(self) -> None:
         config = dict(REPARTITION_CONFIG)
