@@ -132,6 +132,28 @@ def rebuild_with_carried_ids(shop):
     assert [*read_entries(shop, "shop-v2-counts-changelog").values()] == [b"1"] * len(CARDS)
 
 
+def flag(app, limit):
+    balance, large = app.Table("balance", default=int), app.Table("large", default=int)
+
+    @app.agent(topic(app, "payments"), name="book")
+    async def book(stream):
+        async for card, cents in stream.items():
+            total = balance[card] + cents
+            balance[card] = total
+            if cents > limit:
+                large[card] += 1
+
+
+@follows()
+def rebuild_with_a_rule_that_nothing_meets(shop):
+    shop.deploy(partial(flag, limit=0))
+    shop.start()
+    shop.pay()
+    start_rebuild(shop, partial(flag, limit=1000), ["large"])
+    shop.run(CUTOVER)
+    assert not read_entries(shop, "shop-v2-large-changelog")
+
+
 def convert(app, fee=0):
     rates = app.Table("rates").follow(topic(app, "deposits"))
     sums = app.Table("sums", default=int)

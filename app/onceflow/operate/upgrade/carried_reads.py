@@ -10,9 +10,9 @@ import ast
 import asyncio
 import inspect
 import textwrap
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan
@@ -30,10 +30,10 @@ _READ_RECORDS_MAX: Final = 100_000
 
 
 class CarriedRead(NamedTuple):
-    """A carried table, and whether the same input writes it, as a table of processed ids."""
+    """A carried table, and whether it is written by the same input and decides what is skipped."""
 
     table: str
-    is_own: bool
+    is_filter: bool
 
 
 async def find_carried_reads(
@@ -47,19 +47,23 @@ async def find_carried_reads(
     edges = {each for each in edges if each.processor.removeprefix(AGENT) not in plan.idle_agents}
     users, senders = _find_feeders(edges, table, plan.tables[table].inputs)
     own = _find_written_tables(active, users | senders, plan.tables[table].inputs)
-    found: dict[str, bool] = {}
+    agents: Mapping[str, Any] = cast("Any", runtime.app).agents
+    found, filters = set[str](), set[str]()
     for processor, access, name in sorted(edges):
         is_used = access in (Access.USES, Access.WRITES) and processor in users | senders
         if not (is_used and name in plan.shared_reads and name in plan.carried):
             continue
-        agent = runtime.app.agents.get(processor.removeprefix(AGENT)) if is_own_code else None
+        agent = agents.get(processor.removeprefix(AGENT)) if is_own_code else None
         if plan.tables[name].definition.owner or processor == CALLBACK + name:
             continue
         if agent is None or _may_read(agent, name, plan.carried, is_sender=processor in senders):
-            found[name] = plan.tables[name].source in own
+            found.add(name)
+            if agent is not None and _is_condition(agent, name, table):
+                filters.add(name)
     return [
-        CarriedRead(name, is_own)
-        for name, is_own in found.items()
+        CarriedRead(name, is_own and name in filters)
+        for name in sorted(found)
+        for is_own in [plan.tables[name].source in own]
         if is_own or await _may_have_changed(runtime, plan, name)
     ]
 
@@ -90,14 +94,34 @@ def _find_feeders(
         senders |= found
 
 
-def _may_read(agent: Any, table: str, carried: Collection[str], *, is_sender: bool) -> bool:
-    """Return False if the agent names a table only where shadow mode discards the result."""
+def _parse_agent(agent: Any) -> tuple[ast.AST, dict[str, Any]]:
+    """Return an agent's syntax tree and variables, which are empty if it has no source."""
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(agent.fun)))
         variables = inspect.getclosurevars(agent.fun)
     except (OSError, SyntaxError, TypeError, ValueError):
-        return True
-    values, tables = {**variables.globals, **variables.nonlocals}, agent.app.tables
+        return ast.Pass(), {}
+    return tree, {**variables.globals, **variables.nonlocals}
+
+
+def _is_condition(agent: Any, carried: str, computed: str) -> bool:
+    """Return whether an ``if`` on the table ``carried`` skips records, or guards ``computed``."""
+    tree, values = _parse_agent(agent)
+
+    def mentions(node: ast.AST, name: str) -> bool:
+        used = [values.get(each.id) for each in ast.walk(node) if isinstance(each, ast.Name)]
+        return any(unwrap_table(each) is agent.app.tables.get(name, tree) for each in used)
+
+    return any(
+        mentions(node, computed) or any(isinstance(each, ast.Continue) for each in ast.walk(node))
+        for node in ast.walk(tree)
+        if isinstance(node, ast.If) and mentions(node.test, carried)
+    )
+
+
+def _may_read(agent: Any, table: str, carried: Collection[str], *, is_sender: bool) -> bool:
+    """Return False if the agent names a table only where shadow mode discards the result."""
+    (tree, values), tables = _parse_agent(agent), agent.app.tables
     names = {
         name: each
         for name, value in values.items()

@@ -535,7 +535,7 @@ class RebuiltTableChecker:
             "version, and start it again."
         )
         lost = sum(each.standby is None for each in table.differences)
-        if any(each.is_own for each in table.carried_reads) and 0 < lost == report.compared:
+        if any(each.is_filter for each in table.carried_reads) and 0 < lost == report.compared:
             report.blockers.append(
                 f"{cause} It has none of the entries of {self._active.name}, as if every record "
                 f"were a duplicate: {remedy}"
