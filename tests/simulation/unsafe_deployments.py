@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import traceback
 from functools import partial
@@ -91,6 +92,28 @@ def a_declared_upgrade_is_told_what_to_rebuild(shop):
     assert "edit_code" not in [each["action"] for each in plan(shop)["steps"]]
 
 
+def a_subclass_that_is_imported_later_is_no_change(shop):
+    def declare(app):
+        bases.append(account := dataclasses.make_dataclass("Account", [("cents", int)]))
+        accounts = app.Table("accounts", value_type=account)
+
+        @app.agent(topic(app, "payments"), name="payments")
+        async def book(stream):
+            async for card, cents in stream.items():
+                accounts[card] = account(cents)
+
+    bases = []
+    shop.deploy(declare)
+    first = shop.start()
+    bases.append(dataclasses.make_dataclass("View", [("label", str)], bases=(bases[-1],)))
+    second = shop.start(shop.add_machine())
+    shop.sleep(10)
+    shop.stop(second)
+    shop.pay()
+    shop.stop(first)
+    assert plan(shop)["changes"] == []
+
+
 def a_drain_ends_with_the_last_record(shop):
     shop.work()
     shop.pay()
@@ -108,6 +131,7 @@ SCENARIOS = {
         an_added_input_is_reported_only_beside_old_workers,
         a_manifest_of_an_earlier_release_still_gives_a_plan,
         a_declared_upgrade_is_told_what_to_rebuild,
+        a_subclass_that_is_imported_later_is_no_change,
         a_drain_ends_with_the_last_record,
     )
 }

@@ -127,7 +127,7 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
         retention: The grace period or expiry of its windows, in words.
         required: The paths of the fields without a default.
         aliases: The other names of fields, by their paths.
-        classes: The field names of each class in its values.
+        classes: The CRC-32 of the field names of each class in its values.
         variants: The classes that entries name: subclasses, and members of unions.
     """
 
@@ -137,7 +137,7 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
     retention: str = ""
     required: tuple[str, ...] = ()
     aliases: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    classes: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    classes: dict[str, int] = field(default_factory=dict)
     variants: tuple[str, ...] = ()
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dis
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter, itemgetter
 from types import CodeType, FunctionType
@@ -41,16 +41,26 @@ def describe_key_code(code: CodeType, scope: Mapping[str, object]) -> str:
 
 
 def _iter_loaded_texts(code: CodeType, scope: Mapping[str, object]) -> Iterator[str]:
-    for each in dis.get_instructions(code):
+    steps = [*dis.get_instructions(code)]
+    for index, each in enumerate(steps):
         value = each.argval
         if each.opname in ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_NAME"):
-            value = scope.get(value)
+            value = scope.get(value) if _is_field_name(steps, index) else None
         elif each.opname not in ("LOAD_CONST", "LOAD_ATTR", "LOAD_METHOD"):
             continue
         if isinstance(value, CodeType):
             yield from _iter_loaded_texts(value, scope)
         elif isinstance(value, str):
             yield value
+
+
+def _is_field_name(steps: Sequence[dis.Instruction], index: int) -> bool:
+    """Return whether a variable selects a field. Others may be secrets, or differ by worker."""
+    following = steps[index + 1]
+    if following.opname == "BINARY_SUBSCR" or following.argrepr == "[]":
+        return True
+    loaded = [str(each.argval) for each in steps[:index] if each.opname.startswith("LOAD_")]
+    return not _ACCESSORS.isdisjoint(loaded[-1:]) or loaded[-2:-1] == ["getattr"]
 
 
 def _join_names(texts: Iterable[str]) -> str:

@@ -25,6 +25,7 @@ from onceflow.decisions.upgrade.standby_planning import (
 )
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
+    ProgramDefinition,
     list_last_added,
     resolve_source_table_name,
 )
@@ -79,6 +80,7 @@ class StandbyPlanner:
         self._graph = graph
         self._topic_creator = topic_creator
         self._upgrade = context.upgrade
+        self._program: ProgramDefinition | None = None
 
     @property
     def _app_id(self) -> str:
@@ -236,7 +238,8 @@ class StandbyPlanner:
         }
         outboxes, _ = collect_sinks(context.app, lambda agent: agent.outbox_sinks)
         tables = build_table_definitions(context, self._state_registry)
-        program = describe_program(context, self._state_registry, self._graph)
+        program = describe_program(context, self._state_registry, self._graph, self._program)
+        self._program = program
         self._upgrade.manifest = replace(
             self._upgrade.manifest,
             tables=tables,

@@ -33,8 +33,12 @@ if TYPE_CHECKING:
 
 
 def describe_program(
-    context: WorkerContext, state: StatefulOperatorRegistry, graph: DataflowGraph
+    context: WorkerContext,
+    state: StatefulOperatorRegistry,
+    graph: DataflowGraph,
+    earlier: ProgramDefinition | None = None,
 ) -> ProgramDefinition:
+    """``earlier`` is from the same process. Its classes stay, as a start sees no later imports."""
     agents: Mapping[str, Any] = context.app.agents
     topics: dict[str, TopicUse] = {}
     sinks: dict[str, str] = {}
@@ -52,12 +56,12 @@ def describe_program(
             e.name: outbox_topic_name(context.app.conf.id, e.name) for e in agent.outbox_sinks
         }
     topics |= {name: TopicUse.PENDING for name in topics if name.endswith(PENDING_SUFFIX)}
-    describer = _TableDescriber(context, graph, edges)
+    describer, known = _TableDescriber(context, graph, edges), earlier.tables if earlier else {}
     return ProgramDefinition(
         tuple(sorted(name for name, each in agents.items() if not is_onceflow_function(each.fun))),
         topics,
         sinks,
-        {str(each.name): describer.describe(each) for each in state.list_state_sources()},
+        {str(e.name): describer.describe(e, known.get(e.name)) for e in state.list_state_sources()},
     )
 
 
@@ -79,7 +83,9 @@ class _TableDescriber:
                 if name in graph.groupings:
                     self._grouped_by[target] = describe_grouping_key(graph.groupings[name][0])
 
-    def describe(self, table: StoredTable | WindowedAggregate) -> TableUsage:
+    def describe(
+        self, table: StoredTable | WindowedAggregate, earlier: TableUsage | None
+    ) -> TableUsage:
         processors = find_transitive_closure({CALLBACK + table.name}, self._users)
         agents = {name: each for name, each in self._agents.items() if AGENT + name in processors}
         read = {topic for each in agents.values() for topic in get_destinations(each)}
@@ -90,8 +96,9 @@ class _TableDescriber:
         )
         types = {n: _get_key_type(agents[n]) for n, key in keys.items() if key == RECORD_KEY}
         fields = map_value_fields(table)
-        classes, variants = map_value_classes(
-            table.value_type or table.default if isinstance(table, StoredTable) else None
+        kind = table.value_type or table.default if isinstance(table, StoredTable) else None
+        classes, variants = (
+            (earlier.classes, earlier.variants) if earlier else map_value_classes(kind)
         )
         aliases = {path: tuple(a for e in each for a in e.aliases) for path, each in fields.items()}
         return TableUsage(

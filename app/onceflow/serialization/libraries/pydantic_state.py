@@ -31,7 +31,7 @@ class PydanticStateAccessor(InstanceStateAccessor):
         computed = cls.model_computed_fields.items()
         self.derived = frozenset(field.alias or name for name, field in computed)
         self.has_extras = cls.model_config.get("extra") == "allow"
-        self._private = frozenset(cls.__private_attributes__)
+        self._private = frozenset(getattr(cls, "__private_attributes__", ()))
         self._public = frozenset(cls.model_fields)
 
     def get_state(self, value: Any) -> dict[str, Any]:
@@ -69,6 +69,8 @@ class PydanticStateAccessor(InstanceStateAccessor):
 
 
 def iter_pydantic_fields(cls: Any) -> StateFields:
+    if not hasattr(cls, "__pydantic_generic_metadata__"):
+        return  # BaseModel itself has no fields, and cannot be rebuilt.
     annotations = resolve_annotations_leniently(cls)
     cls.model_rebuild(raise_errors=False)  # It may refer to a class that was defined later.
     for name, field in cls.model_fields.items():

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, get_args, get_origin
+from zlib import crc32
 
 from onceflow.serialization.libraries.instance_state import ClassFieldDescription
 from onceflow.serialization.libraries.type_annotations import (
@@ -37,21 +39,23 @@ def map_field_paths(kind: Any) -> dict[str, list[ClassFieldDescription]]:
     return found
 
 
-def map_value_classes(kind: Any) -> tuple[dict[str, tuple[str, ...]], tuple[str, ...]]:
-    """Return the field names of each class in a type, and the classes that entries must name."""
-    classes: dict[str, tuple[str, ...]] = {}
-    variants: set[str] = set()
-    for each in [
-        kind,
-        *[e.annotation for fields in map_field_paths(kind).values() for e in fields],
-    ]:
-        declared = [cls for cls in _iter_classes(each) if not is_typed_dict(cls)]
-        subclasses = [sub for cls in declared for sub in _iter_subclasses(cls)][:_PATHS_MAX]
-        for cls in (*declared, *subclasses):
-            classes[cls.__name__] = tuple(name for name, _ in _iter_own_fields(cls))
-        is_union = len({*declared}) > 1 and get_origin(unwrap_type(each)) is not tuple
-        variants.update(cls.__name__ for cls in subclasses + declared * is_union)
-    return classes, tuple(sorted(variants))
+def map_value_classes(kind: Any) -> tuple[dict[str, int], tuple[str, ...]]:
+    """Return a checksum of each class's field names, and the classes that entries must name."""
+    annotations = [kind, *[e.annotation for each in map_field_paths(kind).values() for e in each]]
+    declared: dict[type, None] = {}
+    variants: list[type] = []
+    for each in annotations:
+        found = dict.fromkeys(cls for cls in _iter_classes(each) if not is_typed_dict(cls))
+        declared |= found
+        if len(found) > 1 and get_origin(unwrap_type(each)) is not tuple:
+            variants += found
+    for cls in declared:
+        variants += islice(_iter_subclasses(cls), _PATHS_MAX)
+    classes = {
+        cls.__name__: crc32(" ".join(name for name, _ in _iter_own_fields(cls)).encode())
+        for cls in (*declared, *variants)
+    }
+    return classes, tuple(sorted({cls.__name__ for cls in variants}))
 
 
 def _iter_subclasses(cls: type) -> Iterator[type]:

@@ -211,6 +211,29 @@ def test_the_input_is_not_expanded_for_a_group_by_alone(key, default_count, kind
     assert [each.kind for each in compare_partition_count(table, counts, default_count)] == [kind]
 
 
+def test_a_large_family_of_classes_keeps_the_manifest_small():
+    base, fields = define("Event", id=int), {f"field_number_{n}": int for n in range(40)}
+    family = [define(f"Event{n}", (base,), **fields) for n in range(30)]
+    assert len(msgspec.json.encode(describe({"value_type": base}))) < 2000 + 50 * len(family)
+
+
+def test_a_field_may_be_declared_as_any_pydantic_model():
+    kind = pydantic.BaseModel
+    for depth in range(4):
+        kind = define(f"Level{depth}", inner=kind)
+    assert "BaseModel" in describe({"value_type": kind}).program.tables["t"].classes
+
+
+def test_a_key_is_described_by_its_fields_and_not_by_other_variables():
+    field, salt = "customer", "secret"
+    for key in (
+        lambda order: hash((salt, order[field])),
+        lambda order: salt + order.get(field, salt),
+        lambda order: getattr(order, field) + salt,
+    ):
+        assert describe({"key": key}).program.tables["t"].keys == {"count": "customer"}
+
+
 def test_every_kind_has_a_rule():
     assert [*RULES] == [*ChangeKind]
 
