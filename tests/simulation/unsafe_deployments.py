@@ -123,6 +123,16 @@ def a_drain_ends_with_the_last_record(shop):
     shop.run("lag MODULE:APP --require-drained")
 
 
+def a_grown_input_gets_only_the_advice_to_rescale(shop):
+    shop.work()
+    shop.kafka.add_partitions("payments", 4)
+    assert plan(shop, code=1) is None
+    findings = json.loads(shop.output)["findings"]
+    [failure] = [each for each in findings if each["level"] == "failure"]
+    assert "onceflow rescale" in failure["message"] + failure["action"]
+    assert "partition_counts_differ" not in shop.output
+
+
 SCENARIOS = {
     each.__name__: each
     for each in (
@@ -133,6 +143,7 @@ SCENARIOS = {
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,
         a_drain_ends_with_the_last_record,
+        a_grown_input_gets_only_the_advice_to_rescale,
     )
 }
 

@@ -261,7 +261,7 @@ def print_rescale_plan(document: Mapping[str, Any]) -> None:
         print_message("Workers read no input until a second run has moved the state.")
     elif document["stage"] == "settling":
         print_message(
-            "Workers do not read the new partitions until all producers know the new count."
+            "Workers do not read the new partitions until a second run has moved the state."
         )
     elif document["is_executed"]:
         print_message(f"Table entries moved: {document['rows']:,}")

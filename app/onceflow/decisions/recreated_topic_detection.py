@@ -40,8 +40,8 @@ def advise_rescale_of_input(topic: str, count: int) -> str:
         f"Keep the workers stopped. Restart the producers of {topic}, so that they use the new "
         "count, and then redistribute the state with 'onceflow rescale MODULE:APP "
         f"{topic}={count} --execute --settled {topic}'. They need no restart if the topic grew "
-        "more than three times their metadata.max.age.ms ago (15 minutes by default). See "
-        "'onceflow docs rescaling'."
+        "more than three times their metadata.max.age.ms ago (15 minutes by default). The "
+        "command prints the remaining steps. See 'onceflow docs rescaling'."
     )
 
 

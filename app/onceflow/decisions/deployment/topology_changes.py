@@ -56,7 +56,9 @@ def compare_topics(
 
 def compare_sinks(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:
     for name, outbox in sorted(now.sinks.items() - before.sinks.items()):
-        yield Change(ChangeKind.SINK_ADDED, name, "the sink is new", outbox)
+        detail = f"the sink for {now.sink_labels.get(name) or name} is new"
+        yield Change(ChangeKind.SINK_ADDED, name, detail, outbox)
     for name, outbox in sorted(before.sinks.items() - now.sinks.items()):
         kind = ChangeKind.OUTBOX_SINK_REMOVED if outbox else ChangeKind.TWO_PHASE_SINK_REMOVED
-        yield Change(kind, name, "the new code has no such sink", outbox)
+        detail = f"the new code lacks this sink for {before.sink_labels.get(name) or name}"
+        yield Change(kind, name, detail, outbox)

@@ -148,6 +148,7 @@ class ProgramDefinition(Struct, frozen=True):
         agents: The agents that the user has declared.
         topics: The topics that it reads.
         sinks: Maps each sink to its outbox topic, or to "" if it uses two-phase commit.
+        sink_labels: Describes each sink for people, as a sink's default name is a hash.
         last_added: The changelogs of the tables that were added last; see `list_last_added`.
     """
 
@@ -155,6 +156,7 @@ class ProgramDefinition(Struct, frozen=True):
     topics: dict[str, TopicUse]
     sinks: dict[str, str]
     tables: dict[str, TableUsage]
+    sink_labels: dict[str, str] = field(default_factory=dict)
     last_added: tuple[str, ...] = ()
 
 

@@ -62,6 +62,11 @@ def describe_program(
         topics,
         sinks,
         {str(e.name): describer.describe(e, known.get(e.name)) for e in state.list_state_sources()},
+        {
+            each.name: " in ".join(filter(None, [each.label, each.system]))
+            for agent in agents.values()
+            for each in (*agent.participants, *agent.outbox_sinks)
+        },
     )
 
 

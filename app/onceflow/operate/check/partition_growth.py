@@ -5,6 +5,7 @@ from __future__ import annotations
 from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE, RescaleStage
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.errors import DataAtRisk, OnceflowError
+from onceflow.observe.log_events import LogEvent
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
@@ -29,3 +30,12 @@ async def check_partition_growth(runtime: EngineComponents, timeout_s: float) ->
         await runtime.clients.stop()
         runtime.clients.discard_closed_admin_client()
     return []
+
+
+def follows_from_growth(finding: Finding) -> bool:
+    """Return whether a finding compares partition counts, which only the rescale must correct."""
+    return (
+        finding.check == "co-partitioning"
+        or (finding.check == "topics" and "but the application needs" in finding.message)
+        or finding.subject.startswith(LogEvent.PARTITION_COUNTS_DIFFER)
+    )

@@ -61,8 +61,14 @@ from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.memory_budget import check_memory_budget
 from onceflow.operate.check.outbox_history import check_outbox_history
-from onceflow.operate.check.partition_growth import check_partition_growth
-from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
+from onceflow.operate.check.partition_growth import check_partition_growth, follows_from_growth
+from onceflow.operate.check.rules import (
+    AppKafkaState,
+    CheckFindingFactory,
+    CheckReport,
+    Finding,
+    FindingLevel,
+)
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
 from onceflow.operate.check.standby_replicas import check_standby_replicas
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
@@ -422,8 +428,8 @@ class _PreflightCheckRunner:
         runtime.topic_creator.partition_counts.update(
             {name: each.partition_count for name, each in topics.items() if not each.is_denied}
         )
-        if runtime.offset_backup.topic in configs:
-            self.findings += await check_partition_growth(runtime, self.timeout_s)
+        has_backup = runtime.offset_backup.topic in configs
+        growth = await check_partition_growth(runtime, self.timeout_s) if has_backup else []
         topology = describe_topology(runtime)
         may_make_topics = bool(self.target.app.conf.topic_allow_declare)
         missing = names - topics.keys() if may_make_topics else frozenset[str]()
@@ -450,6 +456,13 @@ class _PreflightCheckRunner:
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
         self.findings += await check_compatibility(runtime, facts, self.timeout_s)
         self.findings += await check_program(runtime, self.timeout_s)
+        if any(each.level is not FindingLevel.SKIPPED for each in growth):
+            is_stopped = growth[0].level is FindingLevel.FAILURE
+            others = [e for e in self.findings if not (is_stopped and follows_from_growth(e))]
+            self.findings = others + growth
+            self.plan_error = "the partition count of an input has changed"
+            return facts
+        self.findings += growth
         try:
             self.plan = await build_deployment_plan(runtime, self.request, self.timeout_s)
         except OnceflowError as error:

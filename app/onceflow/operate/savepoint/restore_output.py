@@ -88,3 +88,8 @@ def iter_output_warnings(plan: RestorePlan) -> Iterator[str]:
             f"the records with the header {RESTORE_HEADER}."
         )
     yield from describe_repeated_rows("The rows since the cut", plan.repeated_sinks)
+    if plan.repeated_sinks and any(at.appended_count for at in plan.inputs.values()):
+        yield (
+            "Records were in flight at the cut, so no offset separates the rows that are written "
+            "again from the others. Remove duplicates by an id from the record."
+        )
