@@ -431,7 +431,7 @@ def late_payments_between_the_runs(shop):
     assert sorted(card for card, _ in shop.read("totals")) == sorted(CARDS[3:]), shop.read("totals")
 
 
-@follows("event time does not advance, so the callbacks of")
+@follows("event time does not advance, so the callbacks of", "start no worker until you")
 def undo_with_timers(shop):
     shop.deploy(_timeouts)
     shop.start()
@@ -483,7 +483,7 @@ def reset_during_the_backlog_of_a_shuffle(shop):
     shop.work()
 
 
-@follows("event time does not advance, so the callbacks of")
+@follows("or allow the creation of the topics")
 def timers_without_the_right_to_create_backlogs(shop):
     """The ACLs of a split stay enough, because added partitions cannot be taken back."""
     create = simulated_admin._validate_new_topic
@@ -493,10 +493,11 @@ def timers_without_the_right_to_create_backlogs(shop):
             raise BrokerError(KafkaError.TOPIC_AUTHORIZATION_FAILED)
         create(broker, new)
 
-    shop._patch.setattr(simulated_admin, "_validate_new_topic", deny_backlogs)
     shop.deploy(_timeouts)
     shop.start()
     shop.stop()
+    assert "Warning" not in shop.run("rescale MODULE:APP payments=4 --record-key unpaid=same")
+    shop._patch.setattr(simulated_admin, "_validate_new_topic", deny_backlogs)
     for card in CARDS:
         shop.kafka.append("payments", card.encode(), b"0")
     shop.errors.append(shop.run(command := f"{RESCALE} --record-key unpaid=same"))
