@@ -186,6 +186,11 @@ def _iter_restart_steps(
             yield Step(Action.DELETE_TOPIC, text, topic=each.topic, is_optional=True)
 
 
+_WHILE_MEMBERS_REMAIN = (
+    "Repeat the command while it reports group members: a stopped worker can remain one until its "
+    "session timeout."
+)
+
 _STOP_WORKERS = Step(
     Action.STOP_WORKERS, "Stop all workers of the running version with SIGTERM.", code=Code.RUNNING
 )
@@ -215,7 +220,8 @@ def _iter_drain_steps(changes: Sequence[Change], situation: Situation) -> Iterat
     targets = {e.detail: e.new[0] for e in changes if e.kind is ChangeKind.PARTITIONS_ADDED}
     for target in targets.values():
         command = situation.build_command("rescale", target, "--producers-stopped", "--execute")
-        yield Step(Action.RUN, "Add the partitions, and move the state.", command, Code.RUNNING)
+        text = f"Add the partitions, and move the state. {_WHILE_MEMBERS_REMAIN}"
+        yield Step(Action.WAIT, text, command, Code.RUNNING)
     yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
     yield Step(Action.START_PRODUCERS, "Start the producers.")
 
@@ -237,8 +243,7 @@ def _iter_upgrade_steps(situation: Situation) -> Iterator[Step]:
     yield _STOP_WORKERS
     yield Step(
         Action.WAIT,
-        "Remove the old version, once you need no rollback. Repeat the command while it reports "
-        "group members: a stopped worker can remain one until its session timeout.",
+        f"Remove the old version, once you need no rollback. {_WHILE_MEMBERS_REMAIN}",
         situation.build_command("upgrade finish", "--execute"),
         is_optional=True,
     )

@@ -268,6 +268,11 @@ def test_workers_are_stopped_only_while_a_removed_two_phase_sink_is_available():
     assert (steps[0].command[-1], steps[0].code) == ("--sinks", "running")
 
 
-def test_finishing_an_upgrade_is_repeated_until_the_old_sessions_have_expired():
-    last = plan_deployment(compare({}, {"table": "u"}), Situation("shop:app"), []).steps[-1]
-    assert (last.action, last.command[1:3]) == ("wait", ["upgrade", "finish"])
+@pytest.mark.parametrize(
+    ("kind", "word"),
+    [(ChangeKind.TABLE_RENAMED, "finish"), (ChangeKind.PARTITIONS_ADDED, "rescale")],
+)
+def test_a_command_is_repeated_until_the_sessions_of_stopped_workers_have_expired(kind, word):
+    changes = [Change(kind, "t", "", old=("s",), new=("orders=4",))]
+    steps = plan_deployment(changes, Situation("shop:app"), []).steps
+    assert [each.action for each in steps if word in each.command] == ["wait"]
