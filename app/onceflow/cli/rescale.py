@@ -64,6 +64,14 @@ class RescaleCliOptions:
             "If all growing inputs are settled at COUNT, the state moves in this run. Repeatable.",
         ),
     ] = None
+    shuffle: Annotated[
+        bool,
+        typer.Option(
+            "--shuffle",
+            help="Read no input between the two runs, even if COUNT is a multiple, so that no "
+            "record overtakes a timer or a window's callback. A shuffle cannot be undone.",
+        ),
+    ] = False
     record_keys: Annotated[
         list[str] | None,
         typer.Option(
@@ -110,6 +118,7 @@ class RescaleCliOptions:
             keys,
             RescaleDirection.BACK if self.undo else RescaleDirection.FORWARD,
             frozenset(self.settled or ()),
+            self.shuffle,
         )
 
 

@@ -406,7 +406,12 @@ def _timeouts(app):
 
 
 @follows()
-def late_payments_between_the_runs(shop):
+def late_payments_between_the_runs_of_a_shuffle(shop):
+    late_payments_between_the_runs(shop, "--shuffle")
+
+
+@follows()
+def late_payments_between_the_runs(shop, option=""):
     """A payment that comes after its timeout must not cancel it."""
 
     def send(value, cards=CARDS):
@@ -417,7 +422,8 @@ def late_payments_between_the_runs(shop):
     shop.deploy(_timeouts)
     shop.start()
     shop.stop()
-    shop.run(command := "rescale MODULE:APP payments=4 --record-key unpaid=same --execute")
+    command = f"rescale MODULE:APP payments=4 --record-key unpaid=same --execute {option}"
+    assert ("pass --shuffle" in shop.run(command)) != bool(option)
     shop.start()
     send(0)
     send(1, CARDS[:3])
@@ -483,7 +489,7 @@ def reset_during_the_backlog_of_a_shuffle(shop):
     shop.work()
 
 
-@follows("or allow the creation of the topics")
+@follows("pass --shuffle to the first run")
 def timers_without_the_right_to_create_backlogs(shop):
     """The ACLs of a split stay enough, because added partitions cannot be taken back."""
     create = simulated_admin._validate_new_topic
@@ -496,11 +502,12 @@ def timers_without_the_right_to_create_backlogs(shop):
     shop.deploy(_timeouts)
     shop.start()
     shop.stop()
-    assert "Warning" not in shop.run("rescale MODULE:APP payments=4 --record-key unpaid=same")
     shop._patch.setattr(simulated_admin, "_validate_new_topic", deny_backlogs)
     for card in CARDS:
         shop.kafka.append("payments", card.encode(), b"0")
-    shop.errors.append(shop.run(command := f"{RESCALE} --record-key unpaid=same"))
+    command = f"{RESCALE} --record-key unpaid=same"
+    assert "leave out --shuffle" in shop.run(f"{command} --shuffle", 2)
+    shop.errors.append(shop.run(command))
     shop.start()
     shop.stop()
     shop.sleep(900)

@@ -122,8 +122,8 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ChangeKind.TABLE_REMOVED: Rule(
         Method.ROLLING_RESTART,
         "Remove a table, an aggregate, timers or a join",
-        "Its state is abandoned: open windows are not emitted, and pending timers never fire. After a "
-        "rollback, it lacks the updates from the time in between.",
+        "Its state is abandoned: open windows are not emitted, and pending timers never fire. "
+        "After a rollback, it lacks the updates from the time in between.",
     ),
     ChangeKind.RETENTION_CHANGED: Rule(
         Method.ROLLING_RESTART,

@@ -7,6 +7,8 @@ record's own timestamp shows that an entry is *overdue*.
 Firing all overdue entries would be too much: the quiet partition may just have a delayed producer,
 whose records cancel them. So only the entry with the record's key fires. If an agent turns out to
 use other keys in a way that matters, all overdue entries of that table fire from then on.
+
+The watermark also stands still while a split settles. Then only the record's own entry ever fires.
 """
 
 from __future__ import annotations

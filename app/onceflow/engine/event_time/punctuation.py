@@ -766,9 +766,10 @@ class DueCallbackPunctuator:
 
     def _list_ordered_cursors(self, table: StoredTable, number: int) -> list[SubscriptionCursor]:
         """Return the subscriptions that a callback affects, if it may precede the watermark."""
+        return [] if self._is_frozen(table) else self._list_cursors_in_order(table, number)
+
+    def _list_cursors_in_order(self, table: StoredTable, number: int) -> list[SubscriptionCursor]:
         inputs = self.graph.order.ordered_inputs.get(table.name, ())
-        if self._is_frozen(table):
-            return []
         cursors = [
             cursor
             for topic in sorted({each.topic for each in inputs})
@@ -818,6 +819,11 @@ class DueCallbackPunctuator:
     def _create_overdue_finder(
         self, table: StoredTable, queue: DueTimeQueue, readers: Sequence[ReaderWatermark]
     ) -> OverdueEntryFinder | None:
+        is_split = self.context.is_rescale_settling and self.context.upgrade_policy.is_active
+        if has_timers_or_ttl(table) and is_split:
+            # Records that wait in the new partitions may cancel the entries of other keys.
+            cursors = self._list_cursors_in_order(table, queue.part.number)
+            return OverdueEntryFinder(table, queue, cursors, self.backup, False, False)
         if not has_timers_or_ttl(table) or self._is_frozen(table):
             return None
         flow, stages = self.graph.flow, self.watermarks.stages.graph

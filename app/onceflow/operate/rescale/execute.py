@@ -20,6 +20,7 @@ from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_to
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable
+from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
@@ -109,11 +110,8 @@ async def collect_rescale_facts(
         if rescale is not None and rescale.topics[request.topic].count != request.count:
             rescale = None  # Another tool has added yet more partitions.
         backlogs = [format_backlog_topic(app.conf.id, e, request.count) for e in read & {*topics}]
-        shuffles_for_callbacks = (
-            rescale is None
-            and runtime.punctuator.is_needed
-            and not await find_uncreatable_topics(admin, frozenset(backlogs))
-        )
+        if request.is_shuffle and rescale is None:
+            await _check_backlogs_can_be_created(admin, frozenset(backlogs))
     is_new = last is None or last.stage is RescaleStage.DONE
     expected = counts if last is None or is_new else {n: e.count for n, e in last.topics.items()}
     has_more = any(present.get(name, 0) > expected.get(name, inf) for name in topics)
@@ -154,11 +152,18 @@ async def collect_rescale_facts(
         backlogs={} if last is None else last.backlogs,
         old_times=() if last is None else last.old_times,
         settled=request.settled & {n for n, count in present.items() if count == request.count},
-        shuffles_for_callbacks=shuffles_for_callbacks,
     )
     if is_moving:
         return facts
     return await asyncio.to_thread(_inspect_records, app, request, facts, present)
+
+
+async def _check_backlogs_can_be_created(admin: KafkaAdmin, names: frozenset[str]) -> None:
+    if denied := await find_uncreatable_topics(admin, names):
+        raise ConfigError(
+            f"A shuffle may need the topics {', '.join(sorted(denied))}, which the ACLs do not "
+            "allow to be created. Nothing was changed. Allow that, or leave out --shuffle."
+        )
 
 
 def _inspect_records(
@@ -197,8 +202,8 @@ def _needs_shuffle(
     if request.count % before or not {present[each.topic] for each in starts} <= counts:
         return True
     moves_now = facts.growth is not None or not has_stale_producers(request, facts)
-    if not moves_now and facts.shuffles_for_callbacks:
-        return True  # Event time stands still between the runs, so records would overtake timers.
+    if request.is_shuffle and not moves_now:
+        return True
     if any(at < 0 or (moves_now and get_sort_state(state, each)) for each, at in starts.items()):
         return True
     # Workers would drain the old partitions ahead of records that have waited for any time.

@@ -75,6 +75,7 @@ class RescaleRequest:
             rescale uses a table's entries to verify how the table is partitioned. A table
             with too few entries for this check must be listed here.
         settled: The topics whose producers are known to use their present partition count.
+        is_shuffle: Whether to shuffle even where a split is possible.
     """
 
     topic: str
@@ -84,6 +85,7 @@ class RescaleRequest:
     record_keys: Mapping[str, str] = field(default_factory=dict[str, str])
     way: RescaleDirection = RescaleDirection.FORWARD
     settled: frozenset[str] = frozenset()
+    is_shuffle: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,8 +134,6 @@ class RescaleFacts:
             such record was found.
         backlogs, old_times: Those that the application has so far.
         settled: The topics of `RescaleRequest.settled` that have the new count already.
-        shuffles_for_callbacks: Whether the application has callbacks that records could overtake
-            while a split settles, and the ACLs allow a shuffle instead.
     """
 
     state: StoppedAppState
@@ -154,7 +154,6 @@ class RescaleFacts:
     backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
     old_times: tuple[OldPartitionTimes, ...] = ()
     settled: frozenset[str] = frozenset()
-    shuffles_for_callbacks: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,20 +88,20 @@ def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_
 def warn_of_delayed_callbacks(
     runtime: EngineRuntime, plan: RescalePlan, facts: RescaleFacts, report: Callable[[str], None]
 ) -> None:
-    """Warn if records could overtake callbacks in an undo or split that cannot become a shuffle."""
+    """Warn if records could overtake callbacks while a split or an undo settles."""
     names = ", ".join(sorted(each.name for each in runtime.punctuator.order_sensitive_tables))
     if not names or plan.stage is not RescaleStage.SETTLING or facts.is_shuffle:
         return
     remedy = (
         "start no worker until you have run this command again without --undo"
         if plan.way is RescaleDirection.BACK
-        else "stop the producers and pass --producers-stopped, or allow the creation of the "
-        f"topics {plan.app_id}-*-{plan.count}-backlog before the first run"
+        else "pass --shuffle to the first run, or stop the producers and pass --producers-stopped"
     )
     report(
         f"Warning: until the next run, event time does not advance, so the callbacks of {names} "
-        "wait. Records in that period can cancel timers and renew entries that were due before "
-        f"them, and do not see the results of due windows. To avoid that, {remedy}."
+        "wait, except that a record's own key gets its due timer or expiry first. Records can "
+        "still cancel due timers and renew due entries of other keys, and do not see the results "
+        f"of due windows. To avoid that, {remedy}."
     )
 
 
