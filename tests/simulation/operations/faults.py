@@ -8,6 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from onceflow.coordinator import transaction_log_state_machine
+from onceflow.coordinator.messages import Leased
 from onceflow.engine.intake import misrouted_records
 from onceflow.errors import DataAtRisk
 from onceflow.operate.dlq import key_placement
@@ -48,7 +49,10 @@ def _refuse_after_the_rescale(patch: pytest.MonkeyPatch) -> None:
 
 
 def _reject_reports(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(transaction_log_state_machine, "find_command_error", lambda _: "rejected")
+    def reject_all_but_leases(batch):
+        return None if any(isinstance(each, Leased) for each in batch.changes) else "rejected"
+
+    patch.setattr(transaction_log_state_machine, "find_command_error", reject_all_but_leases)
 
 
 FAULTS = {
