@@ -11,7 +11,6 @@ import pytest
 from msgspec.structs import replace
 
 from onceflow.engine.commit import blocking_transaction_calls
-from onceflow.kafka import cluster_inspection
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.advice.shop import Shop, balances, topic
@@ -152,9 +151,6 @@ def play(name: str) -> str:
     """Run the scenario with this name, and describe its failure; "" if it passes."""
     with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
         simulation = Simulation(0, directory)
-        # The simulated broker has no API versions.
-        versions = dict.fromkeys(range(100), 20)
-        patch.setattr(cluster_inspection, "fetch_api_versions", lambda *_: versions)
         try:
             simulation.run(lambda: SCENARIOS[name](Shop(simulation, patch)))
         except AssertionError:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Collection, Mapping
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -103,15 +104,12 @@ async def collect_rescale_facts(
         begun = [each for each, at in state.committed.items() if at.offset is not None]
         counts = used_partition_counts(present, begun, read & found.keys())
         topics = select_topics_to_grow(request, last, counts, found)
-        if rescale is not None and any(
-            present[each] < topics[each].count for each in read & topics.keys()
-        ):
-            rescale = None  # The last run was killed before all topics had their partitions.
-        if rescale is not None and rescale.topics[request.topic].count != request.count:
-            rescale = None  # Another tool has added yet more partitions.
-        backlogs = [format_backlog_topic(app.conf.id, e, request.count) for e in read & {*topics}]
+        if rescale is not None and _must_begin_again(rescale, request, topics, present, read):
+            rescale = None
         if request.is_shuffle and rescale is None:
-            await _check_backlogs_can_be_created(admin, frozenset(backlogs))
+            await _check_backlogs_can_be_created(
+                admin, app.conf.id, read & {*topics}, request.count
+            )
     is_new = last is None or last.stage is RescaleStage.DONE
     expected = counts if last is None or is_new else {n: e.count for n, e in last.topics.items()}
     has_more = any(present.get(name, 0) > expected.get(name, inf) for name in topics)
@@ -153,12 +151,26 @@ async def collect_rescale_facts(
         old_times=() if last is None else last.old_times,
         settled=request.settled & {n for n, count in present.items() if count == request.count},
     )
-    if is_moving:
-        return facts
-    return await asyncio.to_thread(_inspect_records, app, request, facts, present)
+    inspect = partial(_inspect_records, app, request, facts, present)
+    return facts if is_moving else await asyncio.to_thread(inspect)
 
 
-async def _check_backlogs_can_be_created(admin: KafkaAdmin, names: frozenset[str]) -> None:
+def _must_begin_again(
+    rescale: RescaleState,
+    request: RescaleRequest,
+    topics: Mapping[str, RescaledTopic],
+    present: Mapping[str, int],
+    read: set[str],
+) -> bool:
+    """Return whether a run was killed before all topics had grown, or they have grown further."""
+    is_incomplete = any(present[each] < topics[each].count for each in read & topics.keys())
+    return is_incomplete or rescale.topics[request.topic].count != request.count
+
+
+async def _check_backlogs_can_be_created(
+    admin: KafkaAdmin, app_id: str, topics: set[str], count: int
+) -> None:
+    names = frozenset(format_backlog_topic(app_id, each, count) for each in topics)
     if denied := await find_uncreatable_topics(admin, names):
         raise ConfigError(
             f"A shuffle may need the topics {', '.join(sorted(denied))}, which the ACLs do not "
