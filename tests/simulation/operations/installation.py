@@ -58,7 +58,7 @@ class Installation:
             return any(ledger.payments[each]["format"] for each in ledger.find_unbooked())
 
         def has_outage() -> bool:
-            return self.surroundings.has_outage
+            return self.surroundings.may_report_outage
 
         causes = {
             **dict.fromkeys(_OF_DEAD_LETTERS, has_bad_payments),

@@ -62,12 +62,20 @@ class Surroundings:
         sinks = {"outbox": design.has_outbox, "two_phase": design.has_two_phase}
         self.databases = {name: Database(scheduler, name) for name in sinks if sinks[name]}
         self.blocked_from = inf
+        self._scheduler, self._ended_s = scheduler, -inf
+
+    @property
+    def may_report_outage(self) -> bool:
+        """Whether there is an outage, or its last errors may still be on their way."""
+        return self.has_outage or self._scheduler.now < self._ended_s + 0.5
 
     @property
     def has_outage(self) -> bool:
         return self.blocked_from < inf or any(e.is_locked for e in self.databases.values())
 
     def end_outages(self) -> None:
+        if self.has_outage:
+            self._ended_s = self._scheduler.now
         self.blocked_from = inf
         for database in self.databases.values():
             database.is_locked = False
