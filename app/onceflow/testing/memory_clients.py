@@ -363,6 +363,10 @@ class MemoryAdmin:
         """Return the start and end offsets of each partition."""
         return {each: LogStartAndEndOffsets(0, self._log.end(each)) for each in partitions}
 
+    async def fetch_start_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
+        """Return 0 for each partition, since the log deletes nothing."""
+        return dict.fromkeys(partitions, 0)
+
     async def fetch_end_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
         """Return the end offset of each partition."""
         return {each: self._log.end(each) for each in partitions}

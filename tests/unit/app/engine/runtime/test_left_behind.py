@@ -102,7 +102,8 @@ async def test_unread_casts_to_a_renamed_agent_are_reported(tmp_path, caplog):
             else:
                 runtime = get_runtime(app)
                 await warn_of_orphaned_records(runtime.context, runtime.clients)
-    assert caplog.text.count("records_left_behind") == caplog.text.count("words-words.count") == 1
+    [line] = [each for each in caplog.messages if each.startswith("records_left_behind")]
+    assert line.count("words-words.count") == 1
 
 
 def test_internal_topics_without_a_reader_are_detected():
