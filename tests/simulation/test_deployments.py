@@ -41,6 +41,12 @@ def test_an_upgrade_rebuilds_the_table_of_one_key_ordered_agent_and_renames_anot
     assert not outcome.problems
 
 
+def test_an_upgrade_rebuilds_a_table_that_is_renamed_and_repartitioned():
+    request = {"seed": 10249, "kinds": ["group_by() added before a table", "table renamed"]}
+    [outcome] = run_requests([request], TARGET)
+    assert not outcome.problems
+
+
 def test_a_plan_is_needless_until_its_control_fails():
     tally, design = Tally(), draw_design(find_seed(SAMPLE[1]))
     for _ in range(TRIALS_MIN):

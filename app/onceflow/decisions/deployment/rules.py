@@ -280,6 +280,11 @@ class Change(NamedTuple):
         return RULES[self.kind]
 
     @property
+    def is_plain_rename(self) -> bool:
+        """Whether only a table's name has changed. Otherwise ``new`` has its changes of keys."""
+        return self.kind is ChangeKind.TABLE_RENAMED and not self.new
+
+    @property
     def selector(self) -> str:
         """The entry of ``ignore_diagnostics`` that accepts the effect; "" if none does."""
         name = self.old[0] if self.kind is ChangeKind.TABLE_RENAMED else self.subject

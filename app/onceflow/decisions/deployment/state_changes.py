@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,6 +16,8 @@ from onceflow.decisions.upgrade.table_manifest import (
     TableDefinition,
     TableUsage,
 )
+
+_CHANGES_OF_KEYS: Final = ChangeKind.PARTITIONING_CHANGED, ChangeKind.KEY_TYPE_CHANGED
 
 
 class TableVersion(NamedTuple):
@@ -51,8 +53,8 @@ def compare_state(
                 ChangeKind.TABLE_REMOVED, old.owner, "the new code lacks it", topic, traits
             )
         else:
-            yield Change(ChangeKind.TABLE_RENAMED, new, f"it was called {old.owner}", topic, traits)
-    for name in sorted({each.owner for each in added} - {*renamed.values()}):
+            yield _describe_rename(old, new, topic, traits)
+    for name in sorted({each.owner for each in added} - {e.name for e in renamed.values()}):
         yield Change(ChangeKind.TABLE_ADDED, name, "it is new")
     for key, old in before.items():
         if (table := now.get(key)) is not None:
@@ -64,10 +66,22 @@ def _is_gone(table: TableVersion, owners: set[str]) -> bool:
     return table.definition.owner not in owners
 
 
-def _guess_renames(removed: list[TableVersion], added: list[TableVersion]) -> dict[str, str]:
-    """Map old names to new ones, where a table replaces an equal one on the same input.
+def _describe_rename(
+    old: TableVersion, new: TableVersion, topic: str, traits: tuple[str, str]
+) -> Change:
+    changes = _compare_table(old, new) if old.name == old.owner else ()
+    moves = tuple(each.detail for each in changes if each.kind in _CHANGES_OF_KEYS)
+    detail = ", and ".join([f"it was called {old.owner}", *moves])
+    return Change(ChangeKind.TABLE_RENAMED, new.name, detail, topic, traits, moves)
 
-    If a table has several such partners, only one with the same agents counts.
+
+def _guess_renames(
+    removed: list[TableVersion], added: list[TableVersion]
+) -> dict[str, TableVersion]:
+    """Map old names to new tables, where a table replaces an equal one on the same input.
+
+    The keys of their records may differ. If a table has several such partners, only one with the
+    same agents and keys counts.
     """
     pairs = [
         (old, new)
@@ -76,15 +90,18 @@ def _guess_renames(removed: list[TableVersion], added: list[TableVersion]) -> di
         if (old.name, new.name) == (old.owner, new.owner)
         and (not old.usage.inputs or new.usage.inputs == old.usage.inputs)
         and new.definition.partitions == old.definition.partitions
-        and all(each.rule.method.is_rolling for each in _compare_table(old, new))
+        and all(
+            each.rule.method.is_rolling or each.kind in _CHANGES_OF_KEYS
+            for each in _compare_table(old, new)
+        )
     ]
     alike = [(old, new) for old, new in pairs if old.usage.keys == new.usage.keys]
     return _select_unique_pairs(pairs) | _select_unique_pairs(alike)
 
 
-def _select_unique_pairs(pairs: list[tuple[TableVersion, TableVersion]]) -> dict[str, str]:
+def _select_unique_pairs(pairs: list[tuple[TableVersion, TableVersion]]) -> dict[str, TableVersion]:
     olds, news = Counter(old.name for old, _ in pairs), Counter(new.name for _, new in pairs)
-    return {old.name: new.name for old, new in pairs if olds[old.name] == news[new.name] == 1}
+    return {old.name: new for old, new in pairs if olds[old.name] == news[new.name] == 1}
 
 
 def _compare_table(old: TableVersion, new: TableVersion) -> Iterator[Change]:

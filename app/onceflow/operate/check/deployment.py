@@ -211,7 +211,7 @@ def _plan_rebuild(
 ) -> tuple[list[str], list[str]]:
     """Return the value of ``rebuild=`` for these changes, and what is unknown about the result."""
     tables, topics = review.new.tables, review.program.topics
-    names = {e.subject for e in changes if e.kind is not ChangeKind.TABLE_RENAMED} & tables.keys()
+    names = {e.subject for e in changes if not e.is_plain_rename} & tables.keys()
     listed = tuple(tables[each].owner or each for each in names)
     new = structs.replace(review.new, carries_state=True, rebuild=listed)
     pairing = UpgradeVersionPair(new, review.running, _match_names(runtime, review, renamed), False)

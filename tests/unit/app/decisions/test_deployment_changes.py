@@ -191,6 +191,12 @@ def test_a_new_subclass_needs_a_stop():
     assert (change.kind, change.detail.split()[-1]) == ("class_added", refund.__name__)
 
 
+@pytest.mark.parametrize("more", [{}, {"key": "customer"}, {"key_type": None}])
+def test_a_renamed_table_is_carried_only_if_its_keys_stay(more):
+    [change] = [each for each in compare({}, {"table": "u", **more}) if each.subject == "u"]
+    assert (change.kind, change.is_plain_rename) == ("table_renamed", not more)
+
+
 def test_a_renamed_table_does_not_get_the_state_of_a_removed_twin():
     changes = compare(partial(counters, {"a": "s", "b": "t"}), partial(counters, {"b": "u"}))
     found = {each.kind: (each.subject, each.old[0]) for each in changes if each.old}
