@@ -35,6 +35,17 @@ def test_a_sample_of_sequences_is_exact():
     expect_no_problems({"seed": n, "design": each} for n, each in enumerate(designs))
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(10305, id="a reset keeps the mark of a dead-lettered pending record"),
+        pytest.param(10417, id="a record fails again, and is replayed after a cutover"),
+    ],
+)
+def test_sequences_that_once_failed_are_exact(seed):
+    expect_no_problems([{"seed": seed}])
+
+
 @pytest.mark.long
 def test_drawn_sequences_are_exact():
     expect_no_problems({"seed": seed} for seed in range(60))

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import orjson
@@ -40,6 +40,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import Headers, RecordRun
+from onceflow.operate.topic_headers import readdress_header
 from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
 
 
@@ -260,16 +261,15 @@ class RedriveVersionRouter:
         topic = None if origin is None else self.repartition_topic_map.get(origin.topic)
         if origin is None or topic is None or self.get_recipient_version(dead_letter) == self.owner:
             return dead_letter
-        # Most of onceflow's headers are valid only in the original topic.
-        own_headers = {name for name, _ in dead_letter.headers if name.startswith("onceflow-")}
-        if (
-            not dead_letter.is_whole
-            or dead_letter.readers is None
-            or own_headers - {"onceflow-replay-of", "onceflow-restored-from"}
-        ):
+        if not dead_letter.is_whole or dead_letter.readers is None:
             return dead_letter
-        readers = orjson.dumps([topic, *orjson.loads(dead_letter.readers)[1:]]).decode()
-        return replace(dead_letter, origin=origin._replace(topic=topic), readers=readers)
+        move = partial(readdress_header, topic=origin.topic, target=topic)
+        return replace(
+            dead_letter,
+            origin=origin._replace(topic=topic),
+            headers=[(name, value and move(name, value)) for name, value in dead_letter.headers],
+            readers=move(named.READERS, dead_letter.readers.encode()).decode(),
+        )
 
     @cached_property
     def repartition_topic_map(self) -> dict[str, str]:

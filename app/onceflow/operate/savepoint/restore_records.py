@@ -19,14 +19,13 @@ from onceflow.decisions.order.sort_state import (
     get_source_id,
     pack_sort_key,
 )
-from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME
 from onceflow.engine.execution.topic_subscription import RESTORE_HEADER
 from onceflow.engine.failures.dead_letters import READERS
-from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.operate.savepoint.restore_plan import RestorePlan
+from onceflow.operate.topic_headers import readdress_header
 
 _TIMER_NAME: Final = re.compile(rb'"(left|right)/([^/"]+)/([-0-9.]+)"')
 """The name of an outer join's timer: the side, topic and offset of its record."""
@@ -73,20 +72,16 @@ class RecordAdapter:
         return [OutgoingRecord(*target, *each) for each in columns]
 
     def _adapt_header(self, topic: str, name: str, value: bytes) -> bytes:
-        """Most of onceflow's headers are valid only in the topic that they name."""
         plan, target = self._plan, self._plan.topics[topic]
         if name == SORT_HEADER and (source := get_key_source(value))[0] in self._moved:
             return pack_sort_key(get_key_time_ms(value), *self.adapt_source(*source))
-        if name == KEY_HEADER and value.startswith(f"{topic} ".encode()):
-            return target.encode() + value[len(topic) :]
-        if name in (EVENT_TIME, READERS) and value.startswith(f'["{topic}"'.encode()):
+        if name == READERS and value.startswith(f'["{topic}"'.encode()):
             rest = orjson.loads(value)[1:]
-            if name == READERS:
-                rest = [plan.new_names.get(e, e) if isinstance(e, str) else e for e in rest]
+            rest = [plan.new_names.get(e, e) if isinstance(e, str) else e for e in rest]
             ids = plan.savepoint.manifest.app_id, plan.app_id
             old, new = (b'"app":' + orjson.dumps(each) for each in ids)
             return orjson.dumps([target, *rest]).replace(old, new)
-        return value
+        return readdress_header(name, value, topic, target)
 
     def adapt_join_timers(self, batches: Iterable[_Rows]) -> Iterator[_Rows]:
         for keys, values in batches:

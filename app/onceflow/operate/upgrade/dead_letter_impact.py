@@ -20,7 +20,7 @@ from msgspec import structs
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.delivery.sink_baselines import build_baseline_requests
 from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks
 from onceflow.engine.failures.dead_letters import NO_OFFSET
@@ -215,9 +215,25 @@ def _find_reprocessed_failures(
     return [
         each
         for each in failures
-        if NO_OFFSET > each.offset >= starts.get(each.source, each.offset + 1)
+        if (
+            NO_OFFSET > each.offset >= starts.get(each.source, each.offset + 1)
+            and not _stays_marked(each, plan, state)
+        )
         or (is_rewound and _is_from_internal_topic(each, state))
     ]
+
+
+def _stays_marked(failure: DeadLetterLocation, plan: ResetPlan, state: StoppedAppState) -> bool:
+    """Return whether an agent in key order will skip a failed record that it reads again.
+
+    A table marks the finished records of a pending topic until the committed offset passes them.
+    """
+    if plan.tables is TableResetMode.EMPTIED or not failure.source.topic.endswith(PENDING_SUFFIX):
+        return False
+    last = state.committed[failure.source].offset
+    if last is None and (backup := state.kept.get(failure.source)):
+        last = backup.offset
+    return failure.offset >= (last or 0)
 
 
 def _is_from_internal_topic(failure: DeadLetterLocation, state: StoppedAppState) -> bool:
