@@ -184,3 +184,29 @@ def rebuild_with_carried_prices(shop):
     shop.sleep(3)
     assert warns(shop, status, "computes sums from old records")
     assert "carried table rates" in shop.run(CUTOVER)
+
+
+def count_payments(app, *, is_regrouped=False):
+    counts, payments = app.Table("counts", default=int), topic(app, "payments")
+    if is_regrouped:
+        payments = app.group_by(payments, str, name="amount")
+
+    @app.agent(payments, name="count")
+    async def count(stream):
+        async for event in stream.events():
+            counts[event.key] += 1
+
+
+@follows()
+def upgrade_carries_a_repartitioned_table(shop):
+    status, regrouped = "upgrade status MODULE:APP", partial(count_payments, is_regrouped=True)
+    shop.deploy(count_payments)
+    shop.start()
+    shop.pay()
+    start_rebuild(shop, regrouped, [])
+    assert warns(shop, status, "add counts to rebuild=")
+    shop.stop()
+    shop.deploy(regrouped, 2, upgrade_from="shop", rebuild=["counts"])
+    shop.run("reset MODULE:APP --execute")
+    shop.start()
+    assert not warns(shop, status, "add counts to rebuild=")

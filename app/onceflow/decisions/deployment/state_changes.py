@@ -17,7 +17,7 @@ from onceflow.decisions.upgrade.table_manifest import (
     TableUsage,
 )
 
-_CHANGES_OF_KEYS: Final = ChangeKind.PARTITIONING_CHANGED, ChangeKind.KEY_TYPE_CHANGED
+CHANGES_OF_KEYS: Final = ChangeKind.PARTITIONING_CHANGED, ChangeKind.KEY_TYPE_CHANGED
 
 
 class TableVersion(NamedTuple):
@@ -70,7 +70,7 @@ def _describe_rename(
     old: TableVersion, new: TableVersion, topic: str, traits: tuple[str, str]
 ) -> Change:
     changes = _compare_table(old, new) if old.name == old.owner else ()
-    moves = tuple(each.detail for each in changes if each.kind in _CHANGES_OF_KEYS)
+    moves = tuple(each.detail for each in changes if each.kind in CHANGES_OF_KEYS)
     detail = ", and ".join([f"it was called {old.owner}", *moves])
     return Change(ChangeKind.TABLE_RENAMED, new.name, detail, topic, traits, moves)
 
@@ -91,7 +91,7 @@ def _guess_renames(
         and (not old.usage.inputs or new.usage.inputs == old.usage.inputs)
         and new.definition.partitions == old.definition.partitions
         and all(
-            each.rule.method.is_rolling or each.kind in _CHANGES_OF_KEYS
+            each.rule.method.is_rolling or each.kind in CHANGES_OF_KEYS
             for each in _compare_table(old, new)
         )
     ]

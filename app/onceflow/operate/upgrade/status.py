@@ -18,6 +18,11 @@ from onceflow.decisions.dataflow import (
     EdgeOrigin,
     describe_processor,
 )
+from onceflow.decisions.deployment.state_changes import (
+    CHANGES_OF_KEYS,
+    compare_state,
+    list_table_versions,
+)
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
 from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan, TableTreatment
 from onceflow.engine.clients.upgrade_role_enforcement import (
@@ -249,6 +254,27 @@ def _describe_possible_renames(progress: Progress) -> Iterator[str]:
             )
 
 
+def _iter_repartitioned_tables(active: VersionSnapshot, standby: VersionSnapshot) -> Iterator[str]:
+    """Yield a warning for each carried table whose records now arrive with other keys."""
+    if standby.plan is None or standby.manifest is None or active.manifest is None:
+        return
+    carried = standby.plan.carried
+    new = {
+        carried[e.name].source: e
+        for e in list_table_versions(standby.manifest)
+        if e.name in carried
+    }
+    old = {each.name: each for each in list_table_versions(active.manifest) if each.name in new}
+    for change in compare_state(old, new):
+        if change.kind in CHANGES_OF_KEYS:
+            yield (
+                f"{standby.name} carries {change.subject} over, but {change.detail}. Unless each "
+                "key keeps its partition, agents will not find its entry: add "
+                f"{change.subject} to rebuild=, run 'onceflow reset MODULE:APP --execute' for the "
+                "new version, and start it again."
+            )
+
+
 class CutoverRiskChecker:
     """Runs all checks that precede a blue/green cutover.
 
@@ -273,6 +299,7 @@ class CutoverRiskChecker:
         """
         active, standby = progress.active, progress.standby
         risks = CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
+        risks.warnings.extend(_iter_repartitioned_tables(active, standby))
         if not is_paused:  # Watermarks only rise, so the check before the pause still holds.
             clients = self._runtime.clients
             rescale = await fetch_last_rescale(clients.config, clients.admin, active.name)
