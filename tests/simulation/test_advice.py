@@ -5,7 +5,13 @@ import pytest
 from onceflow.simulation.runner import run_in_subprocesses
 from simulation.advice.run import SCENARIOS
 
-REGULAR = "grown_input", "late_payments_between_the_runs", "upgrade_with_the_old_default_count"
+REGULAR = (
+    "grown_input",
+    "late_payments_between_the_runs",
+    "stale_producer_hashes_whole_keys",
+    "stale_producer_omits_schema_ids",
+    "upgrade_with_the_old_default_count",
+)
 LONG = [
     name
     for name, (run, _) in SCENARIOS.items()

@@ -77,8 +77,8 @@ class RescaledTopic:
         count: The partition count after the rescale.
         first: The partition count before the topic's first rescale.
         is_shuffled: Whether any of the topic's rescales was a shuffle.
-        omits_schema_id: Whether producers hash keys without their Schema Registry prefix. Only a
-            shuffle determines this.
+        omits_schema_id: Whether producers hash keys without their Schema Registry prefix.
+        is_hashing_known: Whether a split has determined ``omits_schema_id``. A shuffle always does.
     """
 
     topic_id: str
@@ -87,6 +87,7 @@ class RescaledTopic:
     first: int
     is_shuffled: bool = False
     omits_schema_id: bool = False
+    is_hashing_known: bool = False
 
     @property
     def counts(self) -> range:

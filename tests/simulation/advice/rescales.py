@@ -11,6 +11,7 @@ from confluent_kafka import KafkaError
 
 from harness.commands.command_line import find_advised_command
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.check.partition_growth import check_partition_growth
 from onceflow.operate.rescale.executor import RescaleExecutor
 from onceflow.simulation.kafka import admin as simulated_admin
@@ -517,3 +518,54 @@ def timers_without_the_right_to_create_backlogs(shop):
         shop.kafka.append("payments", card.encode(), b"1")
     shop.sleep(10)
     assert sorted(card for card, _ in shop.read("totals")) == sorted(CARDS)
+
+
+def count_by_number(app):
+    counts, totals = app.Table("counts", default=int), topic(app, "totals")
+
+    @app.agent(app.topic("payments", key_serializer="raw", value_serializer="json"), name="count")
+    async def count(stream):
+        async for number in stream:
+            counts[number] += 1
+            await totals.send(key=str(number), value=counts[number])
+
+
+def _split_behind_a_stale_producer(shop, encode_hashed):
+    """Each key begins like a schema id, as a Java ``Long`` does."""
+
+    def send(partition_count):
+        for number in range(60):
+            partition = partition_for(encode_hashed(number), partition_count)
+            shop.kafka.append("payments", encode_long(number), b"%d" % number, partition=partition)
+        shop.sleep(2)
+
+    shop.deploy(count_by_number)
+    shop.start()
+    send(2)
+    shop.stop()
+    shop.run(
+        f"{RESCALE} --producers-stopped --record-key counts={__name__}:{encode_hashed.__name__}"
+    )
+    shop.start()
+    send(4)
+    send(2)
+    counts = dict(shop.read("totals"))
+    assert counts == {str(number): 3 for number in range(60)}, counts
+
+
+def encode_long(number):
+    return number.to_bytes(8)
+
+
+def encode_without_prefix(number):
+    return encode_long(number)[5:]
+
+
+@follows()
+def stale_producer_hashes_whole_keys(shop):
+    _split_behind_a_stale_producer(shop, encode_long)
+
+
+@follows()
+def stale_producer_omits_schema_ids(shop):
+    _split_behind_a_stale_producer(shop, encode_without_prefix)

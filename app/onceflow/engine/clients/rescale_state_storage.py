@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import chain
 from typing import Any, Final
 
@@ -57,6 +57,13 @@ def encode_rescale_state(rescale: RescaleState) -> bytes:
         "earlier": _encode_topics(rescale.earlier),
         "owners": rescale.owners,
     }
+    # Release 0.5.0 rejects unknown fields in a topic, but not here.
+    if hashing := {
+        name: each.omits_schema_id
+        for name, each in {**rescale.earlier, **rescale.topics}.items()
+        if each.is_hashing_known
+    }:
+        content["omits_schema_id"] = hashing
     if any(each.is_shuffled for each in (*rescale.topics.values(), *rescale.earlier.values())):
         content |= {
             "format": _FORMAT_SHUFFLED,
@@ -68,9 +75,20 @@ def encode_rescale_state(rescale: RescaleState) -> bytes:
 
 
 def _encode_topics(topics: Mapping[str, RescaledTopic]) -> dict[str, dict[str, Any]]:
-    return {
-        name: {field: value for field, value in asdict(each).items() if value is not False}
-        for name, each in topics.items()
+    def encode(at: RescaledTopic) -> dict[str, Any]:
+        omits = at.omits_schema_id and at.is_shuffled
+        fields = asdict(replace(at, omits_schema_id=omits, is_hashing_known=False))
+        return {field: value for field, value in fields.items() if value is not False}
+
+    return {name: encode(each) for name, each in topics.items()}
+
+
+def _decode_topics(content: Mapping[str, Any], field: str) -> dict[str, RescaledTopic]:
+    topics = {name: RescaledTopic(**each) for name, each in content[field].items()}
+    return topics | {
+        name: replace(topics[name], omits_schema_id=omits, is_hashing_known=True)
+        for name, omits in content.get("omits_schema_id", {}).items()
+        if name in topics and not topics[name].is_shuffled
     }
 
 
@@ -85,13 +103,13 @@ def decode_rescale_state(value: bytes) -> RescaleState:
     return RescaleState(
         RescaleStage(content["stage"]),
         content["since_ms"],
-        {name: RescaledTopic(**each) for name, each in content["topics"].items()},
+        _decode_topics(content, "topics"),
         content["forms"],
         {
             Partition(topic, number): PartitionCopyProgress(*at)
             for topic, number, *at in content["copied"]
         },
-        {name: RescaledTopic(**each) for name, each in content["earlier"].items()},
+        _decode_topics(content, "earlier"),
         content.get("owners", ()),  # earlier versions do not write them
         content.get("is_shuffle", False),
         {Partition(topic, n): Backlog(*each) for topic, n, *each in content.get("backlogs", ())},

@@ -202,9 +202,12 @@ def compute_correct_partition(key: bytes | None, number: int, rescaled: Rescaled
     """
     if rescaled.is_shuffled:
         return route_shuffled_record(key, number, rescaled)[0]
+    if key and rescaled.omits_schema_id:
+        key = strip_schema_prefix(key)
     chosen = partition_for(key, rescaled.count)
     if chosen is None or chosen == number:
         return number
-    # Producers differ in whether they hash a key's schema id prefix, so accept both.
-    bare = partition_for(strip_schema_prefix(key or b""), rescaled.count)
-    return number if bare == number else rescaled.resolve_correct_partition(number, chosen)
+    may_be_bare = not rescaled.is_hashing_known and (
+        partition_for(strip_schema_prefix(key or b""), rescaled.count) == number
+    )
+    return number if may_be_bare else rescaled.resolve_correct_partition(number, chosen)

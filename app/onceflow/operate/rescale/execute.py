@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -52,6 +52,7 @@ from onceflow.operate.rescale.preconditions import (
     find_misplaced_record,
     find_unread_record_with_moving_key,
     has_record_of_other_count,
+    identify_key_hashing,
     is_outer_join_timer_table,
     marks_pending_records,
 )
@@ -193,11 +194,26 @@ def _inspect_records(
                 topics[name] = replace(usual, omits_schema_id=usual.omits_schema_id != is_wrong)
         facts = replace(facts, topics=topics, is_shuffle=True)
     else:
-        facts = replace(facts, stray=_find_unread_misrouted_record(config, request, facts))
+        topics = {**topics, **dict(_iter_topics_with_key_hashing(app, facts))}
+        stray = _find_unread_misrouted_record(config, request, facts)
+        facts = replace(facts, topics=topics, stray=stray)
     if facts.growth is not None:
         return facts
     inputs = {name: topics[name] for name in facts.inputs}
     return replace(facts, misplaced=_find_misplaced_record(config, state, inputs, present))
+
+
+def _iter_topics_with_key_hashing(
+    app: Any, facts: RescaleFacts
+) -> Iterator[tuple[str, RescaledTopic]]:
+    """Yield the topics of a split with what workers need to recognize their misrouted records."""
+    runtime = get_runtime(app)
+    for name in sorted(facts.inputs | facts.between):
+        at, codecs = facts.topics[name], runtime.topic_registry.schema_topics.get(name)
+        if not at.is_shuffled:
+            has_schema = codecs is not None and codecs.keys is not None
+            config, starts = runtime.clients.config, _find_sample_offsets(facts.state, {name: at})
+            yield name, identify_key_hashing(config, at, starts, has_schema=has_schema)
 
 
 def _needs_shuffle(
@@ -248,11 +264,16 @@ def _find_misplaced_record(
 
     Return a description of the record, or "" if none is found. This call does blocking I/O.
     """
-    latest = {
+    return find_misplaced_record(config, topics, _find_sample_offsets(state, topics), present)
+
+
+def _find_sample_offsets(
+    state: StoppedAppState, topics: Mapping[str, RescaledTopic]
+) -> dict[Partition, int]:
+    return {
         at: max(state.bounds[at].low, state.bounds[at].high - RESCALE_SAMPLE_RECORDS)
         for at in _get_old_partition_offsets(state, topics)
     }
-    return find_misplaced_record(config, topics, latest, present)
 
 
 def _find_unread_misrouted_record(

@@ -30,6 +30,7 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import TopicDescription
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.limits import RESCALE_SAMPLE_RECORDS
 from onceflow.operate.stopped_app.guards import RESCALE_GUARD, strip_offset_guard
 from onceflow.operate.stopped_app.requirements import REQUIREMENTS, Condition
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -318,8 +319,10 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
                 f"the record with key {facts.misplaced} is not in the partition that murmur2 "
                 "selects, so a rescale would separate keys from their state. A producer either "
                 "chooses partitions itself or uses another partitioner, as clients based on "
-                "librdkafka (Python, Go, C#, Node) do by default (crc32). A rescale is not "
-                f"possible. Instead, {REPARTITION_ADVICE}"
+                "librdkafka (Python, Go, C#, Node) do by default (crc32). If the record is "
+                "only older than a former version's rescale, wait until each partition has "
+                f"{RESCALE_SAMPLE_RECORDS:,} newer ones. Otherwise a rescale is not possible. "
+                f"Instead, {REPARTITION_ADVICE}"
             )
         ]
     if facts.has_more:

@@ -34,6 +34,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.rescale.planning import RescaleDirection, RescaleFacts, RescalePlan
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 from onceflow.operate.state.scratch_store import ScratchStore
+from onceflow.schemas.registered_schema import strip_schema_prefix
 
 
 def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
@@ -202,6 +203,25 @@ def _iter_unexplained_records(run: RecordRun, at: RescaledTopic, present: int) -
         is_split = chosen % at.first == run.number % at.first
         if not is_split and partition_for(run.keys[index], present) != run.number:
             yield index
+
+
+def identify_key_hashing(
+    config: ClientConfig, at: RescaledTopic, starts: Mapping[Partition, int], *, has_schema: bool
+) -> RescaledTopic:
+    """Return ``at`` with whether producers hash schema ids, if its records show that.
+
+    Other keys can begin like a schema id too, such as Java's ``Long``. This call does blocking I/O.
+    """
+    fits_whole = fits_bare = True
+    for partition, start in starts.items():
+        for run in _read_partition_records(config, partition, start):
+            for key in filter(None, run.keys):
+                if (bare := strip_schema_prefix(key)) != key:
+                    fits_whole &= bool(find_count_of_placement(key, run.number, at.counts))
+                    fits_bare &= bool(find_count_of_placement(bare, run.number, at.counts))
+    if fits_whole != fits_bare:
+        return replace(at, omits_schema_id=fits_bare, is_hashing_known=True)
+    return replace(at, is_hashing_known=True) if fits_whole and not has_schema else at
 
 
 def has_record_of_other_count(

@@ -49,3 +49,12 @@ def test_earlier_versions_reject_unknown_rescale_state():
     assert [stage for stage, number in formats.items() if number != 1] == [RescaleStage.RETURNING]
     with pytest.raises(DataAtRisk, match="newer version"):
         decode_rescale_state(EARLIER.replace(b'"format":1', b'"format":4'))
+
+
+@pytest.mark.parametrize("omits", [False, True])
+def test_the_hashing_of_a_split_is_stored_outside_its_topics(omits):
+    at = replace(GROWTH.topics["log"], omits_schema_id=omits, is_hashing_known=True)
+    growth = replace(GROWTH, topics={"log": at}, earlier={"old": at}, owners=[])
+    stored = encode_rescale_state(growth)
+    assert decode_rescale_state(stored) == growth
+    assert orjson.loads(stored)["topics"] == orjson.loads(EARLIER)["topics"]
