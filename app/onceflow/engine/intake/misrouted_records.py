@@ -169,8 +169,9 @@ def _get_rescale(context: WorkerContext, topic: str, number: int) -> RescaledTop
 
 def _find_correct_partition(context: WorkerContext, run: RecordRun, index: int) -> int:
     at = _get_rescale(context, run.topic, run.number)
-    if at is not None and (source := find_input_of_pending_topic(context.app, run.topic)):
-        of_input = _get_rescale(context, source, run.number)
+    if at is not None and run.topic.endswith(PENDING_SUFFIX):
+        source = find_input_of_pending_topic(context.app, run.topic)
+        of_input = _get_rescale(context, source, run.number) if source else None
         is_replayed = bool(get_addressed_agents(run, index))
         at = of_input if is_replayed and of_input and of_input.count == at.count else None
     return run.number if at is None else compute_correct_partition(run.keys[index], run.number, at)
