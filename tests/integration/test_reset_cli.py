@@ -31,7 +31,7 @@ from onceflow.kafka.committed_offsets import commit_as_non_member
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.operate.reset import execute
 from onceflow.operate.state import changelog_writer
-from onceflow.operate.stopped_app import lockout
+from onceflow.operate.stopped_app import inspection, lockout
 from onceflow.operate.stopped_app.guards import RESET_GUARD
 from onceflow.sinks.gid import Scope
 from onceflow.state.store_directory import StoreDirectory
@@ -289,7 +289,7 @@ def test_an_entry_is_set_or_deleted_manually_while_no_worker_runs(shop, monkeypa
     assert shop.work("w", 3) == OUTPUTS
 
     # A worker that starts when the command has looked is noticed, and goes on as if nothing was.
-    look = execute.collect_app_state
+    look = inspection.read_app_state
 
     async def late(*given):
         found = await look(*given)
@@ -298,7 +298,7 @@ def test_an_entry_is_set_or_deleted_manually_while_no_worker_runs(shop, monkeypa
         await asyncio.to_thread(shop.outputs, 4)
         return found
 
-    monkeypatch.setattr(execute, "collect_app_state", late)
+    monkeypatch.setattr(inspection, "read_app_state", late)
     code, _, err = shop.run(*change, "--execute")
     assert (code, "started while the command was running" in err) == (4, True), err
     monkeypatch.undo()

@@ -282,7 +282,7 @@ def lost_rows_of_a_late_agent(shop):
     shop.worker.start()
     shop.wait(lambda: len(shop.worker.exits) > 1)
     assert len(shop.database.rows) == 1  # The first transaction was still prepared.
-    shop.expect_exit("all-repartition[0] 1 to 2")
+    shop.expect_exit("all-repartition[0] 2 to 3")
 
 
 SCENARIOS = {

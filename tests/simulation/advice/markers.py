@@ -83,7 +83,7 @@ _PROGRAMS = {
 def _go_on(declare, end, shop):
     _expire_after(shop, declare, end)
     shop.run("lag MODULE:APP")
-    shop.run("check MODULE:APP --no-probe", code=1)  # The simulation has no ApiVersions.
+    shop.run("check MODULE:APP --no-probe")
     assert "cannot resume" not in shop.output, shop.output
     shop.run(f"savepoint create MODULE:APP {shop.worker.directory}/saved")
     shop.run(f"savepoint restore MODULE:APP {shop.worker.directory}/saved --execute")

@@ -589,6 +589,7 @@ def test_the_document_has_its_fields():
             {"check": "disk", "subject": "", "level": "ok", "message": "fine", "action": ""}
         ],
         "traces": ["topic x: created and deleted"],
+        "plan": None,
     }
 
 
