@@ -29,6 +29,8 @@ _STYLES = {"ok": "green", "skipped": "dim", "warning": "yellow", "failure": "bol
 
 _INDENT = 9
 
+_NO_CHANGE = "The topology and the state are as the worker that started last has declared them."
+
 
 @app.command(
     epilog="Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 usage or "
@@ -126,7 +128,7 @@ def print_deployment_plan(plan: DeploymentPlan) -> None:
     from onceflow.decisions.deployment.plan import Code
 
     lines = ["", f"Deployment plan: {plan.method.label}"]
-    lines += ["Changes:" if plan.changes else "No change of the topology or the state was found."]
+    lines += ["Changes:" if plan.changes else _NO_CHANGE]
     for change in plan.changes:
         lines.append(
             f"  {change.kind} ({change.subject}), {change.method.label}: {change.description}"

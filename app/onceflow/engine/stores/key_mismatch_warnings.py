@@ -19,14 +19,14 @@ cache anyway. The newest of these entries are checked later, before the commit.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.kafka.partitioner import partition_for, partitions_for
+from onceflow.kafka.partitioner import find_count_of_placement, partition_for, partitions_for
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import WATCHED_KEYS_MAX
 from onceflow.observe.diagnostics import DiagnosticReporter
@@ -129,15 +129,20 @@ def iter_misplaced_records(
             yield index, number
 
 
-def find_misplaced_key(run: RecordRun, count: int) -> tuple[str, int] | None:
+def find_misplaced_key(
+    run: RecordRun, count: int, earlier_counts: Collection[int] = ()
+) -> tuple[str, int] | None:
     """Find a record whose key hashes to another partition than the one that it is in.
 
     Only the first ``PLACEMENT_SAMPLE_SIZE`` records of ``run`` are checked. ``count`` is the
     topic's partition count. Return (key as text, partition that the key hashes to), or None
-    if there is no such record.
+    if there is no such record. A record is in place if one of ``earlier_counts`` puts it there.
     """
     for index, chosen in iter_misplaced_records(run, count, PLACEMENT_SAMPLE_SIZE):
-        return (run.keys[index] or b"").decode(errors="backslashreplace"), chosen
+        key = run.keys[index] or b""
+        hashed = key, strip_schema_prefix(key)
+        if not any(find_count_of_placement(each, run.number, earlier_counts) for each in hashed):
+            return key.decode(errors="backslashreplace"), chosen
     return None
 
 

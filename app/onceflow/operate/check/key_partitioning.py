@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import closing
 
+from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.stores.key_mismatch_warnings import (
     PARTITIONER_ADVICE,
     PLACEMENT_SAMPLE_SIZE,
@@ -26,12 +27,16 @@ from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
 async def check_key_placement(
-    admin: KafkaAdmin, config: ClientConfig, sources: Collection[TopicInspectionResult]
+    admin: KafkaAdmin,
+    config: ClientConfig,
+    sources: Collection[TopicInspectionResult],
+    rescale: RescaleState | None = None,
 ) -> list[Finding]:
     """Check that the newest records of each topic are in the partition that their key hashes to.
 
     Return a warning for each topic that fails the check. If there are no warnings, return one
-    finding that says that the check passed or was skipped.
+    finding that says that the check passed or was skipped. Records from before a ``rescale`` pass,
+    because it has moved their state.
     """
     counts = {each.name: each.partition_count for each in sources if each.partition_count > 1}
     partitions = [
@@ -47,10 +52,12 @@ async def check_key_placement(
         return [
             CheckFindingFactory("keys").skipped(f"the newest records could not be read: {error}")
         ]
+    rescaled = {**rescale.earlier, **rescale.topics} if rescale else {}
+    earlier_counts = {name: each.counts for name, each in rescaled.items()}
     misplaced = {
         run.topic: (run.number, *where)
         for run in runs
-        if (where := find_misplaced_key(run, counts[run.topic]))
+        if (where := find_misplaced_key(run, counts[run.topic], earlier_counts.get(run.topic, ())))
     }
     warnings = [
         CheckFindingFactory("keys", topic).warning(

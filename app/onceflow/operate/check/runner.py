@@ -451,7 +451,9 @@ class _PreflightCheckRunner:
         if topology.tables or topology.joins:
             read = [each.name for each in topology.topics if each.roles[0] is TopicRole.SOURCE]
             sources = [topics[name] for name in read if name in topics]
-            self.findings += await check_key_placement(admin, self.target.config, sources)
+            self.findings += await check_key_placement(
+                admin, self.target.config, sources, runtime.context.rescale
+            )
         dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
         self.findings += await check_compatibility(runtime, facts, self.timeout_s)

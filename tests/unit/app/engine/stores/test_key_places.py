@@ -6,6 +6,7 @@ import pytest
 
 import onceflow
 from harness.commands.in_memory import CommandAdmin, MemoryReader
+from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
 from onceflow.engine.stores.key_mismatch_warnings import find_misplaced_key
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
@@ -52,6 +53,30 @@ async def test_a_worker_and_the_check_report_a_misplaced_key(
     )
     assert found.level is (FindingLevel.OK if is_right else FindingLevel.WARNING)
     assert found.subject == ("" if is_right else "orders")
+
+
+@pytest.mark.parametrize("is_right", [True, False])
+async def test_the_check_accepts_records_from_before_a_rescale(tmp_path, monkeypatch, is_right):
+    app = onceflow.App("shop", topic_partitions=4)
+
+    @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
+    async def read(stream):
+        async for _ in stream:
+            pass
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for key in KEYS:
+            await driver.feed("orders", 1, key=key, partition=own(key, is_right))
+    log = driver._log
+    monkeypatch.setattr(
+        changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
+    )
+    arguments = CommandAdmin(log), None, [TopicInspectionResult("orders", False, 4)]
+    rescale = RescaleState(RescaleStage.DONE, 0, {"orders": RescaledTopic("id", 2, 4, 2)})
+    [found] = await check_key_placement(*arguments, rescale)
+    assert found.level is (FindingLevel.OK if is_right else FindingLevel.WARNING)
+    [found] = await check_key_placement(*arguments)
+    assert found.level is FindingLevel.WARNING
 
 
 async def test_internal_topics_are_exempt_from_the_partitioner_check(tmp_path, caplog):
