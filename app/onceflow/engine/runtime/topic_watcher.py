@@ -156,7 +156,12 @@ class TopicChangeWatcher:
         """
         backup = self.offset_backup
         if backup.is_enabled:
-            await backup.refresh()
+            try:
+                await backup.refresh()
+            except DataAtRisk:  # A recreated topic looks truncated, but no state is lost with it.
+                found = await self._describe_required_topics({backup.topic})
+                self._check_offset_backup_id(found[backup.topic])
+                raise
             self.pause(backup.paused_agents)
             self.compatibility.compare_with_stored(backup.store.snapshot)
             self.key_quoting.check_format_conflict()
