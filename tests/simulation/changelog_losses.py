@@ -298,7 +298,7 @@ def a_reset_after_the_loss(shop):
 def head_deleted(shop):
     worker, offset = shop.fill()
     shop.kafka.delete_records(CHANGELOG, offset)
-    with pytest.raises(DataAtRisk, match="Stop all workers"):
+    with pytest.raises(DataAtRisk, match="stop all workers"):
         shop.repair(worker)
     shop.stop(worker)
     shop.expect_refusal(shop.boot(), "oldest records")
