@@ -47,6 +47,12 @@ def test_an_upgrade_rebuilds_a_table_that_is_renamed_and_repartitioned():
     assert not outcome.problems
 
 
+def test_a_plan_rescales_an_application_with_a_two_phase_sink():
+    request = {"seed": 10652, "kinds": ["group_by() renamed", "input needs more partitions"]}
+    [outcome] = run_requests([request], TARGET)
+    assert not outcome.problems
+
+
 def test_a_plan_is_needless_until_its_control_fails():
     tally, design = Tally(), draw_design(find_seed(SAMPLE[1]))
     for _ in range(TRIALS_MIN):

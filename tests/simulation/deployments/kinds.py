@@ -36,6 +36,8 @@ DIRECT = {"grouping": "", "has_key_order": False}
 """No internal topic lies between the input and the agent."""
 PLAIN = {**DIRECT, "sink": ""}
 OBJECTS = {"state": "object", "value_type": "class"}
+DICTS = {"state": "object", "value_type": ""}
+NOT_FAUST = tuple(each for each in LIBRARIES if each != "faust")
 UNION = {"state": "object", "value_type": "union"}
 ABSENT, PRESENT = {"is_present": False}, {"is_present": True}
 RENAMED_AGENT, RENAMED_TABLE = {"agent": "post"}, {"table": "renamed"}
@@ -65,7 +67,7 @@ KINDS = {
     "field removed": Kind(ROLLING, OBJECTS | {"points": "default"}, {"points": ""}),
     "class renamed": Kind(ROLLING, OBJECTS, {"class_name": "Wallet"}),
     "union member renamed": Kind(ROLLING, UNION, {"class_name": "Wallet"}),
-    "value_type added": Kind(ROLLING, OBJECTS | {"value_type": ""}, {"value_type": "class"}),
+    "value_type added": Kind(ROLLING, DICTS | {"library": NOT_FAUST}, {"value_type": "class"}),
     "input added": Kind(STOP, ABSENT | PLAIN | {"source": "own", "state": ""}, PRESENT),
     "input removed": Kind(STOP, PLAIN | {"source": "own", "state": ""}, ABSENT),
     "group_by() added, no table": Kind(STOP, DIRECT | {"state": ""}, {"grouping": GROUPINGS}),
@@ -75,6 +77,7 @@ KINDS = {
     "field without a default removed": Kind(
         STOP, OBJECTS | {"points": "required", "is_replaced": True}, {"points": ""}
     ),
+    "Faust model added": Kind(STOP, DICTS | {"library": "faust"}, {"value_type": "class"}),
     "union member added": Kind(STOP, UNION, {"has_premium": True}),
     "two-phase sink removed": Kind(DRAIN, {"sink": "two_phase"}, {"sink": ""}),
     "two-phase sink renamed": Kind(DRAIN, {"sink": "two_phase"}, {"sink_name": "books"}),
@@ -115,6 +118,9 @@ KINDS = {
     "kind of table changed": Kind(REBUILD, {"state": "count"}, {"state": "set"}),
     "field renamed": Kind(REBUILD, OBJECTS, {"counter": "total"}),
     "union member removed": Kind(REBUILD, UNION | {"has_premium": True}, {"has_premium": False}),
+    "undeclared Faust model renamed": Kind(
+        REBUILD, OBJECTS | {"library": "faust", "value_type": "default"}, {"class_name": "Wallet"}
+    ),
     "field renamed in key order": Kind(
         REBUILD, OBJECTS | {"has_key_order": True}, {"counter": "total"}
     ),

@@ -61,7 +61,7 @@ class Part:
         counter: How the class of the values declares its count: "seen" is an integer, "list"
             is another type, "total" is another name, and "alias" has both names.
         points: Whether the class has a second field: "default", "required" or "".
-        value_type: "class", "union", or "" for a table of dicts.
+        value_type: "class", "union", "default" for only ``default=Class``, or "" for dicts.
         is_replaced: Whether the agent assigns a new object instead of the one that it has read.
         has_premium: Whether the union has a further member, which the agent assigns.
     """
@@ -196,6 +196,8 @@ def _write_class(part: Part, table: str) -> list[str]:
     fields = sorted([counter, *points], key=lambda each: "=" in each)
     lines = [head.format(name), *(f"    {each}" for each in fields)]
     default = f"lambda: {name}({start}{'points=0' * bool(points)})"
+    if part.value_type == "default":
+        return [*lines, f"{table}, default={name})"]
     if part.value_type == "union":
         lines += [head.format("$_Closed"), "    reason: str", f"$_Account = {name}"]
         name += " | $_Closed"

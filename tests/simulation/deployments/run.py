@@ -40,7 +40,7 @@ class Deployment:
             self._lines: list[str] = []
             if is_verbose:
                 simulation.on_log.append(lambda record: self._log(record.getMessage()))
-            simulation.run(self._play)
+            simulation.run(partial(self._play, patch))
         if is_verbose:  # While a command runs, all that is printed would become its output.
             print("\nThe control:" if is_control else "\nThe plan:", *self._lines, sep="\n")
 
@@ -48,8 +48,8 @@ class Deployment:
         scheduler = self.simulation.scheduler
         self._lines.append(f"{scheduler.now:.3f} {scheduler.current} {text}")
 
-    def _play(self) -> None:
-        site = Site(self.simulation, self._design)
+    def _play(self, patch: pytest.MonkeyPatch) -> None:
+        site = Site(self.simulation, self._design, patch)
         try:
             self._deploy(site, Operator(site, self._log))
         except StepFailed as failure:

@@ -10,7 +10,10 @@ from functools import partial
 from itertools import count
 from types import ModuleType
 
+from faust.models.base import registry
+
 from harness.commands.command_line import run_command
+from onceflow.serialization.tables import type_preserving_json
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit
@@ -18,6 +21,7 @@ from simulation.advice.shop import CONFIG
 from simulation.deployments.kinds import Design, loses_sink, needs_rescale
 from simulation.deployments.oracle import Observation, Payment
 from simulation.deployments.program import WINDOWS, has_join, write_program
+from simulation.operations.coordinator import ADDRESS, MemoryCoordinator
 
 APP = "shop:app"
 
@@ -45,6 +49,24 @@ class Service:
             await asyncio.sleep(SLOW_CALL_S)
 
 
+class ModelsByProcess:
+    """Faust's registry of models as a real process has it: without those of the other version."""
+
+    def __init__(self, scheduler) -> None:
+        self._scheduler, self._defined = scheduler, {}
+
+    def define(self, module: ModuleType) -> None:
+        self._defined[self._scheduler.current] = vars(module)
+
+    def get(self, namespace: str | None):
+        module, _, name = (namespace or "").partition(".")
+        own = self._defined.get(self._scheduler.current, {})
+        return own.get(name) if module == "shop" else registry.get(namespace)
+
+    def __contains__(self, namespace: str | None) -> bool:
+        return self.get(namespace) is not None
+
+
 class Site:
     """The surroundings of one deployment.
 
@@ -53,7 +75,7 @@ class Site:
         codes: The code, "old" or "new", that is installed on each machine.
     """
 
-    def __init__(self, simulation: Simulation, design: Design) -> None:
+    def __init__(self, simulation: Simulation, design: Design, patch) -> None:
         self.simulation, self.kafka, self.design = simulation, simulation.kafka, design
         self.arguments: dict = {}
         self.codes: dict[SimulatedWorker, str] = {}
@@ -65,6 +87,14 @@ class Site:
         }
         self._inputs = sorted({"payments", *(each.input for each in design.old)})
         self._outage_until_s = 0.0
+        self._models = ModelsByProcess(simulation.scheduler)
+        patch.setattr(type_preserving_json, "registry", self._models)
+        # A rescale asks the coordinator for the sinks' transactions.
+        self._has_coordinator = needs_rescale(design.new) and any(
+            each.sink == "two_phase" for each in (*design.old, *design.new)
+        )
+        if self._has_coordinator:
+            MemoryCoordinator(simulation.scheduler, patch)
         self._programs = {}
         for code, parts in ("old", design.old), ("new", design.new):
             path = simulation.directory / f"{code}.py"
@@ -83,10 +113,12 @@ class Site:
         settings["topic_partitions"] = 4 if code == "new" and needs_rescale(self.design.new) else 2
         settings |= {"web_enabled": False, "http": "off", "strict": self.design.is_strict}
         settings["on_stop"] = self.design.on_stop
+        settings |= {"coordinator": ADDRESS} if self._has_coordinator else {}
         settings |= self.arguments if code == "new" else {}
         module = sys.modules["shop"] = ModuleType("shop")
         vars(module).update(SETTINGS=settings, DATABASES=self._databases, SERVICE=self._service)
         exec(self._programs[code], vars(module))
+        self._models.define(module)
         return module.app
 
     def add_machine(self, code: str) -> SimulatedWorker:

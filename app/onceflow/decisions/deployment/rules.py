@@ -178,8 +178,10 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ),
     ChangeKind.CLASS_ADDED: Rule(
         Method.STOP_AND_START,
-        "Add a subclass or a member of a union to the values of a table",
-        "An old worker that reads such an entry exits with code 2.",
+        "Add a subclass or a member of a union to the values of a table, or store a Faust model "
+        "in a table that had no Faust model as its value_type",
+        "An old worker that lacks the class exits with code 2, or fails the record, when it reads "
+        "such an entry.",
         _UNSAFE,
     ),
     ChangeKind.INTERNAL_TOPIC_REMOVED: Rule(
@@ -251,8 +253,10 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ),
     ChangeKind.CLASS_REMOVED: Rule(
         Method.REBUILD,
-        "Remove a subclass or a member of a union from the values of a table",
-        "A worker that reads such an entry exits with code 2.",
+        "Remove a subclass or a member of a union from the values of a table, or remove, rename "
+        "or move their Faust model without declaring one as the value_type",
+        "A worker that lacks the class exits with code 2, or fails the record, when it reads such "
+        "an entry. A Faust model can keep its former name with namespace=.",
         _UNSAFE,
     ),
 }

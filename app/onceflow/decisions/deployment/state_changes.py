@@ -181,6 +181,14 @@ def _compare_classes(old: TableVersion, new: TableVersion) -> Iterator[Change]:
         ]
         if lacking and other.classes:
             yield Change(kind, new.name, f"{detail} {', '.join(lacking)}")
+        elif _lacks_model(other, own.model):
+            yield Change(kind, new.name, f"{detail} the Faust model {own.model}")
+
+
+def _lacks_model(reader: TableUsage, model: str) -> bool:
+    """Return whether a table cannot read the entries that name this Faust model."""
+    is_known = model in ("", reader.model) or model.rpartition(".")[2] in reader.variants
+    return reader.needs_model and not is_known
 
 
 def _compare_fields(

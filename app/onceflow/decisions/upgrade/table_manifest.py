@@ -129,6 +129,9 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
         aliases: The other names of fields, by their paths.
         classes: The CRC-32 of the field names of each class in its values.
         variants: The classes that entries name: subclasses, and members of unions.
+        model: The namespace of its values' Faust model. Every entry contains it.
+        needs_model: Whether reading an entry needs the model that it names. A table whose
+            ``value_type`` is a Faust model reads every entry as that one.
     """
 
     inputs: tuple[str, ...] = ()
@@ -139,6 +142,8 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
     aliases: dict[str, tuple[str, ...]] = field(default_factory=dict)
     classes: dict[str, int] = field(default_factory=dict)
     variants: tuple[str, ...] = ()
+    model: str = ""
+    needs_model: bool = False
 
 
 class ProgramDefinition(Struct, frozen=True):

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from faust.types import ModelT
+
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge, find_transitive_closure
 from onceflow.decisions.upgrade.table_manifest import (
     COMPUTED_KEY,
@@ -24,6 +26,7 @@ from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.engine.topology.grouping_keys import describe_grouping_key
 from onceflow.engine.upgrade.manifest import get_json_type_name, map_value_fields
 from onceflow.serialization.tables.field_paths import map_value_classes
+from onceflow.serialization.topics.json_codec import get_faust_model_options
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
@@ -119,6 +122,8 @@ class _TableDescriber:
             {path: names for path, names in aliases.items() if names},
             classes,
             variants,
+            _get_model_namespace(kind),
+            isinstance(table, StoredTable) and not _get_model_namespace(table.value_type),
         )
 
     def _find_key(self, agent: Any) -> str:
@@ -138,6 +143,12 @@ class _TableDescriber:
         elif topic not in seen:
             for source in self._sources[topic]:
                 yield from self._iter_keys(source, seen | {topic})
+
+
+def _get_model_namespace(kind: Any) -> str:
+    """Return the namespace of a Faust model class; "" for anything else."""
+    is_model = isinstance(kind, type) and issubclass(kind, ModelT)
+    return get_faust_model_options(kind).namespace if is_model else ""
 
 
 def _get_key_type(agent: Any) -> str:

@@ -30,6 +30,10 @@ class Order(faust.Record):
     customer: str
 
 
+class Purchase(faust.Record):
+    customer: str
+
+
 def define(name="Account", bases=(), /, **fields):
     """Return a dataclass. A field is a type, or a default."""
     described = [(n, e) if isinstance(e, type) else (n, type(e), e) for n, e in fields.items()]
@@ -169,6 +173,16 @@ CHANGES = {
     "gap shortened": (partial(sessions, 60), partial(sessions, 30), "gap_shortened"),
     "gap lengthened": (partial(sessions, 30), partial(sessions, 60), "definition_changed"),
     "member added": (values(CARD), values(CARD | CASH), "class_added"),
+    "dicts become Faust models": ({"default": dict}, values(Order), "class_added"),
+    "dicts become dataclasses": ({"default": dict}, CENTS, ""),
+    "Faust model declared": ({"default": Order}, values(Order), ""),
+    "Faust model renamed": (values(Order), values(Purchase), ""),
+    "Faust models become dicts": (values(Order), {"default": dict}, "class_removed"),
+    "undeclared Faust model renamed": (
+        {"default": Order},
+        {"default": Purchase},
+        "class_removed class_added",
+    ),
     "member removed": (values(CARD | CASH), values(CARD), "class_removed field_removed"),
 }
 
