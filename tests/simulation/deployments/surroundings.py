@@ -10,14 +10,12 @@ from functools import partial
 from itertools import count
 from types import ModuleType
 
-from faust.models.base import registry
-
 from harness.commands.command_line import run_command
-from onceflow.serialization.tables import type_preserving_json
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit
 from simulation.advice.shop import CONFIG
+from simulation.deployments.classes import ClassesByProcess
 from simulation.deployments.kinds import Design, loses_sink, needs_rescale
 from simulation.deployments.oracle import Observation, Payment
 from simulation.deployments.program import WINDOWS, has_join, write_program
@@ -49,24 +47,6 @@ class Service:
             await asyncio.sleep(SLOW_CALL_S)
 
 
-class ModelsByProcess:
-    """Faust's registry of models as a real process has it: without those of the other version."""
-
-    def __init__(self, scheduler) -> None:
-        self._scheduler, self._defined = scheduler, {}
-
-    def define(self, module: ModuleType) -> None:
-        self._defined[self._scheduler.current] = vars(module)
-
-    def get(self, namespace: str | None):
-        module, _, name = (namespace or "").partition(".")
-        own = self._defined.get(self._scheduler.current, {})
-        return own.get(name) if module == "shop" else registry.get(namespace)
-
-    def __contains__(self, namespace: str | None) -> bool:
-        return self.get(namespace) is not None
-
-
 class Site:
     """The surroundings of one deployment.
 
@@ -87,8 +67,7 @@ class Site:
         }
         self._inputs = sorted({"payments", *(each.input for each in design.old)})
         self._outage_until_s = 0.0
-        self._models = ModelsByProcess(simulation.scheduler)
-        patch.setattr(type_preserving_json, "registry", self._models)
+        self._classes = ClassesByProcess(simulation.scheduler, patch)
         # A rescale asks the coordinator for the sinks' transactions.
         self._has_coordinator = needs_rescale(design.new) and any(
             each.sink == "two_phase" for each in (*design.old, *design.new)
@@ -118,7 +97,7 @@ class Site:
         module = sys.modules["shop"] = ModuleType("shop")
         vars(module).update(SETTINGS=settings, DATABASES=self._databases, SERVICE=self._service)
         exec(self._programs[code], vars(module))
-        self._models.define(module)
+        self._classes.define(module)
         return module.app
 
     def add_machine(self, code: str) -> SimulatedWorker:
