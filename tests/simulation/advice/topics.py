@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from functools import partial
 
+from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.operate import outbox
 from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
 from simulation.advice.shop import CHANGELOG, balances, follows, topic
@@ -200,3 +202,22 @@ def deleted_outbox(shop):
     shop.follow(error, "outbox resume")
     shop.work()
     expect_rows(shop, database)
+
+
+@follows()
+def offset_backup_is_read_before_its_new_id_is_seen(shop):
+    check_topics = TopicChangeWatcher._check_topics
+
+    async def check_later(*arguments):
+        await asyncio.sleep(1)
+        await check_topics(*arguments)
+
+    shop._patch.setattr(TopicChangeWatcher, "_check_topics", check_later)
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 1
+    shop.start()
+    shop.expect_exact()
+    shop.kafka.delete_topic("shop-onceflow-positions")
+    shop.kafka.create_topic("shop-onceflow-positions", 1, COMPACT)
+    shop.stop()
+    assert "No data is lost" in str(shop.worker.exits[-1].error), shop.worker.exits
+    shop.work()

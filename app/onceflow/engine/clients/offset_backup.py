@@ -24,7 +24,7 @@ The topic also holds *metadata records*; `engine.metadata.kinds` lists them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import (
@@ -46,7 +46,7 @@ from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import MetadataRecords, MetadataStore
 from onceflow.engine.metadata.values import WorkerRecord
 from onceflow.environment import env
-from onceflow.errors import ConfigError, Unreachable
+from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START
 from onceflow.kafka.committed_offsets import OffsetsPending
@@ -103,6 +103,9 @@ OFFSET_BACKUP_PLAN = TopicCreationPlan(
 The topic has one partition, so that all readers see the records in the same order. Its segments
 span four hours, so that compaction keeps the topic quick to read.
 """
+
+
+_Read = tuple[int, MetadataRecords, bool]
 
 
 class WorkerEndpoint(NamedTuple):
@@ -172,6 +175,8 @@ class OffsetBackup:
         """
         self.build_checkpoint_records: Callable[[set[int]], Iterable[MetadataRecord]]
         """Returns the changelog checkpoints that accompany backups of these partition numbers."""
+        self.check_topic_id: Callable[[], Awaitable[None]] | None = None
+        """Raises if the topic was recreated. It then looks truncated, but no state is lost."""
         self._idle_checked_s = self._renewed_s = env.monotonic()
 
     @property
@@ -421,10 +426,9 @@ class OffsetBackup:
         """
         partition = Partition(self.topic, 0)
         while True:
-            position, contents, is_complete = await asyncio.to_thread(
-                self._read_to_end, None, self._read_offset, self.store.snapshot
+            position, contents, is_complete = await self._finish_read(
+                asyncio.to_thread(self._read_to_end, None, self._read_offset, self.store.snapshot)
             )
-            self._read_offset, self.store.snapshot = position, contents
             if is_complete:
                 return contents
             # A slow broker also delivers nothing. Missing records would change the version's role.
@@ -453,16 +457,25 @@ class OffsetBackup:
             reading = self._clients.hanging_txns.read_and_repair_if_blocked(
                 reading, Partition(self.topic, 0)
             )
-        position, contents, _ = await reading
-        self._read_offset, self.store.snapshot = position, contents
+        _, contents, _ = await self._finish_read(reading)
         return {each: at for each in partitions if (at := contents.get(kinds.POSITION, each))}
+
+    async def _finish_read(self, reading: Awaitable[_Read]) -> _Read:
+        """Await a call of `_read_to_end`, and keep what it has read."""
+        try:
+            self._read_offset, self.store.snapshot, _ = read = await reading
+        except DataAtRisk:
+            if self.check_topic_id is not None:
+                await self.check_topic_id()
+            raise
+        return read
 
     def _read_to_end(
         self,
         missing: frozenset[Partition] | None,
         position: int,
         known: MetadataRecords,
-    ) -> tuple[int, MetadataRecords, bool]:
+    ) -> _Read:
         """Read the backup topic from offset ``position`` to its end. Run this in a thread.
 
         ``known`` holds the topic's contents before ``position``.

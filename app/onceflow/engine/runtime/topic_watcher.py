@@ -84,6 +84,7 @@ class TopicChangeWatcher:
         self._read: set[str] = set()
         self._outboxes: frozenset[str] = frozenset()
         self._backup_topic_id = ""
+        self.offset_backup.check_topic_id = self._recheck_offset_backup_id
         self._configs: _Configs = {}
         self._checked_s = 0.0
         self._running_check: asyncio.Task[None] | None = None
@@ -156,12 +157,7 @@ class TopicChangeWatcher:
         """
         backup = self.offset_backup
         if backup.is_enabled:
-            try:
-                await backup.refresh()
-            except DataAtRisk:  # A recreated topic looks truncated, but no state is lost with it.
-                found = await self._describe_required_topics({backup.topic})
-                self._check_offset_backup_id(found[backup.topic])
-                raise
+            await backup.refresh()
             self.pause(backup.paused_agents)
             self.compatibility.compare_with_stored(backup.store.snapshot)
             self.key_quoting.check_format_conflict()
@@ -195,6 +191,10 @@ class TopicChangeWatcher:
                 f"{BrokerFeature.TOPIC_IDS.consequence}. No data was lost. {ACCEPT_NO_TOPIC_IDS}"
             )
         self.clients.features.report_missing(BrokerFeature.TOPIC_IDS, unidentified, NO_TOPIC_IDS)
+
+    async def _recheck_offset_backup_id(self) -> None:
+        for each in (await self._describe_required_topics({self.offset_backup.topic})).values():
+            self._check_offset_backup_id(each)
 
     def _check_offset_backup_id(self, topic: TopicDescription) -> None:
         known, self._backup_topic_id = self._backup_topic_id or topic.topic_id, topic.topic_id
