@@ -81,7 +81,7 @@ def _guess_renames(
     """Map old names to new tables, where a table replaces an equal one on the same input.
 
     The keys of their records may differ. If a table has several such partners, only one with the
-    same agents and keys counts.
+    same agents and keys counts, or a join with the same readers.
     """
     pairs = [
         (old, new)
@@ -95,7 +95,11 @@ def _guess_renames(
             for each in _compare_table(old, new)
         )
     ]
-    alike = [(old, new) for old, new in pairs if old.usage.keys == new.usage.keys]
+    alike = [
+        (old, new)
+        for old, new in pairs
+        if (old.usage.readers or old.usage.keys) == (new.usage.readers or new.usage.keys)
+    ]
     return _select_unique_pairs(pairs) | _select_unique_pairs(alike)
 
 

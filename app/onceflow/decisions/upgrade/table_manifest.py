@@ -132,6 +132,7 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
         model: The namespace of its values' Faust model. Every entry contains it.
         needs_model: Whether reading an entry needs the model that it names. A table whose
             ``value_type`` is a Faust model reads every entry as that one.
+        readers: For the state of a join, the user's agents that read its results.
     """
 
     inputs: tuple[str, ...] = ()
@@ -144,6 +145,7 @@ class TableUsage(Struct, frozen=True, omit_defaults=True):
     variants: tuple[str, ...] = ()
     model: str = ""
     needs_model: bool = False
+    readers: tuple[str, ...] = ()
 
 
 class ProgramDefinition(Struct, frozen=True):

@@ -82,6 +82,7 @@ class _TableDescriber:
         self._users: dict[str, set[str]] = {}
         self._sources: dict[str, set[str]] = {}
         self._grouped_by: dict[str, str] = {}
+        self._sends = [(e.processor, e.target) for e in edges if e.access is Access.SENDS]
         for processor, access, target in edges:
             name = processor.removeprefix(AGENT)
             if access is Access.USES:
@@ -124,6 +125,16 @@ class _TableDescriber:
             variants,
             _get_model_namespace(kind),
             isinstance(table, StoredTable) and not _get_model_namespace(table.value_type),
+            self._list_readers({n for n, e in agents.items() if is_onceflow_function(e.fun)}),
+        )
+
+    def _list_readers(self, senders: set[str]) -> tuple[str, ...]:
+        """Return the user's agents that read what these agents send."""
+        topics = {topic for each, topic in self._sends if each.removeprefix(AGENT) in senders}
+        return tuple(
+            name
+            for name, each in sorted(self._agents.items())
+            if not is_onceflow_function(each.fun) and not topics.isdisjoint(get_destinations(each))
         )
 
     def _find_key(self, agent: Any) -> str:

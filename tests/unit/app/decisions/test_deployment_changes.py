@@ -85,6 +85,16 @@ def counters(tables, app):
         shop(app, table=table, agent={"name": agent})
 
 
+def joins(names, app):
+    orders, payments = (app.topic(each, key_type=str) for each in ("orders", "payments"))
+    for agent, name in names.items():
+
+        @app.agent(app.join(orders, payments, within=(0, 60), name=name), name=agent)
+        async def read(stream):
+            async for _ in stream:
+                pass
+
+
 class Aliased(pydantic.BaseModel):
     amount: int = pydantic.Field(0, alias="cents")
 
@@ -211,8 +221,9 @@ def test_a_renamed_table_is_carried_only_if_its_keys_stay(more):
     assert (change.kind, change.is_plain_rename) == ("table_renamed", not more)
 
 
-def test_a_renamed_table_does_not_get_the_state_of_a_removed_twin():
-    changes = compare(partial(counters, {"a": "s", "b": "t"}), partial(counters, {"b": "u"}))
+@pytest.mark.parametrize("declare", [counters, joins])
+def test_a_renamed_table_does_not_get_the_state_of_a_removed_twin(declare):
+    changes = compare(partial(declare, {"a": "s", "b": "t"}), partial(declare, {"b": "u"}))
     found = {each.kind: (each.subject, each.old[0]) for each in changes if each.old}
     assert found == {"table_removed": ("s", "s"), "table_renamed": ("u", "t")}
 
