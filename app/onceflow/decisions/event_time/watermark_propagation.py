@@ -35,7 +35,7 @@ one record per partition every second, and every consumer would have to understa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -220,12 +220,19 @@ class SourceWatermarks:
         at_ms = max_ignoring_none(before.watermark_ms, limit_ms if limit_ms > 0 else None)
         return replace(self, watermark_ms=at_ms, idle_since_ms=None)
 
-    def awaiting_first_watermark(self) -> SourceWatermarks:
-        """Return a copy that is not idle while an empty source holds back those with records."""
+    def awaiting_first_watermark(self, earlier: Iterable[SourceWatermarks]) -> SourceWatermarks:
+        """Return a copy that is not idle while an empty source holds back those with records.
+
+        That source may also be further upstream, among the ``earlier`` ones.
+        """
+        is_held = any(each.is_held_by_empty_source for each in (self, *earlier))
+        return replace(self, idle_since_ms=None) if is_held and self.watermark_ms is None else self
+
+    @property
+    def is_held_by_empty_source(self) -> bool:
+        """Whether some sources have a watermark, but an empty one keeps this one unknown."""
         is_held = self.watermark_ms is None and self.holder is not None
-        if is_held and any(at.snapshot.watermark_ms for at in self._sources.values()):
-            return replace(self, idle_since_ms=None)
-        return self
+        return is_held and any(at.snapshot.watermark_ms for at in self._sources.values())
 
     def _next_source_state(
         self,

@@ -215,8 +215,12 @@ class UpstreamWatermarks:
                 for source in self.backlogged_topics & {each.topic for each in partitions}:
                     senders = self._sources.get(source) or SourceWatermarks.initial()
                     polled = polled.held_by(senders, causes[source].later_ms, known)
-                is_fed = topic in self._stages.fed_topics
-                self._sources[topic] = polled.awaiting_first_watermark() if is_fed else polled
+                if topic in self._stages.fed_topics:
+                    earlier = self._graph.flow.find_upstream_topics({topic}) - {topic}
+                    polled = polled.awaiting_first_watermark(
+                        each for name, each in self._sources.items() if name in earlier
+                    )
+                self._sources[topic] = polled
         for partition, at_ms in own.items():
             pending[partition].discard_reached_watermarks(at_ms)
             known = self._sources.get(partition.topic)
