@@ -171,6 +171,8 @@ CHAIN_REGRESSIONS = {
     "backlog, idle, kill, late_topic, whole_seconds",
     82148: "input tumbling_aggregate(2 grace=0) | group_by+input tumbling(3 grace=0) | "
     "direct+input timers(1 grace=0), declared=012, partitions=3, disorder, sentinels",
+    5000728: "input sliding(5 grace=5) | send tumbling(2 grace=1) | group_by left(2 grace=0), "
+    "declared=102, partitions=3, idle, late_topic, reads_back, small_capacities",
 }
 """Designs that reach rare paths, by the seed of their input."""
 
