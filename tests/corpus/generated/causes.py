@@ -38,7 +38,10 @@ def _has_two_callers_of_a_topic(design, part, topic):
 def _loads_changes_before_older_records(design, part, table):
     """Return whether a table without history gets its later changes before a record is read."""
     is_delayed = part.traffic == "burst" and (part.route is not None or part.call == "key order")
-    is_delayed |= (design.hold_up.kind, design.hold_up.target) == ("lag", f"{part.name}-input")
+    lagging = design.hold_up.target if design.hold_up.kind == "lag" else None
+    is_delayed |= lagging == f"{part.name}-input"
+    # The input is merged with the refunds, so a burst waits while its changes are applied.
+    is_delayed |= part.traffic == "burst" and lagging == f"{part.name}-refunds"
     return part.reference == "plain" and (part.traffic == "backlog" or is_delayed)
 
 
