@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from faust.types import ModelT
+from faust.models import Record
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge, find_transitive_closure
 from onceflow.decisions.upgrade.table_manifest import (
@@ -157,8 +157,8 @@ class _TableDescriber:
 
 
 def _get_model_namespace(kind: Any) -> str:
-    """Return the namespace of a Faust model class; "" for anything else."""
-    is_model = isinstance(kind, type) and issubclass(kind, ModelT)
+    """Return the namespace of a subclass of Faust's ``Record``; "" for anything else."""
+    is_model = isinstance(kind, type) and issubclass(kind, Record)
     return get_faust_model_options(kind).namespace if is_model else ""
 
 

@@ -10,6 +10,7 @@ import faust
 import msgspec
 import pydantic
 import pytest
+from faust.types import ModelT
 
 import onceflow
 from onceflow.decisions.deployment import topology_changes
@@ -185,6 +186,7 @@ CHANGES = {
     "member added": (values(CARD), values(CARD | CASH), "class_added"),
     "dicts become Faust models": ({"default": dict}, values(Order), "class_added"),
     "dicts become dataclasses": ({"default": dict}, CENTS, ""),
+    "any Faust model": (values(ModelT), values(ModelT), ""),
     "Faust model declared": ({"default": Order}, values(Order), ""),
     "Faust model renamed": (values(Order), values(Purchase), ""),
     "Faust models become dicts": (values(Order), {"default": dict}, "class_removed"),
