@@ -10,15 +10,17 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 
 import msgspec
 
 from onceflow.debezium.connect_types import (
     ConnectSchema,
     Converter,
+    InexactTimeError,
+    TimeForm,
+    ValueForms,
     create_converter,
-    parse_document,
     translate_avro_schema,
 )
 from onceflow.debezium.toast import is_null_when_unchanged, list_placeholders
@@ -43,6 +45,7 @@ _OPERATIONS: Final[Mapping[str, Operation]] = {
     "d": "delete",
     "t": "truncate",
 }
+_TIME_FORMS: Final = get_args(TimeForm)
 _OLD_KEY_HEADER: Final = "__debezium.oldkey"
 _SEND_WHOLE_ROWS: Final = (
     "Run ALTER TABLE ... REPLICA IDENTITY FULL in the source database. Then make the agent skip "
@@ -53,6 +56,11 @@ _TRUNCATED: Final = (
     "the source table was truncated. Debezium reports this in one partition, so it cannot be "
     "applied in order with the changes in the others. Empty the copy and rebuild it from a new "
     "snapshot, or pass allow_truncate=True and handle the operation 'truncate' in the agent."
+)
+_MONGODB: Final = (
+    "the record is from Debezium's MongoDB connector, which sends a document as JSON text. "
+    "read_change() supports only the rows of relational databases. Parse the event's field "
+    "'after' in the agent, for example with bson.json_util.loads()."
 )
 
 
@@ -123,6 +131,7 @@ def read_change(
     trust_defaults: bool = False,
     trust_nulls: Collection[str] = (),
     json_as_text: bool = False,
+    times: Literal["mixed", "objects", "text"] = "mixed",
     allow_truncate: bool = False,
     placeholder: str = "__debezium_unavailable_value",
 ) -> Change:
@@ -136,23 +145,20 @@ def read_change(
             `float8[]`, Debezium also sends null for a large value that an update has kept.
         json_as_text: Return JSON columns as `str`, for text columns. By default, they are a
             `dict` or `list`, or a `JsonText` if neither can hold the document.
+        times: The type of dates and times. With `"objects"`, they are always a `date`, `time` or
+            `datetime`, cut off after the microseconds. With `"text"`, they are always an exact
+            `str`. With `"mixed"`, only the values that an object cannot hold are a `str`.
         allow_truncate: Return a truncate, instead of raising an error.
         placeholder: The connector's `unavailable.value.placeholder`.
 
     Raises:
         ChangeEventError: the record is not a change event, or does not determine the row.
     """
-    if not hasattr(event, "message"):
-        raise TypeError(
-            f"read_change() takes an event, not a {type(event).__name__}. Write "
-            "'async for event in stream.events()'."
-        )
-    if isinstance(trust_nulls, str | bool):
-        raise TypeError("trust_nulls takes a list of column names.")
-    read_json = str if json_as_text else parse_document
+    _check_arguments(event, trust_nulls, times)
+    forms = ValueForms(json_as_text, times)
     try:
-        columns, envelope = _decode(event, "value", placeholder, read_json)
-        key_columns, sent_key = _decode(event, "key", placeholder, read_json)
+        columns, envelope = _decode(event, "value", placeholder, forms)
+        key_columns, sent_key = _decode(event, "key", placeholder, forms)
         key = {each.name: each.read(sent_key) for each in key_columns}
         if envelope is None:
             return Change(key, "delete", None, (), {}, is_tombstone=True)
@@ -178,6 +184,18 @@ def read_change(
     return Change(key, operation, row, unchanged, source)
 
 
+def _check_arguments(event: object, trust_nulls: object, times: str) -> None:
+    if not hasattr(event, "message"):
+        raise TypeError(
+            f"read_change() takes an event, not a {type(event).__name__}. Write "
+            "'async for event in stream.events()'."
+        )
+    if isinstance(trust_nulls, str | bool):
+        raise TypeError("trust_nulls takes a list of column names.")
+    if times not in _TIME_FORMS:
+        raise ValueError(f"times must be one of {_TIME_FORMS}; got {times!r}.")
+
+
 class _Column(NamedTuple):
     name: str
     convert: Converter
@@ -189,6 +207,10 @@ class _Column(NamedTuple):
     def read(self, row: Mapping[str, Any]) -> Any:
         try:
             return self.convert(row[self.name])
+        except InexactTimeError as error:
+            raise ChangeEventError(
+                f'in column {self.name!r}, {error}. Pass times="text" to read_change().'
+            ) from error
         except SCHEMA_READ_ERRORS as error:
             raise ChangeEventError(
                 f"column {self.name!r} cannot be converted to a Python value: {repr_error(error)}. "
@@ -206,7 +228,7 @@ _parse_schema: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 def _decode(
-    event: RecordEvent[Any], part: str, placeholder: str, read_json: Converter
+    event: RecordEvent[Any], part: str, placeholder: str, forms: ValueForms
 ) -> tuple[list[_Column], Any]:
     """Return the columns and the unconverted content of a record's "key" or "value"."""
     raw: bytes | None = getattr(event.message, part)
@@ -219,9 +241,8 @@ def _decode(
                 f"the record's {part} has a Schema Registry id, but no Avro schema was loaded for "
                 f'it. Declare the topic with {part}_serializer="avro", and use the Avro converter.'
             )
-        return _list_columns(
-            schemas.avro_schemas[prefix], part, placeholder, read_json
-        ), schemas.read(raw)
+        columns = _list_columns(schemas.avro_schemas[prefix], part, placeholder, forms)
+        return columns, schemas.read(raw)
     try:
         found = _parse_with_schema(raw)
     except msgspec.DecodeError as error:
@@ -233,13 +254,19 @@ def _decode(
         ) from error
     if found.payload is None:
         return [], None
-    return _list_columns(bytes(found.schema), part, placeholder, read_json), found.payload
+    return _list_columns(bytes(found.schema), part, placeholder, forms), found.payload
 
 
 @lru_cache(ROW_SHAPES_MAX)
 def _list_columns(
-    written: ParsedAvroSchema | bytes, part: str, placeholder: str, read_json: Converter
+    written: ParsedAvroSchema | bytes, part: str, placeholder: str, forms: ValueForms
 ) -> list[_Column]:
+    if written == b"null":
+        raise ChangeEventError(
+            f'the record\'s {part} has "schema": null, so its dates and decimals cannot be told '
+            "from numbers and strings. It had no schema when it reached the JSON converter. Remove "
+            "the transformation or the copying step that drops the schema, and take a new snapshot."
+        )
     if isinstance(written, bytes):
         schema: ConnectSchema = _parse_schema(written)
     else:
@@ -251,17 +278,20 @@ def _list_columns(
             )
     if part == "value":
         fields: dict[str, Any] = {each["field"]: each for each in schema.get("fields", ())}
+        if fields.get("after", {}).get("name") == "io.debezium.data.Json":
+            raise ChangeEventError(_MONGODB)
         schema = fields["after"] if fields.keys() >= {"op", "before", "after", "source"} else {}
     if "fields" not in schema:
         raise ChangeEventError(
             f"the record's {part} is not that of a change to a table's row. Read only the topics "
             "of tables, and remove transformations such as ExtractNewRecordState and ExtractField."
         )
-    return [_describe_column(each, placeholder, read_json) for each in schema["fields"]]
+    forms = forms._replace(is_key=part == "key")
+    return [_describe_column(each, placeholder, forms) for each in schema["fields"]]
 
 
-def _describe_column(schema: ConnectSchema, placeholder: str, read_json: Converter) -> _Column:
-    convert = create_converter(schema, read_json)
+def _describe_column(schema: ConnectSchema, placeholder: str, forms: ValueForms) -> _Column:
+    convert = create_converter(schema, forms)
     return _Column(
         schema["field"],
         convert,

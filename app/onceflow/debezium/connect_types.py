@@ -5,6 +5,7 @@ converter accepts a value from either format. They differ in that JSON has bytes
 the Avro reader has already converted Avro's own logical types.
 
 A time that Python cannot represent, such as infinity, becomes a string, and is never rounded.
+`ValueForms.times` can then give all times of a column one type.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ import json
 import re
 from base64 import b64decode
 from collections.abc import Callable, Mapping
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from struct import Struct
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, cast
 from uuid import UUID
 
 from onceflow.schemas.decimals import decode_decimal
@@ -27,6 +28,7 @@ from onceflow.sinks.row_conversion import (
 
 ConnectSchema: TypeAlias = dict[str, Any]
 Converter: TypeAlias = Callable[[Any], Any]
+TimeForm: TypeAlias = Literal["mixed", "objects", "text"]
 
 _TYPES_OF_AVRO: Final = {"int": "int32", "long": "int64", "record": "struct", "enum": "string"}
 _EPOCH: Final = datetime.fromisoformat("1970-01-01")
@@ -35,6 +37,13 @@ _MICRO_NS: Final = 1_000
 _DAY_NS: Final = 86_400 * 10**9
 _SINGLE: Final = Struct("<f")
 _UNREPRESENTABLE_TIME: Final = re.compile(r"^-?infinity$|^24:|\.\d{6}0*[1-9]")
+_END_OF_DAY: Final = re.compile(r"^24:00:00(\.0+)?(?![.\d])")
+
+_DECIMAL_TYPE: Final = re.compile(
+    r"_?(NUMERIC|MONEY)|SMALLMONEY|"
+    r"(DECIMAL|NUMERIC|DEC|FIXED)(\(\))?( (SIGNED|UNSIGNED|ZEROFILL|IDENTITY))*"
+)
+"""The names in PostgreSQL, whose arrays start with "_", in MySQL, MariaDB and SQL Server."""
 
 _INFINITE_DECIMALS: Final = {"POSITIVE_INFINITY": "Infinity", "NEGATIVE_INFINITY": "-Infinity"}
 
@@ -48,6 +57,18 @@ _INFINITE_TIMESTAMPS: Final = {
     9_223_372_036_825_200_000: "infinity",
     -9_223_372_036_832_400_000: "-infinity",
 }
+
+
+class InexactTimeError(ValueError):
+    """A time has no acceptable form under ``times="objects"``."""
+
+
+class ValueForms(NamedTuple):
+    """The options of `read_change` that choose Python types, and whether a key is converted."""
+
+    json_as_text: bool
+    times: TimeForm
+    is_key: bool = False
 
 
 def translate_avro_schema(avro: Any, named: Mapping[str, Any]) -> ConnectSchema:
@@ -87,41 +108,57 @@ def _read_avro_default(schema: ConnectSchema, default: Any) -> Any:
     return default.encode("latin-1") if schema["type"] == "bytes" else default
 
 
-def create_converter(schema: ConnectSchema, read_json: Converter) -> Converter:
+def create_converter(schema: ConnectSchema, forms: ValueForms) -> Converter:
     """Return the function that converts a value of this schema, or None, to a Python value."""
-    convert = _create_value_converter(schema, read_json)
+    convert = _create_value_converter(schema, forms)
     return lambda value: None if value is None else convert(value)
 
 
-def _create_value_converter(schema: ConnectSchema, read_json: Converter) -> Converter:
+def _create_value_converter(schema: ConnectSchema, forms: ValueForms) -> Converter:
     kind: str = schema["type"]
-    name: str = schema.get("name") or ""
-    if name == "org.apache.kafka.connect.data.Decimal":
-        return partial(_to_decimal, int(schema["parameters"]["scale"]))
-    if name in _CONVERTERS_BY_NAME or name == "io.debezium.data.Json":
-        return _CONVERTERS_BY_NAME.get(name, read_json)
-    if name.startswith("io.debezium.time."):
-        raise ValueError(f"{name} is not supported; use the default time.precision.mode")
+    if convert := _create_named_converter(schema, forms):
+        return convert
     if kind == "array":
         items = schema["items"]
         if items["type"] == "string" and _is_numeric(schema):
             items = {**items, "parameters": schema["parameters"]}
-        item = create_converter(items, read_json)
+        item = create_converter(items, forms)
         return lambda value: list(map(item, value))
     if kind == "map":
-        member = create_converter(schema["values"], read_json)
+        member = create_converter(schema["values"], forms)
         return lambda value: {key: member(each) for key, each in value.items()}
     if kind == "struct":
-        fields = {each["field"]: create_converter(each, read_json) for each in schema["fields"]}
+        fields = {each["field"]: create_converter(each, forms) for each in schema["fields"]}
         return lambda value: {field: convert(value[field]) for field, convert in fields.items()}
     is_decimal = kind == "string" and _is_numeric(schema)
     return _parse_decimal if is_decimal else _CONVERTERS_BY_TYPE.get(kind, _keep)
 
 
+def _create_named_converter(schema: ConnectSchema, forms: ValueForms) -> Converter | None:
+    name: str = schema.get("name") or ""
+    if name == "org.apache.kafka.connect.data.Decimal":
+        return partial(_to_decimal, int(schema["parameters"]["scale"]))
+    if name == "io.debezium.data.Json":
+        return str if forms.json_as_text else parse_document
+    if name in _TIME_CONVERTERS:
+        kind, convert = _TIME_CONVERTERS[name]
+        if forms.times == "text":
+            return lambda value: _format_time(convert(value))
+        if forms.times == "objects":
+            is_zoned = name.endswith("ZonedTimestamp")
+            to_object = partial(_to_time_object, kind=kind, is_zoned=is_zoned, is_key=forms.is_key)
+            return lambda value: to_object(convert(value))
+        return convert
+    if name.startswith("io.debezium.time.") and name not in _CONVERTERS_BY_NAME:
+        raise ValueError(f"{name} is not supported; use the default time.precision.mode")
+    return _CONVERTERS_BY_NAME.get(name)
+
+
 def _is_numeric(schema: ConnectSchema) -> bool:
     """Return whether ``datatype.propagate.source.type`` names a decimal type, or its array."""
     source_type: str = schema.get("parameters", {}).get("__debezium.source.column.type", "")
-    return source_type.upper().removeprefix("_") in {"NUMERIC", "MONEY"}
+    # An enum, whose type can have any name, is a named string.
+    return not schema.get("name") and _DECIMAL_TYPE.fullmatch(source_type.upper()) is not None
 
 
 def parse_document(text: str) -> object:
@@ -206,6 +243,29 @@ def _parse_local(kind: type[date | time], text: str) -> date | time | str:
     return _parse_zoned(kind, text.removesuffix("Z"))
 
 
+def _format_time(value: date | time | str) -> str:
+    return value.replace("Z", "+00:00") if isinstance(value, str) else value.isoformat()
+
+
+def _to_time_object(
+    value: date | time | str, kind: type[date | time], *, is_zoned: bool, is_key: bool
+) -> date | time:
+    """Return a converted time as an instance of its column's class, at a loss if it is a string."""
+    if not isinstance(value, str):
+        return value
+    if is_key:
+        raise InexactTimeError(
+            f"a {kind.__name__} cannot hold {value} exactly, so two rows could get the same key"
+        )
+    if value.endswith("infinity"):
+        limit = kind.min if value.startswith("-") else kind.max
+        return limit.replace(tzinfo=UTC) if is_zoned and isinstance(limit, datetime) else limit
+    try:
+        return kind.fromisoformat(_END_OF_DAY.sub("23:59:59.999999", value))
+    except ValueError:
+        raise InexactTimeError(f"a {kind.__name__} cannot hold {value}") from None
+
+
 _CONVERTERS_BY_TYPE: Final[Mapping[str, Converter]] = {
     "bytes": _to_bytes,
     "double": float,  # JSON has NaN and infinity as strings.
@@ -216,22 +276,26 @@ _CONVERTERS_BY_NAME: Final[Mapping[str, Converter]] = {
     "io.debezium.data.Bits": lambda value: int.from_bytes(_to_bytes(value), "little"),
     "io.debezium.data.Uuid": lambda value: UUID(str(value)),
     "io.debezium.data.VariableScaleDecimal": lambda each: _to_decimal(each["scale"], each["value"]),
-    "io.debezium.time.Date": _to_date,
-    "io.debezium.time.Time": partial(_to_time, _MILLI_NS),
-    "io.debezium.time.MicroTime": partial(_to_time, _MICRO_NS),
-    "io.debezium.time.NanoTime": partial(_to_time, 1),
-    "io.debezium.time.Timestamp": partial(_to_datetime, _MILLI_NS),
-    "io.debezium.time.MicroTimestamp": partial(_to_datetime, _MICRO_NS),
-    "io.debezium.time.NanoTimestamp": partial(_to_datetime, 1),
-    "io.debezium.time.ZonedTime": partial(_parse_zoned, time),
-    "io.debezium.time.ZonedTimestamp": partial(_parse_zoned, datetime),
-    "io.debezium.time.IsoDate": partial(_parse_local, date),
-    "io.debezium.time.IsoTime": partial(_parse_local, time),
-    "io.debezium.time.IsoTimestamp": partial(_parse_local, datetime),
     "io.debezium.time.MicroDuration": lambda value: timedelta(microseconds=value),
     "io.debezium.time.Interval": _keep,
     "io.debezium.time.Year": _keep,
-    "org.apache.kafka.connect.data.Date": _to_date,
-    "org.apache.kafka.connect.data.Time": partial(_to_time, _MILLI_NS),
-    "org.apache.kafka.connect.data.Timestamp": partial(_to_datetime, _MILLI_NS),
 }
+
+_TIME_CONVERTERS: Final[Mapping[str, tuple[type[date | time], Converter]]] = {
+    "io.debezium.time.Date": (date, _to_date),
+    "io.debezium.time.Time": (time, partial(_to_time, _MILLI_NS)),
+    "io.debezium.time.MicroTime": (time, partial(_to_time, _MICRO_NS)),
+    "io.debezium.time.NanoTime": (time, partial(_to_time, 1)),
+    "io.debezium.time.Timestamp": (datetime, partial(_to_datetime, _MILLI_NS)),
+    "io.debezium.time.MicroTimestamp": (datetime, partial(_to_datetime, _MICRO_NS)),
+    "io.debezium.time.NanoTimestamp": (datetime, partial(_to_datetime, 1)),
+    "io.debezium.time.ZonedTime": (time, partial(_parse_zoned, time)),
+    "io.debezium.time.ZonedTimestamp": (datetime, partial(_parse_zoned, datetime)),
+    "io.debezium.time.IsoDate": (date, partial(_parse_local, date)),
+    "io.debezium.time.IsoTime": (time, partial(_parse_local, time)),
+    "io.debezium.time.IsoTimestamp": (datetime, partial(_parse_local, datetime)),
+    "org.apache.kafka.connect.data.Date": (date, _to_date),
+    "org.apache.kafka.connect.data.Time": (time, partial(_to_time, _MILLI_NS)),
+    "org.apache.kafka.connect.data.Timestamp": (datetime, partial(_to_datetime, _MILLI_NS)),
+}
+"""Each converter returns an instance of its class, or a string if that cannot hold the value."""

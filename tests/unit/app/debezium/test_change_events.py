@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from collections import defaultdict
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from types import SimpleNamespace
@@ -25,6 +26,20 @@ from onceflow.sinks.postgresql.type_encoding import ColumnTypeCategory, format_c
 from onceflow.sinks.row_conversion import RowValidator
 from onceflow.sinks.sql_table import UncheckedRows
 
+JSON = {"type": "string", "name": "io.debezium.data.Json"}
+MONGODB_EVENT = {
+    "schema": {
+        "type": "struct",
+        "fields": [
+            {**JSON, "optional": True, "field": "before"},
+            {**JSON, "optional": True, "field": "after"},
+            {"type": "struct", "field": "source", "fields": []},
+            {"type": "string", "field": "op"},
+        ],
+    },
+    "payload": {"before": None, "after": '{"_id": 1}', "source": {}, "op": "c"},
+}
+
 
 def load_event(table, index, form="json"):
     message = SimpleNamespace(**encode_record(list_records(table)[index], form))
@@ -35,14 +50,14 @@ def read(table, index, **options):
     return read_change(load_event(table, index), **options)
 
 
-def read_column(schema, value):
+def read_column(schema, value, **options):
     """Read a value that the recording lacks, in place of a customer's columns."""
     event = load_event("customers", 0)
     sent = json.loads(event.message.value)
     sent["schema"]["fields"][1]["fields"] = [{**schema, "field": "x"}]
     sent["payload"]["after"] = {"x": value}
     event.message.value = json.dumps(sent).encode()
-    return read_change(event).row["x"]
+    return read_change(event, **options).row["x"]
 
 
 def test_times_are_python_values():
@@ -130,6 +145,9 @@ def test_a_truncate_is_returned_on_request_but_is_no_upsert():
         ("value", lambda sent: sent["payload"], "value.converter.schemas.enable=true"),
         ("value", lambda sent: sent | {"schema": sent["schema"]["fields"][1]}, "ExtractNewRecord"),
         ("key", lambda _: {"schema": {"type": "int64"}, "payload": 1}, "ExtractField"),
+        ("key", lambda sent: sent | {"schema": None}, 'key has "schema": null'),
+        ("value", lambda sent: sent | {"schema": None}, 'value has "schema": null'),
+        ("value", lambda _: MONGODB_EVENT, "MongoDB connector"),
         ("value", lambda sent: sent | {"payload": {}}, "not a valid change event"),
     ],
 )
@@ -163,12 +181,65 @@ def test_other_encodings_lose_nothing(name, value, expected):
     assert read_column(schema, value) == expected
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "as_object", "as_text"),
+    [
+        ("NanoTimestamp", 1_000, "1970-01-01T00:00:00.000001", "1970-01-01T00:00:00.000001"),
+        ("NanoTimestamp", -100, "1969-12-31T23:59:59.999999", "1969-12-31T23:59:59.999999900"),
+        ("NanoTime", 1_900, "00:00:00.000001", "00:00:00.0000019"),
+        ("MicroTime", 86_400 * 10**6, "23:59:59.999999", "24:00:00"),
+        ("ZonedTime", "24:00:00Z", "23:59:59.999999+00:00", "24:00:00+00:00"),
+        ("Date", -2_147_472_692, "9999-12-31", "infinity"),
+        ("MicroTimestamp", -9_223_372_036_832_400_000, "0001-01-01T00:00:00", "-infinity"),
+        ("ZonedTimestamp", "infinity", "9999-12-31T23:59:59.999999+00:00", "infinity"),
+        ("IsoTime", "01:02:03.0000001Z", "01:02:03", "01:02:03.0000001"),
+        (
+            "ZonedTimestamp",
+            "2026-03-01T23:59:59.9999999+02:00",
+            "2026-03-01T23:59:59.999999+02:00",
+            "2026-03-01T23:59:59.9999999+02:00",
+        ),
+    ],
+)
+def test_a_time_has_the_requested_type_whatever_its_value(name, value, as_object, as_text):
+    schema = {"type": "int64", "name": f"io.debezium.time.{name}"}
+    assert read_column(schema, value, times="objects").isoformat() == as_object
+    assert read_column(schema, value, times="text") == as_text
+    assert read_column({"type": "array", "items": schema}, [value], times="text") == [as_text]
+
+
+@pytest.mark.parametrize("times", ["mixed", "objects", "text"])
+def test_only_mixed_times_give_a_recorded_column_several_types(times):
+    types = defaultdict(set)
+    for index in range(len(list_records("times"))):
+        for name, value in (read("times", index, times=times).row or {}).items():
+            types[name] |= {type(value)} - {type(None)}
+    assert {len(each) for each in types.values()} == ({1, 2} if times == "mixed" else {1})
+
+
+@pytest.mark.parametrize("hours", [-1, 24.0001, 838])
+def test_a_duration_in_a_time_column_is_no_time_object(hours):
+    schema = {"type": "int64", "name": "io.debezium.time.MicroTime"}
+    with pytest.raises(ChangeEventError, match=r"column 'x'.*times=\"text\""):
+        read_column(schema, int(hours * 3_600e6), times="objects")
+
+
+def test_a_time_in_a_key_is_never_cut_off():
+    column = {"type": "int64", "name": "io.debezium.time.NanoTimestamp", "field": "at"}
+    key = {"schema": {"type": "struct", "fields": [column]}, "payload": {"at": 100}}
+    tombstone = SimpleNamespace(message=SimpleNamespace(key=json.dumps(key).encode(), value=None))
+    with pytest.raises(ChangeEventError, match="two rows could get the same key"):
+        read_change(tombstone, times="objects")
+    assert read_change(tombstone, times="text").key == {"at": "1970-01-01T00:00:00.000000100"}
+    with pytest.raises(ValueError, match="times must be one of"):
+        read_change(tombstone, times="object")
+
+
 def test_a_date_beyond_pythons_range_names_its_column():
     with pytest.raises(ChangeEventError, match="column 'x'"):
         read_column({"type": "int32", "name": "io.debezium.time.Date"}, 3_000_000)
 
 
-JSON = {"type": "string", "name": "io.debezium.data.Json"}
 PLAIN = ['{"a": [1.10, null, "[]", 1e23]}', " []", "[123456789012345678901234]"]
 SPECIAL = ["null", '"[1]"', "5", "[0.12345678901234567890123]", "[1e400]", '{"a": 1, "a": 2}']
 
@@ -215,7 +286,8 @@ def test_damaged_events_raise_only_change_event_errors():
         outer[at] = rng.choice(junk)
         message.value = json.dumps(sent).encode()
         try:
-            read_change(SimpleNamespace(message=message, headers=message.headers)).to_upsert()
+            event = SimpleNamespace(message=message, headers=message.headers)
+            read_change(event, times=rng.choice(["mixed", "objects", "text"])).to_upsert()
         except ChangeEventError:
             rejected += 1
     assert 100 < rejected < 400
@@ -237,6 +309,15 @@ def test_a_numeric_that_is_sent_as_a_string_is_a_decimal_if_its_type_is_named(se
     assert repr(found) == f"Decimal('{expected}')"
     assert repr(read_column(array, [sent, None])) == repr([found, None])
     assert read_column({**text, "parameters": {name: "TEXT"}}, sent) == sent
+
+
+@pytest.mark.parametrize(
+    "source_type", ["DECIMAL", "DECIMAL UNSIGNED ZEROFILL", "DEC", "FIXED", "smallmoney"]
+)
+def test_the_decimals_of_other_databases_are_converted_from_strings(source_type):
+    schema = {"type": "string", "parameters": {"__debezium.source.column.type": source_type}}
+    assert repr(read_column(schema, "1.50")) == "Decimal('1.50')"
+    assert read_column({**schema, "name": "io.debezium.data.Enum"}, "1.50") == "1.50"
 
 
 def test_a_numeric_key_that_is_sent_as_a_string_equals_its_column():
