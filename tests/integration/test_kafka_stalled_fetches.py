@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from contextlib import asynccontextmanager, closing
+from functools import partial
+from itertools import accumulate
 
 import pytest
+from confluent_kafka.admin import AdminClient
 
 from harness.awaiting import until
 from harness.kafka.fault_rules import Fault
 from harness.kafka.poll_recorder import PollRecorder
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.topics import fill
-from harness.kafka.wire_format import Api
+from harness.kafka.wire_format import WITH_ADDRESSES, Address, Api, with_one_new_leader
 from harness.workers.app_workers import Program
 from onceflow.ids import Partition
 from onceflow.kafka import stalled_fetches
@@ -31,7 +35,8 @@ SOURCE = """
     import onceflow
 
     app = onceflow.App(
-        os.environ["APP"], broker=os.environ["BROKER"], topic_partitions=1,
+        os.environ["APP"], broker=os.environ["BROKER"],
+        topic_partitions=int(os.environ.get("PARTITIONS", 1)),
         topic_replication_factor=1, consumer_auto_offset_reset="earliest",
     )
     inputs = app.topic(f"in-{app.conf.id}", key_type=str, value_type=int)
@@ -152,3 +157,39 @@ async def test_a_worker_continues_with_exact_results(kafka, unique, tmp_path):
             assert worker.stop() == 0
         finally:
             program.stop_all()
+
+
+async def test_results_stay_exact_after_fetches_with_leaderless_partitions(kafka, unique, tmp_path):
+    """The client reads uninitialized memory, so it may continue, stall or crash."""
+    name, count, rounds = unique("leaderless"), 4, 5
+    [node] = AdminClient({"bootstrap.servers": kafka.bootstrap}).list_topics(timeout=60).brokers
+    with KafkaProxy(kafka.bootstrap, rewritten=WITH_ADDRESSES - {Api.API_VERSIONS}) as proxy:
+        host, port = proxy.bootstrap.split(":")
+        change = partial(with_one_new_leader, node=node, address=Address(host, int(port)))
+        program = Program(tmp_path, SOURCE, bootstrap=proxy.bootstrap, app_id=name, static=True)
+        direct = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id=name)
+        start = partial(
+            program.start, "w0", PARTITIONS=str(count), ONCEFLOW_KAFKA__DEBUG="metadata"
+        )
+
+        def read_output():
+            if not (worker := program.workers[-1]).running:
+                assert worker.wait() in {signal.SIGSEGV, signal.SIGABRT}
+                start()
+            return direct.read(f"out-{name}", count)
+
+        try:
+            start().wait_ready()
+            for n in range(1, rounds + 1):
+                rule = proxy.rewrite(Api.FETCH, change, times=3)
+                direct.send(f"in-{name}", [(b"%d" % p, b"%d" % n, p, None) for p in range(count)])
+                await until(lambda: len(read_output()) >= n * count and rule.hits == 3)  # noqa: B023
+            program.workers[-1].stop()
+            output = direct.read(f"out-{name}", count)
+        finally:
+            program.stop_all()
+    totals = {b"%d" % p: [] for p in range(count)}
+    for *_, key, value in output:
+        totals[key].append(int(value))
+    assert list(totals.values()) == [list(accumulate(range(1, rounds + 1)))] * count
+    assert any("METADATAUPDATE" in worker.log() for worker in program.workers)

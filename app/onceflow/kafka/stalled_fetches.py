@@ -4,6 +4,11 @@ During a broker's restart, librdkafka 2.16 can store a leader epoch that never e
 ignores the partition's real metadata as outdated, and retries forever without reporting an error.
 Only a new client fetches the partition again.
 
+The probable cause is librdkafka's issue 5280. One Fetch response can name a new leader for some
+partitions and none for others (KIP-951). ``rd_kafka_handle_Fetch_metadata_update`` counts all these
+partitions, fills in only those with a leader, and applies the rest from uninitialized memory. That
+can also crash the process.
+
 A partition is *stalled* if its position stays the same over three checks, its leader answers a
 ListOffsets request at the last two, and there is evidence that fetching has stopped:
 

@@ -36,6 +36,7 @@ class Fault(Enum):
     NO_BROKERS = "let a Metadata response list no broker, as that of a fenced broker does"
     FUTURE_EPOCH = "let a Metadata response give partition 0 a leader epoch that never existed"
     NO_LEADER = "let a Metadata response say that partition 0 has no leader"
+    REWRITE = "pass on the response as the rule's function has changed it"
 
 
 RESPONSE_FAULTS = {
@@ -62,6 +63,7 @@ class Rule:
     times: int
     delay_s: float
     loop: asyncio.AbstractEventLoop
+    change: Callable[[Any, bytes], bytes] | None = None
     seen: int = 0
     hit: list[Any] = field(default_factory=list)
     answers: list[int] = field(default_factory=list)

@@ -149,6 +149,13 @@ class KafkaProxy:
         self._loop.do(self._rules.append, made)
         return made
 
+    def rewrite(self, api: Api, change: Callable[[Request, bytes], bytes], *, times: int) -> Rule:
+        """Add a rule that replaces responses by the result of ``change``."""
+        loop = self._loop.loop
+        made = Rule(repr(api), Fault.REWRITE, lambda it: it.api == api, 0, times, 0, loop, change)
+        self._loop.do(self._rules.append, made)
+        return made
+
     def clear(self) -> None:
         """Release and remove all rules."""
 
@@ -355,8 +362,8 @@ class _Link:
                 await asyncio.sleep(rule.delay_s)
             elif fault in (Fault.HOLD_RESPONSE, Fault.REFUSE_PRODUCE):
                 await rule.wait_released()
-            elif fault in _REWRITES:
-                response = _REWRITES[fault](awaited.request, response)
+            elif change := rule and _REWRITES.get(fault, rule.change):
+                response = change(awaited.request, response)
             localised = await self.proxy._localised(awaited.request, response)
             if self.proxy.round_trip_s:
                 self.travelling.append(localised)

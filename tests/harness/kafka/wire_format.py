@@ -256,6 +256,28 @@ def with_failed_read(request: Request, response: bytes, code: int = -1) -> bytes
     return response[:place] + struct.pack(">h", code) + response[place + 2 :]
 
 
+def with_one_new_leader(request: Request, response: bytes, node: int, address: Address) -> bytes:
+    """A Fetch response in which no partition of the first topic is led by this broker.
+
+    The partitions are numbered from 0, and only the last has a new leader (KIP-951).
+    """
+    assert request.version >= 16, "earlier versions name no endpoints"
+    if response[15] < 2:
+        return response  # It has no topic.
+    topic_id, count = response[16:32], response[32] - 1
+    body = response[:4] + struct.pack(">BihiB", 0, 0, 0, 0, 2) + topic_id + bytes([count + 1])
+    for number in range(count):
+        body += struct.pack(">ihqqqBiB", number, 6, -1, -1, -1, 0, -1, 1)
+        leader = node if number == count - 1 else -1
+        body += struct.pack(">BBBiiB", 1, 1, 9, leader, 0, 0)  # The tagged field CurrentLeader
+    endpoints = Writer(flexible=True)
+    endpoints.array_length(1)
+    endpoints.number("i", node)
+    endpoints.string(address.host)
+    endpoints.data += struct.pack(">iBB", address.port, 0, 0)
+    return body + bytes([0, 1, 0, len(endpoints.data)]) + endpoints.data
+
+
 def without_brokers(request: Request, response: bytes) -> bytes:
     """A Metadata response with an empty list of brokers."""
     reader = _after_header(request, response)
