@@ -17,6 +17,7 @@ from hypothesis.internal.conjecture.junkdrawer import gc_cumulative_time
 
 from harness.programs.prerequisites import search_path
 from harness.sampling import SAMPLE_EXAMPLES
+from onceflow.ecs_task import ENDPOINT_VARIABLES
 
 GC_THRESHOLDS = (20_000, 5, 5)
 """At Python's default of 700 new objects, the garbage collector takes a tenth of the CPU time."""
@@ -39,6 +40,8 @@ settings.register_profile(
 settings.load_profile("onceflow")
 
 os.environ["PATH"] = search_path()
+for _name in ENDPOINT_VARIABLES:  # CI may itself run in Amazon ECS.
+    os.environ.pop(_name, None)
 
 
 def _parse_without_gc(*arguments, parse=ast.parse, **options):

@@ -33,6 +33,7 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar
 from uuid import UUID
 
 from onceflow.cgroups import read_memory_limit
+from onceflow.ecs_task import TaskMemory, fetch_task_memory
 
 Client = TypeVar("Client")
 
@@ -82,6 +83,7 @@ class Environment:
         sleep: Blocks the calling thread for a number of seconds.
         modified_at: Returns the Unix time at which a file was last modified.
         hostname: Returns the name of this machine.
+        ecs_task_memory: Returns the memory limit of this process's task in Amazon ECS.
         memory_limit: Returns the memory limit of this process's container in bytes, if any.
         worker_processes: The number of workers that ``onceflow worker`` runs, in such a worker.
         was_restarted: Whether a supervisor started this process to replace an earlier worker. A
@@ -95,10 +97,17 @@ class Environment:
         self.sleep: Callable[[float], None] = time.sleep
         self.modified_at: Callable[[Path], float] = os.path.getmtime
         self.hostname: Callable[[], str] = socket.gethostname
-        self.memory_limit: Callable[[], int | None] = cache(read_memory_limit)
+        self.ecs_task_memory: Callable[[], TaskMemory] = cache(
+            lambda: fetch_task_memory(os.environ)
+        )
+        self.memory_limit: Callable[[], int | None] = cache(self._find_memory_limit)
         self.worker_processes: int | None = None
         self.was_restarted = False
         self.before_exit: Callable[[int], None] | None = None
+
+    def _find_memory_limit(self) -> int | None:
+        limits = read_memory_limit(), self.ecs_task_memory().limit_bytes
+        return min(filter(None, limits), default=None)
 
     def token_bytes(self, count: int) -> bytes:
         """Return random bytes for an id that must never repeat."""

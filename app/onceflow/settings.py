@@ -376,8 +376,8 @@ class Settings(BaseModel):
     memory_budget_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(DEFAULT_BUDGET_BYTES)
     """Memory budget of one worker process, without the application's own objects. It determines the
     defaults of state_memory_bytes, in_flight_records, in_flight_bytes, commit_bytes and the Kafka
-    clients' buffers. Under a container (cgroup) memory limit, the default is 80% of that limit
-    divided by the number of worker processes, but at most 1 GiB."""
+    clients' buffers. Under the memory limit of a container (cgroup) or an ECS task, the default is
+    80% of that limit divided by the number of worker processes, but at most 1 GiB."""
 
     state_memory_bytes: Annotated[ByteSize, Field(ge=16 * _MIB)] = ByteSize(256 * _MIB)
     """Memory for the RocksDB block cache and write buffers, shared by all state stores of the

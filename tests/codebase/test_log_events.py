@@ -32,7 +32,7 @@ LEVELS_KEPT = {
         local_time_guessed agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
-        dead_letters_not_counted
+        dead_letters_not_counted partitioners_differ partitioner_changed
         partition_counts_differ lookup_saw_future global_lookup_stale
         data_file_damaged ambiguous_key implausible_window_time
         records_reordered retry_overtaken retry_blocks_table ttl_time_ahead
@@ -47,7 +47,7 @@ LEVELS_KEPT = {
         watermark_behind markers_not_passed
         compatibility_assumed compatibility_differs producer_cluster_unknown
         producer_cluster_ignored
-        memory_budget_shrinks_fetches
+        memory_budget_shrinks_fetches memory_limit_unknown
         past_not_kept memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
         size_limit_not_inherited warm_up_timed_out standby_unavailable standby_misplaced

@@ -18,7 +18,16 @@ class LogEvent(StrEnum):
 
     LIBRARY_LOG = "library_log"
     """any: A log line of Faust, librdkafka, another library or your own program. Its text is in
-    ``message``, and its origin in ``logger``."""
+    ``message``, and its origin in ``logger``. The fields of ``extra=`` and of structlog are further
+    keys. A field whose name is ``ts``, ``level``, ``event``, ``logger``, ``message``, ``app``,
+    ``worker_id``, ``incarnation``, ``task`` or ``commit_epoch`` gets the prefix ``extra_``."""
+
+    DJANGO_CONNECTION_LOST = "django_connection_lost"
+    """warning: A connection of Django's ORM to ``database`` no longer works, and is replaced. The
+    state of its session, such as advisory locks and temporary tables, is lost.
+
+    Action: None after a restart of the database. If it recurs, look for an idle timeout in the
+    server or in a proxy."""
 
     HTTP_LISTENING = "http_listening"
     """info: The HTTP server for the status page, metrics and health checks listens at ``url``."""
@@ -247,6 +256,12 @@ class LogEvent(StrEnum):
     Action: Set ``kafka.fetch.max.bytes`` to the value in ``action``, or remove
     ``memory_budget_bytes``."""
 
+    MEMORY_LIMIT_UNKNOWN = "memory_limit_unknown"
+    """warning: The worker runs in Amazon ECS, but neither its control groups nor the task metadata
+    endpoint gave a memory limit. It uses the default budget, which may exceed the task's memory.
+
+    Action: Set ``memory_budget_bytes``."""
+
     STATE_MEMORY_LOW = "state_memory_low"
     """warning: RocksDB's indexes and filters fill more than half of the block cache. Lookups become
     much slower once they no longer fit.
@@ -408,10 +423,10 @@ class LogEvent(StrEnum):
     """
 
     SIZE_LIMIT_NOT_INHERITED = "size_limit_not_inherited"
-    """warning: The worker could not read or copy the ``max.message.bytes`` of the other version's
-    topics. This version may reject records that the other version accepts.
+    """warning: The worker could not give ``topics`` the ``max.message.bytes`` of its inputs, its
+    producer or the other version's topics. They may reject records that those accept.
 
-    Action: If you have raised that limit, raise it on this version's topics too."""
+    Action: If records can be that large, raise the limit of these topics."""
 
     RESULT_TOO_LARGE = "result_too_large"
     """error: The result of a callback, a table-table join or an aggregate was too large for Kafka,
@@ -1126,11 +1141,23 @@ class LogEvent(StrEnum):
 
     RECORD_KEY_ELSEWHERE = "record_key_elsewhere"
     """warning: A record is not in the partition that Kafka's Java partitioner (murmur2) chooses for
-    its key. Its topic is therefore not co-partitioned with topics that onceflow writes, and joins
-    and table lookups can miss matches.
+    its key, and no other known partitioner explains all topics that use the same tables. Joins and
+    table lookups can miss matches.
 
-    Action: Set ``partitioner=murmur2_random`` in producers that use librdkafka, or repartition the
-    stream with ``group_by()``."""
+    Action: Repartition the inputs with ``app.group_by()``, and rebuild their tables. Do not switch
+    a producer to another partitioner, because stored entries stay in their partitions."""
+
+    PARTITIONERS_DIFFER = "partitioners_differ"
+    """warning: Topics that use the same tables have different partitioners, or a topic has another
+    one than the entries that it looks up. Joins and table lookups miss matches.
+
+    Action: Repartition the inputs with ``app.group_by()``, and rebuild their tables."""
+
+    PARTITIONER_CHANGED = "partitioner_changed"
+    """warning: The producer of a topic has changed its partitioner, or its producers use different
+    ones. A key has state in two partitions, so counts are split and lookups find old values.
+
+    Action: Repartition the inputs with ``app.group_by()``, and rebuild their tables."""
 
     GLOBAL_TABLE_CONFLICT = "global_table_conflict"
     """warning: One key of a global table was written from several partitions, so workers may see

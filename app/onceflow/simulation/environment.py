@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, cast
 
+from onceflow.ecs_task import TaskMemory
 from onceflow.environment import Client, Environment, LocalDatabase
 from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.scheduler import (
@@ -58,6 +59,7 @@ class SimulatedEnvironment(Environment):
         self.sleep = scheduler.sleep
         self.modified_at = _get_fake_modification_time
         self.hostname = lambda: "simulated-host"
+        self.ecs_task_memory = TaskMemory
         self.memory_limit = lambda: None
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []

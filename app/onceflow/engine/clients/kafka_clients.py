@@ -22,7 +22,7 @@ from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, par
 from onceflow.engine.clients.client_factories import AdminClientProvider
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.hanging_txn_repair_triggers import HangingTxnRepairer
-from onceflow.engine.clients.memory_warnings import find_budget_shortfall
+from onceflow.engine.clients.memory_warnings import find_budget_shortfall, find_unknown_limit
 from onceflow.engine.clients.producer_cluster import SeparateBrokers, check_producer_cluster
 from onceflow.engine.clients.shared_lookups import SharedLookups
 from onceflow.engine.clients.standby_topic import standby_topic_name
@@ -258,6 +258,10 @@ class KafkaClients(AdminClientProvider):
     def _apply_memory_budget(self) -> None:
         settings = self._context.settings  # A forked worker has loaded them again.
         self.config = replace(self.config, buffers=settings.buffer_sizes)
+        if unknown := find_unknown_limit(settings):
+            log.warning(
+                LogEvent.MEMORY_LIMIT_UNKNOWN, meaning=unknown.meaning, action=unknown.action
+            )
         if warning := find_budget_shortfall(settings):
             log.warning(
                 LogEvent.MEMORY_BUDGET_LOW,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from onceflow.decisions.memory_budget import BUDGET_BYTES_MIN, DEFAULT_BUDGET_BYTES, divide_budget
+from onceflow.environment import env
 from onceflow.kafka.configuration import size_prefetching
 from onceflow.settings import Settings
 
@@ -30,6 +31,19 @@ def find_budget_shortfall(settings: Settings) -> BudgetWarning | None:
         f"a worker can need {needed >> 20} MiB, but its memory budget is {budget >> 20} MiB",
         "Raise memory_budget_bytes or the container's memory limit"
         + (f", or lower {large}." if large else "."),
+    )
+
+
+def find_unknown_limit(settings: Settings) -> BudgetWarning | None:
+    """Return a warning if the default budget should follow an ECS task's limit, but cannot."""
+    if settings.is_explicit("memory_budget_bytes") or env.memory_limit() is not None:
+        return None
+    if (problem := env.ecs_task_memory().problem) is None:
+        return None
+    return BudgetWarning(
+        f"no memory limit was found in this ECS task ({problem}), so each worker has the default "
+        f"budget of {settings.memory_budget_bytes >> 20} MiB",
+        "Set memory_budget_bytes to at most 80% of the memory that a worker process may use.",
     )
 
 

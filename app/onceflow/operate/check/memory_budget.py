@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from onceflow.engine.clients.memory_warnings import find_budget_shortfall, find_shrunk_fetches
+from onceflow.engine.clients.memory_warnings import (
+    find_budget_shortfall,
+    find_shrunk_fetches,
+    find_unknown_limit,
+)
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.errors import OnceflowError
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
@@ -21,7 +25,7 @@ def needs_full_fetches(runtime: EngineComponents | None) -> bool:
 def check_memory_budget(
     settings: Settings, runtime: EngineComponents | None, brokers: int
 ) -> list[Finding]:
-    warnings = [find_budget_shortfall(settings)]
+    warnings = [find_budget_shortfall(settings), find_unknown_limit(settings)]
     if runtime is not None and (shrunk := find_shrunk_fetches(settings, brokers)):
         with suppress(OnceflowError):
             if runtime.graph.depends_on_arrival_order(inspects_code=True):
