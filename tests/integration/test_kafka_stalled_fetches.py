@@ -174,7 +174,7 @@ async def test_results_stay_exact_after_fetches_with_leaderless_partitions(kafka
 
         def read_output():
             if not (worker := program.workers[-1]).running:
-                assert worker.wait() in {signal.SIGSEGV, signal.SIGABRT}
+                assert worker.wait() == signal.SIGSEGV, worker.tail()
                 start()
             return direct.read(f"out-{name}", count)
 

@@ -257,25 +257,45 @@ def with_failed_read(request: Request, response: bytes, code: int = -1) -> bytes
 
 
 def with_one_new_leader(request: Request, response: bytes, node: int, address: Address) -> bytes:
-    """A Fetch response in which no partition of the first topic is led by this broker.
+    """A Fetch response in which this broker leads none of the requested partitions.
 
-    The partitions are numbered from 0, and only the last has a new leader (KIP-951).
+    Only the last partition of each topic has a new leader (KIP-951).
     """
     assert request.version >= 16, "earlier versions name no endpoints"
-    if response[15] < 2:
-        return response  # It has no topic.
-    topic_id, count = response[16:32], response[32] - 1
-    body = response[:4] + struct.pack(">BihiB", 0, 0, 0, 0, 2) + topic_id + bytes([count + 1])
-    for number in range(count):
-        body += struct.pack(">ihqqqBiB", number, 6, -1, -1, -1, 0, -1, 1)
-        leader = node if number == count - 1 else -1
-        body += struct.pack(">BBBiiB", 1, 1, 9, leader, 0, 0)  # The tagged field CurrentLeader
+    topics = _list_fetched_partitions(request)
+    body = response[:4] + struct.pack(">BihiB", 0, 0, 0, 0, len(topics) + 1)
+    for topic_id, numbers in topics.items():
+        body += topic_id + bytes([len(numbers) + 1])
+        for number in numbers:
+            body += struct.pack(">ihqqqBiB", number, 6, -1, -1, -1, 0, -1, 1)
+            leader = node if number == numbers[-1] else -1
+            body += struct.pack(">BBBiiB", 1, 1, 9, leader, 0, 0)  # The tagged field CurrentLeader
+        body += bytes(1)
     endpoints = Writer(flexible=True)
     endpoints.array_length(1)
     endpoints.number("i", node)
     endpoints.string(address.host)
     endpoints.data += struct.pack(">iBB", address.port, 0, 0)
-    return body + bytes([0, 1, 0, len(endpoints.data)]) + endpoints.data
+    return body + bytes([1, 0, len(endpoints.data)]) + endpoints.data
+
+
+def _list_fetched_partitions(request: Request) -> dict[bytes, list[int]]:
+    """Return the partition numbers of a Fetch request of version 15 or later, by topic id."""
+    reader, topics = Reader(request.frame), {}
+    reader.at = 8
+    reader.string()
+    reader.flexible = True
+    reader.tags()
+    reader.at += 4 + 4 + 4 + 1 + 4 + 4  # From MaxWaitMs to SessionEpoch
+    for _ in range(reader.array_length()):
+        numbers = topics[reader.rest()[:16]] = []
+        reader.at += 16
+        for _ in range(reader.array_length()):
+            numbers.append(reader.number("i"))
+            reader.at += 4 + 8 + 4 + 8 + 4  # From CurrentLeaderEpoch to PartitionMaxBytes
+            reader.tags()
+        reader.tags()
+    return topics
 
 
 def without_brokers(request: Request, response: bytes) -> bytes:
