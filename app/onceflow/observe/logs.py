@@ -11,6 +11,7 @@ The keys of a log line are a public interface:
 - Where relevant, lines have ``task``, ``commit_epoch``, ``topic``, ``partition`` and
   ``offset``.
 - The key of a duration ends in ``_s``.
+- A program's own lines also have its fields; see `log_fields`.
 
 Secrets are hidden in every line, whichever library wrote it. An event is always one line,
 whatever text it contains.
@@ -32,6 +33,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from textwrap import indent
 from typing import Any, Final, NamedTuple, TextIO, cast
@@ -39,6 +41,7 @@ from typing import Any, Final, NamedTuple, TextIO, cast
 from onceflow.environment import env
 from onceflow.ids import LogFormat
 from onceflow.observe.log_events import LogEvent
+from onceflow.observe.log_fields import read_message_and_fields
 from onceflow.observe.redaction import HIDDEN, is_secret_name, redact
 from onceflow.text_sanitizing import escape_controls, format_json, format_one_line
 
@@ -234,7 +237,7 @@ def strip_library_frames(error: str) -> str:
     return "\n".join(lines)
 
 
-_QUIET_LIBRARIES = ("aiohttp.access", "asyncio", "aiokafka")
+QUIET_LIBRARIES: Final = ("aiohttp.access", "asyncio", "aiokafka")
 """Loggers that are limited to warnings and errors, because they log routine work."""
 
 _process_keys: dict[str, str] = {}
@@ -373,11 +376,21 @@ def configure_logging(
 def build_logging_config(
     *, level: str = "INFO", log_format: LogFormat = LogFormat.AUTO, stream: TextIO | None = None
 ) -> dict[str, object]:
-    """Return the logging configuration as a dictionary for ``dictConfig``.
+    """Return a configuration for ``dictConfig`` in which onceflow has the only root handler."""
+    handler = partial(create_log_handler, level=level, log_format=log_format, stream=stream)
+    return {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"onceflow": {"()": handler}},
+        "loggers": {name: {"level": "WARNING"} for name in QUIET_LIBRARIES},
+        "root": {"level": level.upper(), "handlers": ["onceflow"]},
+    }
 
-    Pass it as Faust's ``logging_config`` setting, because a starting Faust worker drops all
-    existing handlers.
-    """
+
+def create_log_handler(
+    *, level: str, log_format: LogFormat, stream: TextIO | None
+) -> logging.Handler:
+    """Return the handler that writes onceflow's log lines, by default to standard output."""
     target = sys.stdout if stream is None else stream
     for_people = log_format is LogFormat.CONSOLE or (
         log_format is LogFormat.AUTO and target.isatty()
@@ -385,27 +398,13 @@ def build_logging_config(
     global _screen  # noqa: PLW0603 - a process has one
     _screen = target if for_people else None
     render = ConsoleRenderer(is_coloured=target.isatty()) if for_people else format_json
-    filters: list[Any] = [should_show_on_console] if for_people and level.upper() != "DEBUG" else []
+    handler = logging.StreamHandler(target)
+    handler.setFormatter(_LogLineFormatter(render))
     if level.upper() != "DEBUG":
-        filters.append(RepeatedOutageLogFilter())
-    quiet = {name: {"level": "WARNING"} for name in _QUIET_LIBRARIES}
-    return {
-        "version": 1,
-        "disable_existing_loggers": False,
-        "formatters": {
-            "onceflow": {"()": _LogLineFormatter, "render": render},
-        },
-        "handlers": {
-            "onceflow": {
-                "class": "logging.StreamHandler",
-                "formatter": "onceflow",
-                "filters": filters,
-                "stream": target,
-            }
-        },
-        "loggers": quiet,
-        "root": {"level": level.upper(), "handlers": ["onceflow"]},
-    }
+        if for_people:
+            handler.addFilter(should_show_on_console)
+        handler.addFilter(RepeatedOutageLogFilter())
+    return handler
 
 
 class _LogLineFormatter(logging.Formatter):
@@ -421,7 +420,7 @@ class _LogLineFormatter(logging.Formatter):
         if not isinstance(
             message, StructuredLogMessage
         ):  # a sentence is no event, because those are constants
-            keys = {"message": record.getMessage(), **_get_current_log_keys()}
+            keys = {**read_message_and_fields(record), **_get_current_log_keys()}
             message = StructuredLogMessage(LogEvent.LIBRARY_LOG, keys)
         line = {
             "ts": f"{datetime.fromtimestamp(record.created, UTC):%Y-%m-%dT%H:%M:%S.%fZ}",

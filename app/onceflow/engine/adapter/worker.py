@@ -15,7 +15,7 @@ from contextlib import closing, redirect_stderr, redirect_stdout, suppress
 from dataclasses import replace
 from itertools import dropwhile, takewhile
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TextIO
 
 import faust
 from faust.types import AppT
@@ -37,6 +37,7 @@ from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import SCHEME, new_worker_instance_id
 from onceflow.observe import logs
 from onceflow.observe.logs import LIBRARY_PATHS
+from onceflow.observe.program_logging import RedirectedStream, install_worker_handler
 from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE, has_name_suffix
 from onceflow.public_names import get_public_name
 from onceflow.state.store_directory import require_writable_directory
@@ -74,15 +75,20 @@ The directory is inside the application's data directory.
 """
 
 
-class PrintLogger(FileLogProxy):
+class PrintLogger(FileLogProxy, RedirectedStream):
     """Redirects printed text to a logger, joining each `print` call into one log line."""
 
-    def __init__(self, logger: logging.Logger, *, severity: Any = None) -> None:
+    def __init__(
+        self, logger: logging.Logger, *, severity: Any = None, original: TextIO | None = None
+    ) -> None:
         super().__init__(logger, severity=severity)
+        self.original = original or sys.stderr
         self._buffer = threading.local()
 
     def write(self, s: str) -> int:
         """Buffer the text, and log the buffer at a newline or when it gets too long."""
+        if self.divert_handler_output(s):
+            return len(s)
         text = self._buffer.__dict__.pop("text", "") + s
         if s.endswith("\n") or len(text) > PRINTED_MAX:
             super().write(text)
@@ -103,7 +109,7 @@ class PrintLogger(FileLogProxy):
 class Worker(faust.Worker):
     """Faust's worker, changed to use onceflow's log format and exit codes.
 
-    If the app configures logging itself, that configuration is kept.
+    The program's log handlers are kept. With ``logging_config``, Faust sets up logging instead.
     """
 
     def __init__(
@@ -115,11 +121,13 @@ class Worker(faust.Worker):
         logging_config: dict[str, Any] | None = None,
         **options: Any,
     ) -> None:
+        self._log_handler: logging.Handler | None = None
+        self._log_level = level_number(loglevel or "INFO")
         if logging_config is None and not app.conf.logging_config:
             stream = open(logfile, "a", encoding="utf-8") if isinstance(logfile, str) else logfile  # noqa: PTH123, SIM115 - lives as long as the process
-            level = logging.getLevelName(level_number(loglevel or "INFO"))
+            level = logging.getLevelName(self._log_level)
             log_format = get_runtime(app).context.settings.log_format
-            logging_config = logs.build_logging_config(
+            self._log_handler = logs.create_log_handler(
                 level=level, log_format=log_format, stream=stream
             )
         super().__init__(
@@ -133,9 +141,35 @@ class Worker(faust.Worker):
         # Faust would show a spinner on a terminal from WARNING on, until long after the start.
         self.spinner = None
 
+    async def on_first_start(self) -> None:
+        """Discover the app's modules before logging is set up, because they may configure it.
+
+        Discovery also sets up Django, which applies its ``LOGGING`` setting.
+        """
+        if self._log_handler is None:
+            await super().on_first_start()
+            return
+        self.change_workdir(self.workdir)
+        try:
+            self.autodiscover()
+        finally:
+            await self.default_on_first_start()
+
+    def _setup_logging(self) -> None:
+        if self._log_handler is None:
+            super()._setup_logging()
+            return
+        # Faust would remove the root logger's handlers, and close those of all loggers.
+        install_worker_handler(self._log_handler, self._log_level, self.loghandlers or ())
+        self.on_setup_root_logger(logging.root, self._log_level)
+        if self.redirect_stdouts:
+            self._redirect_stdouts()
+
     def _redirect_stdouts(self) -> None:
-        for redirect in (redirect_stdout, redirect_stderr):
-            printed = PrintLogger(redirect_logger, severity=self.redirect_stdouts_level)
+        for redirect, original in ((redirect_stdout, sys.stdout), (redirect_stderr, sys.stderr)):
+            printed = PrintLogger(
+                redirect_logger, severity=self.redirect_stdouts_level, original=original
+            )
             self.add_context(redirect(printed))
             self.add_context(closing(printed))
 

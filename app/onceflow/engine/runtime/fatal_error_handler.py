@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Never, cast
 from onceflow.engine.clients.faust_internals import mark_app_crashed
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, InvariantViolation, OnceflowError
+from onceflow.observe.program_logging import flush_program_handlers
 from onceflow.text_sanitizing import format_error_message
 
 if TYPE_CHECKING:
@@ -56,6 +57,9 @@ def exit_on_fatal_error(
     application and leave the process running.
     """
     if not context.is_embedded:
+        # The wait blocks the event loop. On another thread, it would let the worker go on.
+        if context.mode.tunes_process and not sender.gate.loop.is_other_thread:
+            flush_program_handlers()
         env.exit(exit_code)
     app = context.app
     context.ended = ApplicationEnded(

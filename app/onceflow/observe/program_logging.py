@@ -1,0 +1,218 @@
+"""Adds a worker's log handler to the logging that the program has set up.
+
+The program's handlers stay where they are, and get the records that they would get without the
+worker. The exception is the console: a record that reaches the worker's handler is printed only by
+that handler, so that every line appears once, in one format.
+
+Nothing here calls ``dictConfig``, which closes every handler of the process.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from logging.handlers import QueueHandler
+from typing import Any, Final, TextIO
+
+from onceflow.environment import env
+from onceflow.observe.log_fields import route_structlog_to_logging
+from onceflow.observe.logs import QUIET_LIBRARIES
+
+FLUSH_S: Final = 2.0
+"""How long a failed worker waits for the program's handlers, as long as Sentry does at an exit."""
+
+_STANDARD_DESCRIPTORS: Final = (1, 2)
+
+_HANDLE_CODE: Final = logging.Handler.handle.__code__
+
+
+class RedirectedStream:
+    """The base of a replacement for standard output or error that logs what is printed."""
+
+    original: TextIO
+
+    def divert_handler_output(self, text: str) -> bool:
+        """Write ``text`` to the original stream if a log handler wrote it, and return True if so.
+
+        To log a handler's output would repeat the record, or lose it in a loop.
+        """
+        frame, is_error_report = inspect.currentframe(), False
+        while frame is not None and frame.f_code is not _HANDLE_CODE:
+            is_error_report |= frame.f_code.co_name == "handleError"
+            frame = frame.f_back
+        if frame is None and not is_error_report:
+            return False
+        # A handler that was added a moment ago has no filter yet.
+        is_repeated = (
+            frame is not None
+            and not is_error_report
+            and _writes_to_console(frame.f_locals["self"])
+            and not _is_left_to_program(frame.f_locals["record"])
+        )
+        if not is_repeated:
+            self.original.write(text)
+            self.original.flush()
+        return True
+
+
+class _ConsoleOwner(logging.Filter):
+    """A filter of the worker's handler that keeps other handlers from printing its records."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._newest: object = None
+
+    def mute_new_handlers(self) -> None:
+        newest = vars(logging)["_handlerList"][-1:]
+        if newest != self._newest:
+            self._newest = newest
+            for handler in _list_handlers():
+                if _writes_to_console(handler) and not _is_console_owner(handler):
+                    handler.addFilter(_is_left_to_program)
+
+    def filter(self, record: logging.LogRecord) -> bool:  # noqa: ARG002 - the signature of filters
+        self.mute_new_handlers()
+        return True
+
+
+class _RootLevelFilter(logging.Filter):
+    """Gives a handler the records that it would get if the root logger had ``level``.
+
+    The root logger has the lower of the program's and the worker's level, ``shared_level``.
+    The filter ends when the program sets another level.
+    """
+
+    def __init__(self, level: int, shared_level: int) -> None:
+        super().__init__()
+        self._level = level
+        self._shared_level = shared_level
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno >= self._level or logging.root.level != self._shared_level:
+            return True
+        return any(
+            logger.level and logger is not logging.root and logger.name not in QUIET_LIBRARIES
+            for logger in _iter_loggers(record)
+        )
+
+
+def install_worker_handler(
+    own: logging.Handler, level: int, added: Iterable[logging.Handler] = ()
+) -> None:
+    """Add the worker's handler to the root logger, next to the program's handlers.
+
+    ``level`` applies to ``own`` and to the ``added`` handlers, which are Faust's ``loghandlers``.
+    """
+    root, ours = logging.root, [own, *added]
+    is_on_console = _writes_to_console(own)
+    others = [each for each in root.handlers if each not in ours and not _is_console_owner(each)]
+    kept = [each for each in others if not (is_on_console and _writes_to_console(each))]
+    shared_level = min(level, root.level) if kept else level
+    for handlers, wanted in ((kept, root.level), (ours, level)):
+        for handler in handlers if wanted > shared_level else ():
+            handler.addFilter(_RootLevelFilter(wanted, shared_level))
+    for handler in kept:
+        _contain_errors(handler)
+    if is_on_console:
+        owner = _ConsoleOwner()
+        own.filters.insert(0, owner)
+        owner.mute_new_handlers()
+    root.handlers[:] = [*ours, *others]
+    root.setLevel(shared_level)
+    for name in QUIET_LIBRARIES:
+        logging.getLogger(name).setLevel(logging.WARNING)
+    # By default, the program's dictConfig() has disabled the loggers of all earlier imports.
+    for logger in _list_loggers():
+        logger.disabled = False
+    route_structlog_to_logging()
+
+
+def flush_program_handlers() -> None:
+    """Wait at most `FLUSH_S` for the handlers that buffer records or send them in the background.
+
+    A failed worker exits without Python's exit handlers, which would lose its last error.
+    """
+
+    def flush() -> None:
+        handlers = _list_handlers()
+        queues: list[Any] = [each.queue for each in handlers if isinstance(each, QueueHandler)]
+        steps = [queue.join for queue in queues if hasattr(queue, "join")]
+        steps += [handler.flush for handler in handlers]
+        if (sentry := sys.modules.get("sentry_sdk")) is not None:
+            steps.append(sentry.flush)
+        for step in steps:
+            with suppress(Exception):  # The others must still get their turn.
+                step()
+
+    with suppress(RuntimeError):  # The worker must exit even if no thread can be started.
+        env.start_thread(flush, "log flush").join(FLUSH_S)
+
+
+def _list_loggers() -> list[logging.Logger]:
+    named = [*logging.root.manager.loggerDict.values()]
+    return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]
+
+
+def _list_handlers() -> list[logging.Handler]:
+    """Return the handlers of all loggers, and then those behind a queue or a buffer."""
+    attached = [handler for logger in _list_loggers() for handler in logger.handlers]
+    # This list has only the handlers that were created since the last dictConfig().
+    created: list[logging.Handler | None] = [
+        reference() for reference in vars(logging)["_handlerList"][::-1]
+    ]
+    return [*{id(each): each for each in (*attached, *created) if each is not None}.values()]
+
+
+def _contain_errors(handler: logging.Handler) -> None:
+    """Make a handler report its exceptions as the standard handlers do, instead of raising them.
+
+    Otherwise an outage of a paging service would fail the code that logs, and stop the worker.
+    """
+    handle = handler.handle
+
+    def handle_or_report(record: logging.LogRecord) -> Any:
+        try:
+            return handle(record)
+        except Exception:  # noqa: BLE001 - handleError prints it
+            return handler.handleError(record)
+
+    vars(handler)["handle"] = handle_or_report
+
+
+def _iter_loggers(record: logging.LogRecord) -> Iterator[logging.Logger]:
+    """Yield the logger of a record, and then its ancestors."""
+    root = logging.root
+    logger = root if record.name == root.name else root.manager.loggerDict.get(record.name)
+    while isinstance(logger, logging.Logger):
+        yield logger
+        logger = logger.parent
+
+
+def _is_left_to_program(record: logging.LogRecord) -> bool:
+    """Return whether a record does not reach the worker's handler on the console."""
+    for logger in _iter_loggers(record):
+        if logger is logging.root:
+            return not any(map(_is_console_owner, logger.handlers))
+        if not logger.propagate:
+            break
+    return True
+
+
+def _is_console_owner(handler: logging.Handler) -> bool:
+    return any(isinstance(each, _ConsoleOwner) for each in handler.filters)
+
+
+def _writes_to_console(handler: object) -> bool:
+    """Return whether a handler writes to standard output or standard error."""
+    if isinstance(handler, logging.StreamHandler):
+        stream: Any = getattr(handler, "stream", None)  # pyright: ignore[reportUnknownArgumentType]
+    else:  # Rich's handler is no StreamHandler.
+        stream = getattr(getattr(handler, "console", None), "file", None)
+    if stream is sys.stdout or stream is sys.stderr or isinstance(stream, RedirectedStream):
+        return stream is not None
+    with suppress(AttributeError, OSError, ValueError):  # The stream is no open file.
+        return stream.fileno() in _STANDARD_DESCRIPTORS
+    return False

@@ -1,0 +1,226 @@
+"""A worker keeps the program's log handlers and fields, and prints every line once."""
+
+from __future__ import annotations
+
+import io
+import json
+import logging
+import logging.config
+import sys
+from contextlib import redirect_stderr
+from contextvars import ContextVar
+from logging.handlers import MemoryHandler, QueueHandler, QueueListener
+from queue import Queue
+
+import pytest
+import structlog
+
+from onceflow.engine.adapter.worker import PrintLogger
+from onceflow.ids import LogFormat
+from onceflow.observe import logs
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.program_logging import flush_program_handlers, install_worker_handler
+
+
+class Pager(logging.Handler):
+    def __init__(self, level=logging.NOTSET):
+        super().__init__(level)
+        self.pages = []
+
+    def emit(self, record):
+        self.pages.append(record.getMessage().split()[0])
+
+
+@pytest.fixture
+def shop(monkeypatch):
+    """A logger of the program, in a process that has not set up logging."""
+    monkeypatch.setattr(logs, "_process_keys", {})
+    monkeypatch.setattr(logs, "_context_keys", ContextVar("log_keys"))
+    monkeypatch.setattr(logging, "_handlerList", [])
+    logger = logging.getLogger("program_logging_shop")
+    logging.root.setLevel(logging.WARNING)
+    yield logger
+    logger.handlers, logger.propagate = [], True
+    logger.setLevel(logging.NOTSET)
+    structlog.reset_defaults()
+
+
+def start_worker(level="INFO", stream=None):
+    # The handlers of pytest are not the program's.
+    logging.root.handlers[:] = [h for h in logging.root.handlers if "pytest" not in h.__module__]
+    handler = logs.create_log_handler(level=level, log_format=LogFormat.JSON, stream=stream)
+    install_worker_handler(handler, logging.getLevelNamesMapping()[level])
+
+
+def read_lines(capsys):
+    out, err = capsys.readouterr()
+    assert err == ""
+    return [json.loads(line) for line in out.splitlines()]
+
+
+def test_basic_config_keeps_its_file_open_and_its_level(shop, tmp_path, capsys):
+    logging.root.handlers.clear()
+    file = logging.FileHandler(tmp_path / "log", mode="w")
+    logging.basicConfig(
+        level="DEBUG", format="%(message)s", handlers=[file, logging.StreamHandler()]
+    )
+    start_worker()
+    shop.debug("detail")
+    shop.info("accepted")
+    file.close()
+    assert (tmp_path / "log").read_text() == "detail\naccepted\n"
+    assert [line["message"] for line in read_lines(capsys)] == ["accepted"]
+
+
+def test_dict_config_pages_for_errors_only_and_disables_no_event(shop, capsys):
+    pager, log = Pager(), logs.EventLogger("onceflow.program_logging")
+    handlers = {"pager": {"()": lambda: pager}}
+    root = {"level": "ERROR", "handlers": ["pager"]}
+    logging.config.dictConfig({"version": 1, "handlers": handlers, "root": root})
+    start_worker()
+    log.info(LogEvent.WORKER_STARTED)
+    logging.getLogger("asyncio").warning("slow")
+    log.error(LogEvent.RECORD_FAILED)
+    shop.error("declined")
+    assert pager.pages == ["record_failed", "declined"]
+    assert len(read_lines(capsys)) == 4
+
+
+def test_a_level_of_a_logger_or_a_later_one_applies_to_all_handlers(shop, capsys):
+    logging.root.addHandler(pager := Pager())
+    start_worker()
+    shop.setLevel("DEBUG")
+    shop.debug("own")
+    shop.setLevel("NOTSET")
+    logging.root.setLevel("DEBUG")
+    shop.debug("later")
+    assert pager.pages == [line["message"] for line in read_lines(capsys)] == ["own", "later"]
+
+
+def test_a_console_handler_prints_only_what_the_worker_does_not(shop, capsys):
+    shop.addHandler(logging.StreamHandler())
+    start_worker()
+    logging.root.addHandler(logging.StreamHandler())
+    shop.info("once")
+    assert len(read_lines(capsys)) == 1
+    shop.propagate = False
+    shop.info("own format")
+    assert capsys.readouterr() == ("", "own format\n")
+
+
+def test_a_console_handler_from_before_a_dict_config_prints_nothing_twice(shop, capsys):
+    logging.root.addHandler(logging.StreamHandler())
+    logging.config.dictConfig({"version": 1, "disable_existing_loggers": False})  # as Django does
+    start_worker()
+    shop.error("once")
+    assert len(read_lines(capsys)) == 1
+
+
+def test_a_console_handler_prints_if_the_worker_logs_to_a_file(shop, capsys):
+    logging.root.addHandler(logging.StreamHandler())
+    start_worker(stream=(file := io.StringIO()))
+    shop.error("declined")
+    assert capsys.readouterr().err == "declined\n"
+    assert "declined" in file.getvalue()
+
+
+def test_a_handler_of_the_redirected_stream_neither_repeats_nor_loses_lines(shop, capsys):
+    start_worker()
+    with redirect_stderr(PrintLogger(logging.getLogger("printed"), original=sys.stderr)):
+        shop.addHandler(logging.StreamHandler())
+        shop.info("once")
+        assert [line["message"] for line in read_lines(capsys)] == ["once"]
+        shop.handlers.clear()
+        logging.basicConfig(force=True, format="%(message)s")
+        shop.error("replaced")
+    assert capsys.readouterr() == ("", "replaced\n")
+
+
+def test_queues_and_buffers_are_flushed_and_print_nothing_twice(shop, capsys):
+    queue, pager = Queue(), Pager()
+    listener = QueueListener(queue, logging.StreamHandler(), MemoryHandler(9, target=pager))
+    logging.root.addHandler(QueueHandler(queue))
+    start_worker()
+    listener.start()
+    shop.warning("late")
+    flush_program_handlers()
+    listener.stop()
+    assert pager.pages == ["late"]
+    assert len(read_lines(capsys)) == 1
+
+
+def test_a_handler_that_raises_does_not_fail_the_caller(shop, capsys):
+    class Unreachable(logging.Handler):
+        def emit(self, record):
+            raise ConnectionError("no pager")
+
+    logging.root.addHandler(Unreachable())
+    logging.root.addHandler(pager := Pager())
+    start_worker()
+    shop.error("declined")
+    assert pager.pages == ["declined"]
+    assert "ConnectionError: no pager" in capsys.readouterr().err
+
+
+def test_extra_fields_are_masked_and_replace_no_promised_key(shop, capsys):
+    class Unprintable:
+        def __str__(self):
+            raise ValueError
+
+    start_worker()
+    extra = {"order_id": 7, "event": "paid", "app": 1, "password": "x", 3: Unprintable()}
+    shop.info("accepted %s", "it", extra=extra)
+    [line] = read_lines(capsys)
+    assert "Unprintable" in line.pop("3")
+    assert line == {
+        "ts": line["ts"],
+        "level": "info",
+        "event": "library_log",
+        "logger": shop.name,
+        "message": "accepted it",
+        "order_id": 7,
+        "password": "***",
+        "extra_event": "paid",
+        "extra_app": 1,
+    }
+
+
+@pytest.mark.parametrize(
+    "last_processors",
+    [
+        None,
+        [structlog.stdlib.render_to_log_kwargs],
+        [structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
+        [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()],
+    ],
+)
+def test_structlog_keeps_its_level_fields_and_exception(shop, capsys, last_processors):
+    if last_processors:
+        structlog.configure(
+            processors=[structlog.stdlib.add_log_level, *last_processors],
+            logger_factory=structlog.stdlib.LoggerFactory(),
+        )
+    start_worker()
+    structlog.get_logger(shop.name).bind(order_id=7).error("declined", exc_info=KeyError("card"))
+    [line] = read_lines(capsys)
+    assert (line["level"], line["event"], line["order_id"]) == ("error", "library_log", 7)
+    assert "declined" in line["message"]
+    assert "KeyError: 'card'" in line["exception"]
+    assert "extra_level" not in line
+
+
+def test_a_structlog_field_may_have_the_name_of_a_record_attribute(shop, capsys):
+    start_worker()
+    structlog.get_logger(shop.name).info("greeted", name="Ada", message="hello")
+    [line] = read_lines(capsys)
+    assert (line["extra_name"], line["extra_message"]) == ("Ada", "hello")
+
+
+@pytest.mark.parametrize(
+    "text", ['{"', '{"a": 1}', '{"event": "\ud800"}', '{"event":' + "[" * 100_000], ids=range(4)
+)
+def test_text_that_only_resembles_an_event_is_a_plain_message(shop, capsys, text):
+    start_worker()
+    shop.info(text)
+    [line] = read_lines(capsys)
+    assert list(line) == ["ts", "level", "event", "logger", "message"]
