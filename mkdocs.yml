@@ -70,6 +70,7 @@ nav:
           - repartitioning.md
           - record-order.md
           - keys.md
+          - event-types.md
           - table-values.md
           - timers.md
           - state-ttl.md
@@ -93,6 +94,7 @@ nav:
           - schema-registry.md
           - debezium.md
           - web-applications.md
+          - django-sqlalchemy.md
           - security.md
           - managed-kafka.md
       - Deploy and operate:

@@ -50,6 +50,7 @@ LEVELS_KEPT = {
         memory_budget_shrinks_fetches memory_limit_unknown
         past_not_kept memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
+        django_connection_lost
         size_limit_not_inherited warm_up_timed_out standby_unavailable standby_misplaced
         join_postponed
         agent_replaced callback_never_called web_server_exposed value_not_assigned

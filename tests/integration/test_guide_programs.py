@@ -31,6 +31,8 @@ LAYOUT_GUIDE = GUIDES / "project-layout.md"
 """Its blocks are the files of one project."""
 MODELS_TUTORIAL = GUIDES / "tutorial-models.md"
 """It needs a model, and `test_tutorial_models` runs it."""
+ORM_GUIDE = GUIDES / "django-sqlalchemy.md"
+"""It needs a project and a database, and `test_orm_guide` runs it."""
 REGISTRY = re.compile(r'schema_registry="http[^"]*"')
 UPGRADE = re.compile(r'(onceflow\.App\([^)]*?)(?:after|upgrade_from)="[^"]*"')
 """The new version of a blue/green upgrade, which runs here without its old version."""
@@ -50,7 +52,7 @@ def programs(document: Path) -> list[str]:
 PROGRAMS = {
     f"{name}-{number}": program
     for name, document in DOCUMENTS.items()
-    if document not in {LAYOUT_GUIDE, MODELS_TUTORIAL}
+    if document not in {LAYOUT_GUIDE, MODELS_TUTORIAL, ORM_GUIDE}
     for number, program in enumerate(programs(document))
 }
 

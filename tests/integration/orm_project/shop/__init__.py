@@ -1,0 +1,1 @@
+"""The project around the programs of the guide to Django and SQLAlchemy."""
