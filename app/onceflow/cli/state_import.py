@@ -117,6 +117,20 @@ class ImportCliOptions:
     columns: Annotated[
         str | None, _option("--columns", "A,B", "The columns of a CSV file that has no header.")
     ] = None
+    dialect: Annotated[
+        Literal["csv", "spark", "text", "mysql-csv"] | None,
+        _option(
+            "--dialect",
+            None,
+            "The quotes and escapes of delimited text, if the file does not show them. 'text' is "
+            "for PostgreSQL's COPY, mysql --batch and INTO OUTFILE, and 'mysql-csv' for INTO "
+            "OUTFILE with ENCLOSED BY.",
+        ),
+    ] = None
+    bytes_format: Annotated[
+        Literal["text", "hex", "escaped", "base64"] | None,
+        _option("--bytes", None, "How bytes are written. Default: UTF-8 text, or as bytea is."),
+    ] = None
     decimal_separator: Annotated[
         Literal[".", ","] | None,
         _option("--decimal-separator", None, "Decides what 1,234 and 1.234 mean."),
@@ -158,11 +172,19 @@ class ImportCliOptions:
         is_same = self.record_key == "same"
         function = import_function(self.record_key) if self.record_key and not is_same else None
         zone = self._parse_zone()
+        columns = self.columns.split(",") if self.columns else ()
         return ImportRequest(
             table,
-            FileOptions(path, self.encoding, self.columns.split(",") if self.columns else ()),
+            FileOptions(path, self.encoding, columns, self.dialect),
             ColumnChoice(self.keys, self.values or (), self.time, types),
-            CellFormat(self.decimal_separator, self.date_format, zone, self.null, self.spaces),
+            CellFormat(
+                self.decimal_separator,
+                self.date_format,
+                zone,
+                self.null,
+                self.spaces,
+                self.bytes_format,
+            ),
             PlacementOptions(self.topic, self.partitioner, function, bool(self.record_key)),
             ExistingEntries(self.existing),
             self._parse_end(),
@@ -203,7 +225,10 @@ def import_file(
     app_path: AppPath,
     table: Annotated[str, typer.Argument(metavar="TABLE", help="The table to fill.")],
     path: Annotated[
-        Path, typer.Argument(metavar="FILE", help="A Parquet, CSV or JSON Lines file.")
+        Path,
+        typer.Argument(
+            metavar="FILE", help="A Parquet, CSV or JSON Lines file, or a directory of them."
+        ),
     ],
     *,
     execute: ExecuteOption = False,

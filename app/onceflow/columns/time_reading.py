@@ -224,7 +224,7 @@ class TimeReader:
         if _NUMBER.fullmatch(text) and (self.unit or not self.pattern or text.isdigit()):
             return self._parse_number(text)
         try:
-            found = self._match_pattern(text) or _parse_unambiguous_text(text)
+            found = self._match_pattern(text) or parse_unambiguous_text(text)
         except ValueError as error:
             raise UnknownSpellingError(str(error)) from None
         if found is not None:
@@ -414,7 +414,8 @@ def _count_nanoseconds(number: float | Decimal | str, unit: str) -> int:
     return numerator * UNIT_NS[unit] // denominator
 
 
-def _parse_unambiguous_text(text: str) -> date | time | None:
+def parse_unambiguous_text(text: str) -> date | time | None:
+    """Parse a spelling that has one reading, such as ``2 Jan 2026``; return None for others."""
     if _TIME_OF_DAY.fullmatch(text):
         return time.fromisoformat(text)
     found = next(filter(None, (each.fullmatch(text) for each in _SPELLINGS)), None)

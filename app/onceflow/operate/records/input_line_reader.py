@@ -13,10 +13,12 @@ import io
 import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator
+from datetime import date
 from io import FileIO, RawIOBase
 from stat import S_ISREG
 from typing import Any, NamedTuple, cast
 
+from onceflow.columns.time_reading import parse_unambiguous_text
 from onceflow.columns.timestamp_parsing import parse_timestamp_ms
 from onceflow.errors import ConfigError
 from onceflow.serialization.json_parsing import encode_plain_json, read_json
@@ -268,7 +270,12 @@ def parse_timestamp_s(time: Any) -> float:
     The time is truncated to milliseconds, because rounding could move it into the next window.
 
     Raises:
-        ValueError: `parse_timestamp_ms` does not accept the format, or the time is after the year
-            9999.
+        ValueError: The format is unknown or ambiguous, or the time is after the year 9999.
     """
-    return parse_timestamp_ms(time) / 1000
+    try:
+        return parse_timestamp_ms(time) / 1000
+    except ValueError:
+        written = parse_unambiguous_text(time.strip()) if isinstance(time, str) else None
+        if not isinstance(written, date):
+            raise
+        return parse_timestamp_ms(written) / 1000

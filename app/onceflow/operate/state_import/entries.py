@@ -14,7 +14,7 @@ from onceflow.columns.timestamp_parsing import parse_timestamp_ms
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.errors import ConfigError
-from onceflow.operate.state_import.file_rows import Row, find_column, normalize_name
+from onceflow.operate.state_import.cells import Row, find_column, normalize_name
 from onceflow.operate.state_import.scalar_parsing import CellFormat, reject
 from onceflow.operate.state_import.typed_values import ValueBuilder, is_mapping, list_fields
 from onceflow.serialization.libraries.type_annotations import (

@@ -6,6 +6,7 @@ A conversion either is exact or raises ValueError. Where a cell has two readings
 
 from __future__ import annotations
 
+import base64
 import math
 import re
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from decimal import Decimal
 from typing import Any, Final, Literal, NoReturn
 from uuid import UUID
 
+from onceflow.columns.time_reading import parse_unambiguous_text
 from onceflow.columns.timestamp_parsing import (
     is_long_numeric_string,
     parse_event_time,
@@ -22,7 +24,12 @@ from onceflow.columns.timestamp_parsing import (
 )
 from onceflow.serialization.json_parsing import parse_iso_time
 
-_DATABASE_NULLS: Final = frozenset({"\\N", "NULL"})
+BytesFormat = Literal["text", "hex", "escaped", "base64"]
+
+DATABASE_NULLS: Final = frozenset({"\\N", "NULL"})
+QUOTED_EMPTY: Final = '""'
+"""The value of ``--null`` for a file in which an empty cell is missing even if it is quoted."""
+
 _NULLS: Final = frozenset({"", "\\n", "null", "none", "na", "n/a", "#n/a", "nan", "nat"})
 _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
@@ -37,6 +44,17 @@ _NUMBERS: Final = {
     for point, group in (".,", ",.")
 }
 _ISO_DAY: Final = re.compile(r"\d{4}-\d\d?-\d\d?(?:$|[Tt ])|\d{8}T")
+_YEAR_LAST: Final = re.compile(r"(\d\d?)([-/.])(\d\d?)\2([1-9]\d{3}),?( .*)?", re.ASCII)
+_MONTHS: Final = 12
+_BYTEA: Final = re.compile(r"\\x(?:[0-9a-f]{2})*")
+_ENCODED_BYTES: Final[dict[BytesFormat, re.Pattern[str]]] = {
+    "hex": re.compile(r"0x(?=.*[A-F])(?:[0-9A-F]{2})+|\[(?!\d\d\])(?:[0-9A-F]{2} ?)+\]"),
+    "escaped": re.compile(r"""b'.*'|b".*"|.*\\(?:x[0-9A-F]{2}|[0-3][0-7]{2}).*"""),
+}
+"""Bytes as MySQL and Spark write them, and as pandas, DuckDB and an old PostgreSQL do."""
+
+_BYTE_ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|([0-3][0-7]{2})|(.?))", re.DOTALL)
+_ESCAPED_BYTES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"\\": b"\\", b"'": b"'"}
 _EXACT_FLOAT_END: Final = 2**53
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -50,16 +68,21 @@ class CellFormat:
     zone: tzinfo | None = None
     null: str | None = None
     spaces: Literal["trim", "keep"] | None = None
+    bytes_format: BytesFormat | None = None
 
 
-def reject(cell: object, cause: str) -> NoReturn:
+class OptionNeededError(ValueError):
+    """A cell may be valid, but only an option can decide what it means."""
+
+
+def reject(cell: object, cause: str, kind: type[ValueError] = ValueError) -> NoReturn:
     """Raise the ValueError that says what is wrong with a cell."""
     message = f"{cell!r:.80} {cause}"
-    raise ValueError(message)
+    raise kind(message)
 
 
 class ScalarParser:
-    """Parses one column, whose numbers must all have the same decimal separator.
+    """Parses one column, whose numbers, dates and bytes must all be written in the same way.
 
     ``delimiter`` is that of the CSV file, or "" if the cells have types.
     """
@@ -68,6 +91,9 @@ class ScalarParser:
         self._form = form
         self._delimiter = delimiter
         self._point: str | None = form.decimal_separator
+        self._null = "" if form.null in (None, QUOTED_EMPTY) else form.null
+        self._is_day_first: bool | None = None
+        self._is_bytea: bool | None = None
         self.by_type: dict[Any, Callable[[Any], Any]] = {
             str: self._parse_text,
             bytes: self._parse_bytes,
@@ -86,7 +112,7 @@ class ScalarParser:
             return cell is None
         if kind in self.by_type and kind not in (str, bytes):
             return cell == self._form.null or cell.strip().lower() in _NULLS
-        return cell == (self._form.null or "")
+        return cell == self._null
 
     def _parse_text(self, cell: Any) -> str:
         if cell.__class__ in (int, UUID):
@@ -97,13 +123,15 @@ class ScalarParser:
             reject(cell, "is not text")
         if not self._delimiter:
             return cell
-        if cell in _DATABASE_NULLS and self._form.null is None:
-            reject(cell, f"may be text or a missing value; add --null '{cell}', or --null ''")
-        if cell and cell == self._form.null:
+        if cell in DATABASE_NULLS and self._form.null is None:
+            advice = f"add --null '{cell}', or --null ''"
+            reject(cell, f"may be text or a missing value; {advice}", OptionNeededError)
+        if cell and cell == self._null:
             reject(cell, "is a missing value, which the type does not allow")
         if (trimmed := cell.strip(" \t\xa0\u200b")) != cell and self._form.spaces != "keep":
             if self._form.spaces is None:
-                reject(cell, "has spaces around it; add --spaces trim or --spaces keep")
+                advice = "add --spaces trim or --spaces keep"
+                reject(cell, f"has spaces around it; {advice}", OptionNeededError)
             if trimmed[:1] == '"' != cell[0]:
                 reject(cell, "has a space before its opening quote; remove the space")
             cell = trimmed
@@ -111,7 +139,24 @@ class ScalarParser:
         return cell[2:-1] if cell[:2] == '="' and re.fullmatch(r'="[^"]*"', cell) else cell
 
     def _parse_bytes(self, cell: Any) -> bytes:
-        return cell if cell.__class__ is bytes else self._parse_text(cell).encode()
+        if cell.__class__ is bytes:
+            return cell
+        text = self._parse_text(cell)
+        name = self._form.bytes_format or self._recognize_bytes(text)
+        try:
+            return _decode_bytes(text, name)
+        except ValueError:
+            reject(cell, f"does not match --bytes {name}")
+
+    def _recognize_bytes(self, text: str) -> BytesFormat:
+        is_bytea = _BYTEA.fullmatch(text) is not None
+        if text and self._is_bytea is None:
+            self._is_bytea = is_bytea
+        name = next((n for n, each in _ENCODED_BYTES.items() if each.fullmatch(text)), None)
+        if (name and not is_bytea) or (text and is_bytea != self._is_bytea):
+            advice = f"add --bytes {name or 'hex, --bytes escaped'} or --bytes text"
+            reject(text, f"may be text or encoded bytes; {advice}", OptionNeededError)
+        return "hex" if is_bytea else "text"
 
     def _parse_integer(self, cell: Any) -> int:
         if cell.__class__ is int or (cell.__class__ is str and cell.isdecimal()):
@@ -171,13 +216,29 @@ class ScalarParser:
             zone = self._form.zone or UTC
             since = timedelta(milliseconds=parse_event_time(text, None, zone))
             return (_UNIX_EPOCH + since).astimezone(zone)
-        if not _ISO_DAY.match(text):
-            advice = "add its format, such as --date-format %d.%m.%Y or --date-format %m/%d/%Y"
-            reject(cell, f"does not match {pattern}" if pattern else f"is not ISO 8601; {advice}")
         try:
-            return parse_iso_time(text)
+            found = self._parse_written_time(text)
         except ValueError as error:
             reject(cell, f"is not a valid time ({error}); correct it, or add --date-format")
+        if isinstance(found, date):
+            return self._read_time(found)
+        advice = "add its format, such as --date-format %d.%m.%Y or --date-format %m/%d/%Y"
+        reject(cell, f"does not match {pattern}" if pattern else f"is not ISO 8601; {advice}")
+
+    def _parse_written_time(self, text: str) -> date | time | None:
+        if _ISO_DAY.match(text):
+            return parse_iso_time(text)
+        if self._form.date_format:  # A row that contradicts it must not get another order.
+            return parse_unambiguous_text(text) if re.search("[A-Za-z]{3}.*[0-9]", text) else None
+        if parts := _YEAR_LAST.fullmatch(text):
+            first, second = int(parts[1]), int(parts[3])
+            if self._is_day_first is None and max(first, second) > _MONTHS:
+                self._is_day_first = first > _MONTHS
+            if self._is_day_first is None and first != second:
+                return None
+            day, month = (first, second) if self._is_day_first else (second, first)
+            text = f"{parts[4]}-{month}-{day}{parts[5] or ''}"
+        return parse_unambiguous_text(text)
 
     def _parse_datetime(self, cell: Any) -> datetime:
         found, zone = self._read_time(cell), self._form.zone
@@ -197,6 +258,23 @@ def _match_number(text: str, point: str) -> Decimal | None:
         return None
     whole = match["whole"].replace(match[2], "") if match[2] else match["whole"]
     return Decimal(f"{whole}.{match['fraction'] or ''}{match['exponent'] or ''}")
+
+
+def _decode_bytes(text: str, name: BytesFormat) -> bytes:
+    if name == "hex":
+        return bytes.fromhex(re.sub(r"^(?:\\x|0x)|^\[(.*)\]$", r"\1", text))
+    if name == "base64":
+        return base64.b64decode("".join(text.split()), validate=True)
+    if name == "escaped":
+        content = re.sub(r"""^b(['"])(.*)\1$""", r"\2", text)
+        return _BYTE_ESCAPE.sub(_decode_byte_escape, content.encode("ascii"))
+    return text.encode()
+
+
+def _decode_byte_escape(found: re.Match[bytes]) -> bytes:
+    if found[3] is None:
+        return bytes([int(found[1], 16) if found[1] else int(found[2], 8)])
+    return _ESCAPED_BYTES.get(found[3]) or reject(found[0], "is no escape")
 
 
 def _parse_boolean(cell: Any) -> bool:

@@ -1,7 +1,7 @@
 """Holds a file's entries in a scratch store, and compares them with the table's entries.
 
-Both sides are sorted by key, so one merge finds the differences without a lookup. The file is read
-only once: what is written is what was validated.
+Both sides are sorted by key, so one merge finds the differences without a lookup. Rows are not read
+again: what is written is what was validated.
 """
 
 from __future__ import annotations
@@ -113,7 +113,8 @@ class StagedEntries:
         first, second = sorted(map(_unpack, packed))
         key = self._codec.decode_key(second.key, second.row)
         raise self._file.build_error(
-            second.line, f"the key {key!r:.200} is already in {self._file.unit} {first.line}"
+            second.line,
+            f"the key {key!r:.200} is already in {self._file.describe_place(first.line)}",
         )
 
     def compare(self, stored: list[ScratchRows], mode: ExistingEntries) -> Iterator[None]:

@@ -34,8 +34,9 @@ from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchRows, ScratchStore
 from onceflow.operate.state_edit import describe_upgrade_caveat, find_editable_table
+from onceflow.operate.state_import.cells import Row
 from onceflow.operate.state_import.entries import ColumnChoice, EntryBuilder, infer_entry_types
-from onceflow.operate.state_import.file_rows import FileOptions, Row, RowFile, open_row_file
+from onceflow.operate.state_import.file_rows import FileOptions, RowFile, open_row_file
 from onceflow.operate.state_import.placement import (
     InputPlacement,
     PlacementOptions,
@@ -127,7 +128,7 @@ class TableImport:
         staying = [(each.number, key) for each, key in zip(sample, keys, strict=True)]
         if request.existing is ExistingEntries.REPLACE:
             staying = []
-        with open_row_file(request.file, request.columns.keys[0]) as file:
+        with open_row_file(request.file, request.columns.keys[0], request.cells) as file:
             build = EntryBuilder(self._table, types, request.columns, request.cells, file.delimiter)
             self.placements = [
                 InputPlacement(self._runtime, each, self._count, request.placement, state, staying)
@@ -215,7 +216,7 @@ class TableImport:
             raise file.build_error(last.line, cause)
         self.examples = [
             {
-                "line": line,
+                "line": file.locate(line)[1],
                 "partition": number,
                 "key": f"{codec.decode_key(key, row)!r:.100}",
                 "value": f"{codec.decode_value(row)!r:.300}",

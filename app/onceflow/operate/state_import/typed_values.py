@@ -16,8 +16,21 @@ from types import NoneType
 from typing import Any, Final, Literal, NamedTuple, cast, get_args
 from uuid import UUID
 
-from onceflow.operate.state_import.file_rows import Row, find_column, normalize_name
-from onceflow.operate.state_import.scalar_parsing import CellFormat, ScalarParser, reject
+from onceflow.operate.state_import.cells import (
+    AmbiguousCell,
+    LiteralText,
+    Row,
+    UnreadableCell,
+    find_column,
+    normalize_name,
+)
+from onceflow.operate.state_import.dialects import parse_array
+from onceflow.operate.state_import.scalar_parsing import (
+    CellFormat,
+    OptionNeededError,
+    ScalarParser,
+    reject,
+)
 from onceflow.serialization.json_parsing import (
     convert_floats_with_source_digits,
     read_json_keeping_digits,
@@ -48,6 +61,7 @@ TYPES_BY_NAME: Final[Mapping[str, Any]] = {
     "json": JsonText,
 }
 
+_COLLECTIONS: Final = (list, set, frozenset, tuple, deque, Sequence)
 _CONVERTERS_MAX: Final = 4096
 """Limits the cache of columns, because each line of a JSON file may have other names."""
 
@@ -177,11 +191,24 @@ class ValueBuilder:
         kind = self._types.get(normalize_name(column), kinds[0] if len(kinds) == 1 else kind)
         parser = ScalarParser(self._form, self._delimiter)
         parse = parser.by_type.get(kind) or self._create_other_converter(column, kind)
-        if NoneType in declared or (Any in declared and kind is not str):
-            return lambda cell: None if parser.is_null(cell, kind) else parse(cell)
-        if Any in declared:  # Nothing says that empty text is a missing value.
-            return lambda cell: None if cell != "" and parser.is_null(cell, str) else parse(cell)
-        return parse
+        is_optional = NoneType in declared or Any in declared
+        # Without a declared type, nothing says that empty text is a missing value.
+        keeps_empty = NoneType not in declared and kind is str
+
+        def convert(cell: Any) -> Any:
+            if cell.__class__ is AmbiguousCell:
+                return _convert_readings(convert, cell, column)
+            if cell.__class__ is UnreadableCell:
+                raise ValueError(cell.cause)
+            if cell.__class__ is LiteralText:
+                cell = cell.text
+                if kind in (str, bytes):
+                    return cell if kind is str else cell.encode()
+            if is_optional and parser.is_null(cell, kind) and not (keeps_empty and cell == ""):
+                return None
+            return parse(cell)
+
+        return convert
 
     def _create_other_converter(self, column: str, kind: Any) -> Converter:
         cls = get_origin_class(kind)
@@ -192,7 +219,7 @@ class ValueBuilder:
         inner = ValueBuilder(self._form, "", {}, dict(self._members.values()))
         if list_fields(kind) or is_mapping(kind):
             return partial(inner._build_from_members, kind)
-        if cls in (list, set, frozenset, tuple, deque, Sequence):
+        if cls in _COLLECTIONS:
             return partial(inner._build_collection, kind)
         return self._create_fallback(column, kind)
 
@@ -223,7 +250,9 @@ class ValueBuilder:
         return Counter(built) if get_origin_class(kind) is Counter else built
 
     def _build_collection(self, kind: Any, cell: Any) -> Any:
-        items, cls, kinds = _read_json_cell(cell), get_origin_class(kind), get_args(kind) or (Any,)
+        cls, kinds = get_origin_class(kind), get_args(kind) or (Any,)
+        is_array = cell.__class__ is str and cell.startswith("{")
+        items = _read_array_cell(cell, kind) if is_array else _read_json_cell(cell)
         if items.__class__ is not list:
             reject(cell, "is not a JSON array")
         if cls is not tuple or not get_args(kind) or ... in kinds:
@@ -232,6 +261,50 @@ class ValueBuilder:
             reject(cell, f"does not have {len(kinds)} items")
         built = [self.convert("", *each) for each in zip(items, kinds, strict=True)]
         return built if cls is Sequence else cast("Any", cls)(built)
+
+
+def _convert_readings(convert: Converter, cell: AmbiguousCell, column: str) -> Any:
+    """Return the value on which all readings agree that are valid for the column's type."""
+    (usual, first), *others = cell.readings.items()
+    try:
+        value = convert(first)
+    except ValueError as error:
+        options = " or ".join(option for option, each in others if each != first)
+        message = f"{error}; or choose another reading of the file with {options}"
+        raise ValueError(message.replace("--type COLUMN", f"--type {column}")) from error
+    for option, reading in others:
+        try:
+            other = convert(reading)
+        except OptionNeededError:
+            other = reading
+        except ValueError:
+            continue
+        if other != value:
+            message = (
+                f"the cell is {value!r:.80} with {usual}, and {other!r:.80} with {option}; add "
+                "one of them"
+            )
+            raise ValueError(message.replace("--type COLUMN", f"--type {column}"))
+    return value
+
+
+def _read_array_cell(cell: str, kind: Any) -> Any:
+    items = parse_array(cell)
+    if items is None or (cell.startswith("{'") and cell.endswith("'}")):  # That is Python's set.
+        reject(cell, "is neither a JSON array nor a PostgreSQL array")
+    if items and not _has_item_type(kind):
+        reject(cell, "does not show the type of its items; declare it, as in list[int]")
+    return items
+
+
+def _has_item_type(kind: Any) -> bool:
+    kinds = [each for each in get_union_alternatives(kind) if each is not NoneType]
+    if len(kinds) != 1 or kinds[0] in (Any, object):
+        return False
+    if get_origin_class(kinds[0]) not in _COLLECTIONS:
+        return True
+    items = [each for each in get_args(kinds[0]) if each is not ...]
+    return bool(items) and all(map(_has_item_type, items))
 
 
 def _to_plain_data(cell: Any) -> Any:

@@ -20,39 +20,18 @@ import pyarrow.parquet as pq
 import pydantic
 import pytest
 
-import onceflow
+from harness.state.file_import import import_entries
 from onceflow.errors import ConfigError
 from onceflow.operate.state import scratch_store
 from onceflow.operate.state_import import staging
-from onceflow.operate.state_import.entries import ColumnChoice, EntryBuilder, infer_entry_types
-from onceflow.operate.state_import.file_rows import FileOptions, open_row_file
-from onceflow.operate.state_import.scalar_parsing import CellFormat
-from onceflow.operate.state_import.staging import Entry, ExistingEntries, StagedEntries, iter_rows
 
 
 @pytest.fixture
 def read(tmp_path):
-    """Return the entries that a table with these types has after importing ``content``."""
-
-    def run(content, kind=Decimal, *, key=str, values=(), types=None, file=None, **form):
+    def run(content, kind=Decimal, **options):
         path = tmp_path / "export"
         path.write_bytes(content.encode() if isinstance(content, str) else content)
-        table = onceflow.App("files").Table(
-            "entries", key_type=key, value_type=kind, default=form.pop("default", None)
-        )
-        codec, columns = table.create_codec(), ColumnChoice(["id"], values, None, types or {})
-        with (
-            scratch_store.ScratchStore() as scratch,
-            open_row_file(FileOptions(path, **file or {}), "id") as rows,
-        ):
-            kinds, staged = infer_entry_types(table, [], []), StagedEntries(scratch, codec, rows, 1)
-            builder = EntryBuilder(table, kinds, columns, CellFormat(**form), rows.delimiter)
-            for line, row in rows.rows:
-                found, *stored = builder.build(row)
-                staged.add(found, Entry(line, 0, *stored))
-            [*staged.compare([], ExistingEntries.REFUSE)]
-            written = iter_rows(staged.writes[0])
-            return {codec.decode_key(k, row): codec.decode_value(row) for k, row in written}
+        return import_entries(path, kind, **options)
 
     return run
 
@@ -141,6 +120,17 @@ PARIS = ZoneInfo("Europe/Paris")
         ("2026-02-01 09:00:00+00", datetime, {}, datetime(2026, 2, 1, 9, tzinfo=UTC)),
         ("2026-02-01 09:00", datetime, {"zone": PARIS}, datetime(2026, 2, 1, 9, tzinfo=PARIS)),
         ("1769904000000", datetime, {}, datetime(2026, 2, 1, tzinfo=UTC)),
+        ("2026/01/02", date, {}, date(2026, 1, 2)),
+        ("2 Jan 2026", date, {}, date(2026, 1, 2)),
+        ("January 2, 2026", date, {"date_format": "%d.%m.%Y"}, date(2026, 1, 2)),
+        ("13.01.2026 09:00", datetime, {"zone": PARIS}, datetime(2026, 1, 13, 9, tzinfo=PARIS)),
+        ("1/13/2026", date, {}, date(2026, 1, 13)),
+        ("\\x00ff", bytes, {}, b"\x00\xff"),
+        ("\\x00ff", bytes, {"bytes_format": "text"}, b"\\x00ff"),
+        ("0xab12", bytes, {}, b"0xab12"),
+        ("[00 FF]", bytes, {"bytes_format": "hex"}, b"\x00\xff"),
+        ("AP8Q", bytes, {"bytes_format": "base64"}, b"\x00\xff\x10"),
+        ("{{1,2},{3,NULL}}", list[list[int | None]], {}, [[1, 2], [3, None]]),
         ("GOLD", Tier, {}, Tier.GOLD),
         ("[0.10]", list[Decimal], {}, [Decimal("0.10")]),
         ('{"1": [2]}', dict[int, set[int]], {"values": ["v"]}, {1: {2}}),
@@ -160,6 +150,14 @@ def test_a_cell_gets_the_declared_type(read, cell, kind, options, expected):
         ("", int, "not a plain number"),
         ("NaN", Decimal, "not a plain number"),
         ("01/02/2026", date, "--date-format"),
+        ("13/13/2026", date, "--date-format"),
+        ("[00 FF]", bytes, "--bytes hex"),
+        ("0x00FF", bytes, "--bytes hex"),
+        ("\\000\\377", bytes, "--bytes escaped"),
+        ("{1,2}", list, "list[int]"),
+        ("{'a', 'b'}", set[str], "PostgreSQL array"),
+        ("{'a'}", set[str], "PostgreSQL array"),
+        ("x\\ny", str, "--dialect text"),
         ("2026-02", date, "--date-format"),
         ("2026-10-25 02:30", datetime, "occurs twice"),
         ("NULL", str | None, "--null"),

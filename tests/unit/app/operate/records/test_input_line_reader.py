@@ -22,6 +22,8 @@ NOON = 1782907200.0
 
 TIMES = {
     "seconds": 1782907200,
+    "slashes": "2026/07/01 12:00:00",
+    "the name of a month": "Wed, 1 Jul 2026 14:00:00 +0200",
     "seconds with a fraction": 1782907200.123,
     "milliseconds": 1782907200123,
     "microseconds, as of Debezium": 1782907200123456,
