@@ -38,7 +38,9 @@ class AppTopology:
         joins: Descriptions of all joins, for display.
         repartition_topics: The internal topics whose records are deleted once they are
             processed.
+        late_topics: The topics that get late records.
         idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
+        selectively_timed_topics: The topics in which only selected records have an event time.
         other_names: An `App.group_by` topic has two possible names. This dict maps the name
             in use to the other name. See `repartition_topic_names`.
         pending_repartitions: The agents that have not started yet and may repartition
@@ -61,7 +63,9 @@ class AppTopology:
         self.earlier_counts: dict[str, set[int]] = {}
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()
+        self.late_topics: set[str] = set()
         self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
+        self.selectively_timed_topics: set[str] = set()
         self.other_names: dict[str, str] = {}
         self.pending_repartitions: set[str] = set()
         self.starting_agents: set[str] = set()

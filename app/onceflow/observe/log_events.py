@@ -922,10 +922,10 @@ class LogEvent(StrEnum):
 
     OUTAGE_NOT_AWAITED = "outage_not_awaited"
     """warning: An agent without ``transient=`` has dead-lettered or skipped five records, each
-    within two minutes of the last, after errors that are typical of an outage: failed connections,
-    timeouts, a database's ``OperationalError``, or the HTTP statuses 429, 502, 503 and 504.
+    within two minutes of the last, after errors that are typical of an outage, such as failed
+    connections, timeouts, rate limits and server errors.
 
-    Action: Add the ``transient=`` that the message names. For the ``sink=`` of a window or timer,
+    Action: Add ``transient=onceflow.is_transient_error``. For the ``sink=`` of a window or timer,
     set ``on_error="wait"`` on the app."""
 
     IDEMPOTENCY_KEY_SHARED = "idempotency_key_shared"
@@ -1144,20 +1144,22 @@ class LogEvent(StrEnum):
     its key, and no other known partitioner explains all topics that use the same tables. Joins and
     table lookups can miss matches.
 
-    Action: Repartition the inputs with ``app.group_by()``, and rebuild their tables. Do not switch
-    a producer to another partitioner, because stored entries stay in their partitions."""
+    Action: Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and
+    rebuild their tables. Switching a producer's partitioner does not move stored entries."""
 
     PARTITIONERS_DIFFER = "partitioners_differ"
     """warning: Topics that use the same tables have different partitioners, or a topic has another
     one than the entries that it looks up. Joins and table lookups miss matches.
 
-    Action: Repartition the inputs with ``app.group_by()``, and rebuild their tables."""
+    Action: Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and
+    rebuild their tables. Switching a producer's partitioner does not move stored entries."""
 
     PARTITIONER_CHANGED = "partitioner_changed"
     """warning: The producer of a topic has changed its partitioner, or its producers use different
     ones. A key has state in two partitions, so counts are split and lookups find old values.
 
-    Action: Repartition the inputs with ``app.group_by()``, and rebuild their tables."""
+    Action: Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and
+    rebuild their tables. Switching a producer's partitioner does not move stored entries."""
 
     GLOBAL_TABLE_CONFLICT = "global_table_conflict"
     """warning: One key of a global table was written from several partitions, so workers may see

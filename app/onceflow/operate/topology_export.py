@@ -16,11 +16,16 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from onceflow.engine.clients.kafka_clients import transactional_id
+from onceflow.engine.clients.size_limit_inheritance import (
+    BROKER_DEFAULT_BYTES,
+    compute_limit_for_producer,
+)
 from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_topic_name
 from onceflow.engine.clients.upgrade_role_writer import role_writer_txn_id
 from onceflow.engine.clients.worker_context import dead_letter_topic_name, offset_backup_topic_name
 from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
 from onceflow.engine.runtime.topology_description import EdgeKind, TopicNode, TopicRole, Topology
+from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
 from onceflow.operate.state_history_cost import StateHistoryCost
 from onceflow.settings import Settings
 
@@ -116,6 +121,12 @@ class KafkaResources:
     past: StateHistoryCost | None = None
 
 
+_SIZED_ROLES = frozenset(
+    {TopicRole.CHANGELOG, TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER}
+)
+"""The topics that must accept the largest record that the application can send."""
+
+
 def list_required_resources(topology: Topology, settings: Settings) -> KafkaResources:
     """Return the topics, ids and ACLs that an application needs in Kafka."""
     prefix = transactional_id(topology.app, "")
@@ -140,7 +151,13 @@ def list_required_resources(topology: Topology, settings: Settings) -> KafkaReso
         for each in receipt_topics
         if settings.standby_replicas
     ]
-    topics = (*topology.topics, *receipt_topics, *standby_topics)
+    limit_bytes = compute_limit_for_producer(settings.kafka)
+    raised = {TOPIC_LIMIT_CONFIG: str(limit_bytes)} if limit_bytes > BROKER_DEFAULT_BYTES else {}
+    sized = [
+        replace(each, config={**raised, **each.config}) if each.roles[0] in _SIZED_ROLES else each
+        for each in topology.topics
+    ]
+    topics = (*sized, *receipt_topics, *standby_topics)
     needs = {**_OPERATIONS, **_HISTORY_OPERATIONS} if settings.keep_past_ms else _OPERATIONS
     return KafkaResources(
         topics,

@@ -1,17 +1,18 @@
-"""Gives an application's topics the raised ``max.message.bytes`` of the version that it replaces.
+"""Gives an application's topics a ``max.message.bytes`` that fits the records that they will get.
 
-Operators raise that limit on existing topics, so it is often missing from the code. Without it, the
-standby of a blue/green upgrade or a run with ``--into`` would reject records that fitted before.
+A topic that carries input records takes what the inputs and the producer take. Any topic also takes
+what its counterpart in the replaced version takes. Operators raise the limit on existing topics, so
+it is often missing from the code.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Final
 
-from onceflow.errors import OnceflowError, Unreachable
+from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.kafka.admin import set_topic_configs
-from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
+from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimit
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.output_name_suffix import add_name_suffix, get_original_app_id
@@ -23,12 +24,27 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-_BROKER_DEFAULT_BYTES: Final = 1_048_588
+BROKER_DEFAULT_BYTES: Final = 1_048_588
 """Kafka's default limit. It is not copied, so that a new topic follows the broker's setting."""
+
+_BATCH_OVERHEAD_BYTES: Final = 100
+"""The room for the header of a batch, which a topic's limit counts and a producer's does not."""
+
+_FROM_PRODUCER_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The highest limit that follows from the producer's, which is often set to "unlimited".
+
+By default, brokers and consumers close the connection on a request or response of 100 MB.
+"""
+
+
+def compute_limit_for_producer(options: Mapping[str, object]) -> int:
+    """Return the topic limit that fits every record of a producer with these librdkafka options."""
+    producer_bytes = RecordSizeLimit("", options).producer_bytes
+    return min(producer_bytes + _BATCH_OVERHEAD_BYTES, _FROM_PRODUCER_BYTES_MAX)
 
 
 class SizeLimitInheritance:
-    """Finds the other version's counterpart of a topic, and copies its limit.
+    """Chooses the limits of new topics, and copies those of the other version's topics.
 
     Fields:
         other: the application id of the other version of an upgrade; "" if there is none.
@@ -41,6 +57,8 @@ class SizeLimitInheritance:
         self.counterparts: dict[str, str] = {}
         self._app = app
         self._clients = clients
+        self._new: set[str] = set()
+        """The topics that this process creates, whose limits need no request."""
 
     def _find_counterpart(self, name: str) -> str:
         """Return the other version's name for a topic, which may be the same name."""
@@ -52,16 +70,33 @@ class SizeLimitInheritance:
             return f"{other}-{rest}"
         return name.removesuffix(add_name_suffix(""))
 
-    async def fetch_config_of_new_topic(self, name: str, *, is_repartition: bool) -> dict[str, str]:
-        """Return the config that a topic inherits when it is created."""
-        counterpart = self._find_counterpart(name)
-        if counterpart == name:
+    async def list_limits_of_new_topic(
+        self, name: str, sources: Mapping[str, Mapping[str, str]] | None, *, is_repartition: bool
+    ) -> list[int]:
+        """Return the limits that a new topic should reach, highest first; a service may cap them.
+
+        ``sources`` has the declared configs of the topics whose records it may get. It is None
+        if the engine copies no records to the topic.
+        """
+        self._new.add(name)
+        limits: list[int] = []
+        if (counterpart := self._find_counterpart(name)) != name:
+            found = await self._fetch_limits([counterpart])
+            if not found and is_repartition:  # Those of a first version do not begin with its id.
+                found = await self._fetch_limits([name.removeprefix(f"{self._app.conf.id}-")])
+            limits += found.values()
+        if sources is not None:
+            limits.append(compute_limit_for_producer(self._clients.config.options))
+            configs = {**sources, **await self._fetch_source_configs(sources.keys() - self._new)}
+            limits += [int(each.get(TOPIC_LIMIT_CONFIG, 0)) for each in configs.values()]
+        return sorted({each for each in limits if each > BROKER_DEFAULT_BYTES}, reverse=True)
+
+    async def _fetch_source_configs(self, names: Collection[str]) -> dict[str, dict[str, str]]:
+        try:
+            existing = await self._clients.admin.describe_topics(names) if names else {}
+            return await self._clients.features.fetch_topic_configs(existing)
+        except ConfigError:  # Whatever needs a topic reports that it is denied or misnamed.
             return {}
-        limits = await self._fetch_limits([counterpart])
-        if not limits and is_repartition:  # Those of a first version do not begin with its id.
-            limits = await self._fetch_limits([name.removeprefix(f"{self._app.conf.id}-")])
-        limit_bytes = max(limits.values(), default=0)
-        return {TOPIC_LIMIT_CONFIG: str(limit_bytes)} if limit_bytes > _BROKER_DEFAULT_BYTES else {}
 
     async def raise_limits(self, names: Collection[str]) -> dict[str, int]:
         """Raise the limits of existing topics to those of their counterparts, or log a warning.

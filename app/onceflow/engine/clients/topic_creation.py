@@ -27,6 +27,7 @@ from onceflow.decisions.commit.copartition import (
 from onceflow.engine.clients.size_limit_inheritance import SizeLimitInheritance
 from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
+from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX
 from onceflow.kafka.blocking_admin_requests import is_topic_auto_created
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimits
 from onceflow.limits import TIMESTAMP_AHEAD_MAX_MS
@@ -48,6 +49,7 @@ REPARTITION_SUFFIX = "-repartition"
 DEDUPLICATED_SUFFIX = f"-deduplicate-out{REPARTITION_SUFFIX}"
 PAIRS_SUFFIX = "-pairs"
 ROWS_SUFFIX = "-rows"
+_BOOKKEEPING_SUFFIXES = (LEADER_SUFFIX, POSITIONS_SUFFIX, "-onceflow-moments")
 _RETAIN_FOREVER = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
 """The topic config for unlimited retention.
 
@@ -622,15 +624,49 @@ class TopicCreator:
             self.mark_topic_existing(name, found[name])
 
     async def _create_topic(self, name: str) -> None:
+        """Create a topic with the highest useful size limit that the brokers accept."""
+        plan = self.plans.get(name)
+        declared = plan.config if plan else {}
+        limits: list[int] = []
+        if TOPIC_LIMIT_CONFIG not in declared:
+            limits = await self.inheritance.list_limits_of_new_topic(
+                name, self._find_sources(name), is_repartition=name.endswith(REPARTITION_SUFFIX)
+            )
+        refusal = ""
+        for limit_bytes in limits:
+            config = {**declared, TOPIC_LIMIT_CONFIG: str(limit_bytes)}
+            try:
+                await self._create_topic_with(name, config)
+                break
+            except TopologyError:
+                raise
+            except ConfigError as refused:
+                refusal = refusal or str(refused)
+        else:
+            await self._create_topic_with(name, declared)
+        if refusal:
+            log.warning(LogEvent.SIZE_LIMIT_NOT_INHERITED, topics={name: limits[0]}, error=refusal)
+
+    def _find_sources(self, name: str) -> dict[str, Mapping[str, str]] | None:
+        """Return the configs of the user's topics, or None if ``name`` gets no records from them.
+
+        Which of them feed it is not always known before the agents run.
+        """
+        late = self._context.topology.late_topics
+        carriers = late.union(
+            each
+            for each, plan in self.plans.items()
+            if plan.is_internal or plan is DEAD_LETTER_PLAN
+        )
+        if name not in carriers or name.endswith(_BOOKKEEPING_SUFFIXES):
+            return None
+        return {each: plan.config for each, plan in self.plans.items() if each not in carriers}
+
+    async def _create_topic_with(self, name: str, config: Mapping[str, str]) -> None:
         """Create a topic; if that is rejected, retry without the optional settings."""
         plan, create = self.plans.get(name), self._clients.admin.create_topic
         partitions = self.planned_partition_count(name)
         replicas = self.replication_factor(plan.replicas if plan else None)
-        declared = plan.config if plan else {}
-        inherited = await self.inheritance.fetch_config_of_new_topic(
-            name, is_repartition=name.endswith(REPARTITION_SUFFIX)
-        )
-        config = {**inherited, **declared}
         adapted: dict[str, Any] = {}
         try:
             description = await create(name, partitions, replication_factor=replicas, config=config)
@@ -638,7 +674,7 @@ class TopicCreator:
             # A service may impose its own number of replicas, which is at least one.
             enough = -1 if replicas == 1 else replicas
             own = plan is not None and plan.is_internal
-            needed = {n: v for n, v in declared.items() if not (own and n in _OPTIONAL_CONFIGS)}
+            needed = {n: v for n, v in config.items() if not (own and n in _OPTIONAL_CONFIGS)}
             if (enough, needed) == (replicas, config):
                 raise
             description = await create(name, partitions, replication_factor=enough, config=needed)

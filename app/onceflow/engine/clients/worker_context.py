@@ -17,6 +17,7 @@ from onceflow.decisions.rescale_plan import Backlog, RescaleStage, RescaleState
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.faust_internals import is_event_loop_run_by_worker
+from onceflow.engine.clients.partitioner_comparison import PartitionerComparison
 from onceflow.engine.clients.run_mode import WORKER
 from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
 from onceflow.environment import env
@@ -204,6 +205,7 @@ class WorkerContext:
         self.topology = AppTopology()
         self.has_shared_topic_names: bool | None = None
         self.placement_checked: set[str] = set()
+        self.partitioners = PartitionerComparison(self.diagnostics)
         self.described: dict[str, TopicT] = {}
         self.changed_in_transit: set[tuple[str, str]] = set()
         self.unpublished: dict[str, set[str]] = {}

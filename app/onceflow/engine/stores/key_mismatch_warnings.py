@@ -6,8 +6,8 @@
   (`MisroutedReadDetector`).
 - An agent's topic and a table have different partition counts (`MisroutedReadDetector`).
 - An agent iterates over a table and sees only one partition (`MisroutedReadDetector`).
-- A topic's producer uses a different partitioner than Java and onceflow do. Related records then
-  end up in different partitions (`warn_if_keys_in_wrong_partition`).
+- No known partitioner explains all topics of a table. Related records then end up in different
+  partitions (`warn_if_keys_in_wrong_partition`).
 - The application's keys have a different type than the stored keys. For example, adding a
   ``key_type`` changes a topic's keys from bytes to strings (`warn_if_key_type_changed`).
 
@@ -23,6 +23,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
+from onceflow.engine.clients.partitioner_comparison import PARTITIONER_ADVICE, SAMPLE_KEYS
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.table_partition import TablePartition
@@ -94,16 +96,6 @@ class MultiPartitionKeyDetector:
         )
 
 
-PARTITIONER_ADVICE: Final = (
-    "configure the topic's producer with partitioner=murmur2_random, which is not the default in "
-    "librdkafka (Python, Go, C#, Node)"
-)
-
-_REPARTITION_ADVICE: Final = (
-    ". If the producer chooses partitions itself, or partitions were added after these records "
-    "were written, repartition the stream with group_by()"
-)
-
 PLACEMENT_SAMPLE_SIZE: Final = 64
 """The number of record keys sampled to detect a producer with a different partitioner.
 
@@ -146,28 +138,38 @@ def find_misplaced_key(
     return None
 
 
-def warn_if_keys_in_wrong_partition(
-    run: RecordRun, count: int, diagnostics: DiagnosticReporter
-) -> None:
+def warn_if_keys_in_wrong_partition(run: RecordRun, count: int, context: WorkerContext) -> None:
     """Warn if a topic's producer seems to use a different partitioner than onceflow.
 
-    The check hashes the keys of the first records in ``run``, and compares each result with
-    the record's actual partition. ``count`` is the topic's partition count.
+    The warning is withheld for as long as another partitioner explains this topic, and all that
+    are co-partitioned with it. ``count`` is the topic's partition count.
     """
-    found = find_misplaced_key(run, count)
-    if found is not None:
-        key, belongs_to = found
-        diagnostics.report(
+    found = next(iter_misplaced_records(run, count, PLACEMENT_SAMPLE_SIZE), None)
+    if found is None:
+        return
+    topic, number, key, code = run.topic, run.number, run.keys[found[0]] or b"", find_calling_line()
+
+    def report() -> None:
+        context.diagnostics.report(
             LogEvent.RECORD_KEY_ELSEWHERE,
-            topic=run.topic,
-            code=find_calling_line(),
-            key=key,
-            partition=run.number,
-            belongs_to=belongs_to,
-            meaning="joins, tables that follow a topic and records sent by onceflow place these "
-            "keys in other partitions, so they will not match these records",
-            action=PARTITIONER_ADVICE + _REPARTITION_ADVICE,
+            topic=topic,
+            code=code,
+            key=key.decode(errors="backslashreplace"),
+            partition=number,
+            belongs_to=found[1],
+            meaning="onceflow and other producers place these keys in other partitions, so joins "
+            "and table lookups do not match their records with those of this topic",
+            action=PARTITIONER_ADVICE,
         )
+
+    context.partitioners.suspect(run, key, count, report)
+
+
+def sample_stored_keys(part: TablePartition, bounds_bytes: int) -> list[tuple[bytes, bytes]]:
+    """Return a few keys of a store, each as a plain and as a JSON record key."""
+    start = bounds_bytes + len(part.rows_from or b"")
+    keys = islice(part.store.scan_keys(part.codec.name, part.rows_from), SAMPLE_KEYS)
+    return [(to_record_key(key[start:]), key[start:]) for key in keys if key != GRACE_KEY]
 
 
 _SEARCHES_MAX: Final = 64

@@ -52,6 +52,7 @@ from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.key_mismatch_warnings import (
     MisroutedReadDetector,
     MultiPartitionKeyDetector,
+    sample_stored_keys,
     warn_if_key_type_changed,
     warn_if_keys_in_wrong_partition,
 )
@@ -111,12 +112,14 @@ def check_merge_is_callable(table: str, merge: Any) -> None:
 def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
     """Return the name of the topic for late records, given the ``late=`` argument."""
     try:
-        return (app.topic(late) if isinstance(late, str) else late).get_topic_name()
+        name: str = (app.topic(late) if isinstance(late, str) else late).get_topic_name()
     except (AttributeError, NotImplementedError, ValueError) as error:
         raise ConfigError(
             f"Table {table}: late={late!r} is not a single topic. No records were processed. Pass "
             "a topic name, or app.topic(...) with one name."
         ) from error
+    get_context(app).topology.late_topics.add(name)
+    return name
 
 
 def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: str) -> None:
@@ -279,6 +282,7 @@ class StoredTable(TableMapping[K, V]):
             self.name, diagnostics
         )
         self.misrouted_reads = MisroutedReadDetector(diagnostics)
+        self._sampled_partitions: set[int] = set()
         self._async_read_guard = AsyncCallTableReadGuard(self.name)
         self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
 
@@ -518,7 +522,7 @@ class StoredTable(TableMapping[K, V]):
         if topic not in context.placement_checked and record.channel.is_read:
             context.placement_checked.add(topic)
             if topic not in context.topology.repartition_topics:  # there we choose the partitions
-                warn_if_keys_in_wrong_partition(record.batch.run, source_count, context.diagnostics)
+                warn_if_keys_in_wrong_partition(record.batch.run, source_count, context)
         if self.follows_clock:
             check_topic_subscribed_at_start(context, self.name, topic)
         if not self.materialized_topics:
@@ -772,6 +776,12 @@ class StoredTable(TableMapping[K, V]):
         self.updates.on_seal()
         if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
             self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
+        if self.split_keys is not None and self.layout in _KEYS_FROM and self.partition_count > 1:
+            for number in self.parts.keys() - self._sampled_partitions:
+                self._sampled_partitions.add(number)
+                keys = sample_stored_keys(self.parts[number], _KEYS_FROM[self.layout])
+                partitioners = self.context.partitioners
+                partitioners.sample_entries(self.name, keys, number, self.partition_count)
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
         sealed = {number: rows for number, part in changed.items() if (rows := part.seal())}
         if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:

@@ -156,8 +156,8 @@ def build_misplaced_key_error(table: StoredTable, key: Any, number: int) -> Conf
         "table follows, but Kafka's Java partitioner (murmur2) assigns it to a different "
         "partition. A foreign-key join would look there and not find the entry. The current "
         "transaction was not committed. Forward the changes to a topic of this application with an "
-        "agent, then rename the table and have it follow that topic. (Producers based on "
-        "librdkafka need partitioner=murmur2_random.) See 'onceflow docs joins'."
+        "agent, then rename the table and have it follow that topic. See "
+        "'onceflow docs repartitioning#partitioners'."
     )
 
 

@@ -69,6 +69,11 @@ class TableAndAggregateProvider(Protocol):
         """Whether any table or aggregate has ``expires=``."""
         ...
 
+    @property
+    def table_joins(self) -> Sequence[Any]:
+        """The table-table and foreign-key joins."""
+        ...
+
     def list_tables(self) -> Sequence[Any]:
         """Return the tables."""
         ...
@@ -304,6 +309,11 @@ class DataflowGraph:
     def may_repartition(self, agent: str) -> bool:
         names = self._find_names(agent.removeprefix(AGENT))
         return any(each.startswith(("group_by", "through")) for each in names)
+
+    def may_query(self, processor: str) -> bool:
+        """Return whether an agent may reach the tables that it names through ``lookup()``."""
+        agent = processor.removeprefix(AGENT)
+        return agent in self._agents and "lookup" in self._find_names(agent)
 
     # -- edges --
 

@@ -18,7 +18,12 @@ from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.dataflow import AGENT, STREAM, Access, Edge, find_transitive_closure
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, get_topic_plans
+from onceflow.engine.clients.partitioner_comparison import CopartitionedGroup
+from onceflow.engine.clients.topic_creation import (
+    DEDUPLICATED_SUFFIX,
+    PENDING_SUFFIX,
+    get_topic_plans,
+)
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.topology.agent_inspection import get_topic_names
@@ -26,6 +31,9 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.topology.dataflow_graph import DataflowGraph, TableAndAggregateProvider
+
+_TABLE = "table:"
+"""Tells the name of a table from that of a topic, which has no colon."""
 
 
 @dataclass(eq=False)
@@ -51,7 +59,44 @@ class PartitionDependence:
         ):
             processor = AGENT + agent if agent else STREAM + found.topic
             self.offset_backup.store.put(kinds.PARTITION_ACCESS, (found, processor), value=True)
+        self.context.partitioners.set_groups(self.list_copartitioned_groups())
         return True
+
+    def list_copartitioned_groups(self) -> list[CopartitionedGroup]:
+        """Return the topics that share tables, directly or through other topics and joins."""
+        links, written = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+        joins = self.state.table_joins
+        # The topics of a table join are partitioned like its tables, whatever their keys.
+        of_joins = {str(topic) for join in joins for topic in join.topics}
+        expected = self._iter_expected_accesses(skips_queries=True)
+        for each in (*expected, *self._iter_stored_accesses(), *self._observed):
+            is_send = each.access is Access.SENDS
+            if not is_send and each.topic not in of_joins and self._is_partitioned(each):
+                topic, table = self._find_placing_topic(each.topic), _TABLE + each.target
+                links[topic].add(table)
+                links[table].add(topic)
+                if each.access is Access.WRITES:
+                    written[topic].add(each.target)
+        for join in joins:
+            if len(join.topics) == 1:  # A foreign-key join has more, and its sides are independent.
+                links[_TABLE + join.left.name].add(_TABLE + join.right.name)
+                links[_TABLE + join.right.name].add(_TABLE + join.left.name)
+        groups = {tuple(sorted(find_transitive_closure({each}, links))) for each in [*links]}
+        return [
+            CopartitionedGroup(
+                {each: written[each] for each in nodes if not each.startswith(_TABLE)},
+                [each.removeprefix(_TABLE) for each in nodes if each.startswith(_TABLE)],
+            )
+            for nodes in sorted(groups)
+        ]
+
+    def _find_placing_topic(self, topic: str) -> str:
+        """Return the input whose partitions the records of ``topic`` keep, or else ``topic``."""
+        plan = get_topic_plans(self.context.app).get(topic)
+        is_copy = plan and len(plan.like) == 1
+        if plan and is_copy and topic.endswith((PENDING_SUFFIX, DEDUPLICATED_SUFFIX)):
+            return self._find_placing_topic(plan.like[0])
+        return topic
 
     def find_dependent_state(self, topic: str, before: int, counts: Mapping[str, int]) -> list[str]:
         """Return the tables and aggregates that may need ``topic`` to have ``before`` partitions.
@@ -107,9 +152,19 @@ class PartitionDependence:
             return False  # The marks of finished records belong to offsets, not to keys.
         return found.access is Access.WRITES or not table.is_global
 
-    def _iter_expected_accesses(self) -> Iterator[PartitionAccess]:
+    def _iter_expected_accesses(self, *, skips_queries: bool = False) -> Iterator[PartitionAccess]:
+        """With ``skips_queries``, leave out tables that may be used only through ``lookup()``."""
         stored = [each.edge for each in self.graph.list_valid_stored_edges()]
-        for processor, access, table in (*self.graph.expected.origins, *stored):
+        expected = [
+            each
+            for each in self.graph.expected.origins
+            if not (
+                skips_queries
+                and each.access is Access.USES
+                and self.graph.may_query(each.processor)
+            )
+        ]
+        for processor, access, table in (*expected, *stored):
             if access in (Access.USES, Access.WRITES):
                 yield from _list_accesses(self.graph.find_final_inputs(processor), access, table)
         for table in self.state.list_tables():

@@ -1,8 +1,4 @@
-"""Checks that the newest input records are in the partitions that their keys hash to.
-
-onceflow uses the same partitioner as Kafka's Java producer, and keeps state per partition. If a
-producer uses another partitioner, the state of a key is silently split across partitions.
-"""
+"""Checks that the newest records of co-partitioned inputs were placed by the same partitioner."""
 
 from __future__ import annotations
 
@@ -11,11 +7,12 @@ from collections.abc import Collection, Mapping
 from contextlib import closing
 
 from onceflow.decisions.rescale_plan import RescaleState
-from onceflow.engine.stores.key_mismatch_warnings import (
+from onceflow.engine.clients.partitioner_comparison import (
     PARTITIONER_ADVICE,
-    PLACEMENT_SAMPLE_SIZE,
-    find_misplaced_key,
+    CopartitionedGroup,
+    PartitionerComparison,
 )
+from onceflow.engine.stores.key_mismatch_warnings import PLACEMENT_SAMPLE_SIZE, find_misplaced_key
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
@@ -31,14 +28,22 @@ async def check_key_placement(
     config: ClientConfig,
     sources: Collection[TopicInspectionResult],
     rescale: RescaleState | None = None,
+    groups: Collection[CopartitionedGroup] | None = None,
 ) -> list[Finding]:
-    """Check that the newest records of each topic are in the partition that their key hashes to.
+    """Check that murmur2, or one other partitioner per group, has placed the newest records.
+
+    Topics outside the ``groups`` are not checked. By default, all ``sources`` are one group.
 
     Return a warning for each topic that fails the check. If there are no warnings, return one
     finding that says that the check passed or was skipped. Records from before a ``rescale`` pass,
     because it has moved their state.
     """
-    counts = {each.name: each.partition_count for each in sources if each.partition_count > 1}
+    if groups is None:
+        groups = [CopartitionedGroup({each.name: () for each in sources}, ())]
+    names = {name for each in groups for name in each.written}
+    counts = {
+        e.name: e.partition_count for e in sources if e.partition_count > 1 and e.name in names
+    }
     partitions = [
         Partition(name, number) for name, count in counts.items() for number in range(count)
     ]
@@ -54,19 +59,22 @@ async def check_key_placement(
         ]
     rescaled = {**rescale.earlier, **rescale.topics} if rescale else {}
     earlier_counts = {name: each.counts for name, each in rescaled.items()}
-    misplaced = {
-        run.topic: (run.number, *where)
+    comparison = PartitionerComparison()
+    comparison.set_groups(groups)
+    for second, run in enumerate(runs):
+        run.arrived_s = second  # No run is left out of the sample.
+        comparison.sample_run(run, counts[run.topic])
+    problems = {
+        run.topic: f"{where[0]} is in partition {run.number}, but the Java producer and onceflow "
+        f"would put it in partition {where[1]}, and no other partitioner fits all topics of its "
+        "tables: the state of one key can be split across partitions"
         for run in runs
         if (where := find_misplaced_key(run, counts[run.topic], earlier_counts.get(run.topic, ())))
+        and not comparison.find_shared_partitioners(run.topic)
     }
-    warnings = [
-        CheckFindingFactory("keys", topic).warning(
-            f"{key} is in partition {number}, but the Java producer and onceflow would put it in "
-            f"partition {chosen}: the state of one key can be split across partitions",
-            PARTITIONER_ADVICE[0].upper() + PARTITIONER_ADVICE[1:] + ".",
-        )
-        for topic, (number, key, chosen) in misplaced.items()
-    ]
+    problems |= {each.topic: each.meaning for each in comparison.iter_conflicts()}
+    advice = f"{PARTITIONER_ADVICE[0].upper()}{PARTITIONER_ADVICE[1:]}."
+    warnings = [CheckFindingFactory("keys", e).warning(problems[e], advice) for e in problems]
     return warnings or [
         CheckFindingFactory("keys").ok(
             "the newest records are in the partitions that their keys hash to"

@@ -518,11 +518,11 @@ def _check_internal_topic_config(facts: AppKafkaState, topic: TopicNode) -> Iter
         actual = ", ".join(f"{name}={config[name]}" for name in wrong)
         effects = "; ".join(dict.fromkeys(_MISCONFIGURATION_EFFECTS[name] for name in wrong))
         yield CheckFindingFactory("topic-settings", topic.name).failure(
-            f"the topic has {actual}: {effects}", _format_alter_command(topic.name, wrong)
+            f"the topic has {actual}: {effects}", format_alter_command(topic.name, wrong)
         )
 
 
-def _format_alter_command(topic: str, settings: Mapping[str, str]) -> str:
+def format_alter_command(topic: str, settings: Mapping[str, str]) -> str:
     wanted = ",".join(f"{name}={value}" for name, value in settings.items())
     return (
         f"kafka-configs.sh --alter --entity-type topics --entity-name {topic} --add-config {wanted}"
@@ -595,13 +595,13 @@ def _check_changelog_cleanup(facts: AppKafkaState, table: TableNode) -> Finding:
         return report.failure(
             "the topic is compacted, but a set table needs every operation in its changelog: "
             "after a restore, members can be missing or reappear",
-            _format_alter_command(name, wanted),
+            format_alter_command(name, wanted),
         )
     if "delete" in policies and has_retention:
         return report.warning(
             "retention deletes entries, by age or size, that the table still contains: the next "
             "restore would lose them",
-            _format_alter_command(name, wanted),
+            format_alter_command(name, wanted),
         )
     retention_ms = int(config.get("delete.retention.ms", _DAY_MS))
     if "compact" in policies and retention_ms < _TOMBSTONE_RETENTION_MIN_MS:
@@ -626,7 +626,7 @@ def _check_windowed_input_topics(facts: AppKafkaState, table: TableNode) -> Iter
                 f"the topic has message.timestamp.type=LogAppendTime: {_ARRIVAL_TIME_WARNING}",
                 f"To use event time, specify the field that contains it: app.topic({source!r}, "
                 "time=...). Or, if producers set it as the record timestamp: "
-                f"{_format_alter_command(source, _CREATE_TIME_CONFIG)}",
+                f"{format_alter_command(source, _CREATE_TIME_CONFIG)}",
             )
         retention_ms = _get_retention_ms(facts, source)
         if retention_ms is not None and retention_ms < needed_s * 1000:

@@ -70,6 +70,7 @@ from onceflow.operate.check.rules import (
     FindingLevel,
 )
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
+from onceflow.operate.check.size_limits import check_size_limits
 from onceflow.operate.check.standby_replicas import check_standby_replicas
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
 from onceflow.operate.progress_reporting import pluralize
@@ -398,6 +399,9 @@ class _PreflightCheckRunner:
                 else await self._check_app_resources(admin, self.topology, versions)
             )
             runtime = self.target.runtime
+            if runtime is not None and facts is not None:
+                late, options = runtime.context.topology.late_topics, self.target.config.options
+                self.findings += check_size_limits(facts, late, options, cluster.settings or {})
             kept = () if runtime is None else runtime.context.compatibility.kept
             self.findings += check_optional_broker_features(versions, settings, facts, kept)
             if facts is not None and settings.keep_past_ms:
@@ -451,8 +455,9 @@ class _PreflightCheckRunner:
         if topology.tables or topology.joins:
             read = [each.name for each in topology.topics if each.roles[0] is TopicRole.SOURCE]
             sources = [topics[name] for name in read if name in topics]
+            groups = runtime.growth.dependence.list_copartitioned_groups()
             self.findings += await check_key_placement(
-                admin, self.target.config, sources, runtime.context.rescale
+                admin, self.target.config, sources, runtime.context.rescale, groups
             )
         dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)

@@ -42,7 +42,7 @@ async def test_a_worker_and_the_check_report_a_misplaced_key(
             await driver.feed("orders", 1, key=key, partition=own(key, is_right))
         await driver.settle()
     assert caplog.text.count("record_key_elsewhere") == (0 if is_right else 1)
-    assert ("partitioner=murmur2_random" in caplog.text) is not is_right
+    assert ("repartitioning#partitioners" in caplog.text) is not is_right
 
     log = driver._log
     monkeypatch.setattr(

@@ -97,7 +97,7 @@ async def test_a_producer_with_another_partitioner_is_reported(tmp_path, caplog,
         await driver.feed(orders, 1, key=HERE[0])
         await driver.settle()
     assert told(caplog) == 1
-    assert "partitioner=murmur2_random" in caplog.text
+    assert "repartitioning#partitioners" in caplog.text
 
 
 async def test_iterating_a_table_warns_that_only_one_partition_is_visible(names, caplog):
