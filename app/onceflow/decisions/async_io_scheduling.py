@@ -126,6 +126,13 @@ class AsyncCallScheduler:
         self._enqueue(partition, offset, key)
         return True
 
+    def add_record_without_call(self, partition: Partition, offset: int) -> None:
+        """Add the next record of a partition as completed, unless it was already added."""
+        calls = self._partitions.setdefault(partition, _PartitionCallQueue())
+        if not calls.uncommitted or offset > calls.uncommitted[-1]:
+            calls.uncommitted.append(offset)
+            self.mark_record_completed(partition, offset)
+
     def _enqueue(self, partition: Partition, offset: int, key: bytes | None) -> None:
         calls = self._partitions[partition]
         if key is not None:

@@ -31,6 +31,7 @@ class PartitionLagStats(NamedTuple):
             transaction.
         has_fetched: Whether the client has prefetched records that it has not delivered yet.
         answered_s: The monotonic time of the broker response that these values are based on.
+        high_offset: The end of the log, including open transactions.
     """
 
     offset_lag: int
@@ -38,6 +39,7 @@ class PartitionLagStats(NamedTuple):
     is_at_end: bool = False
     has_fetched: bool = False
     answered_s: float = inf
+    high_offset: int = -1
 
 
 class _BrokerStats(Struct):
@@ -95,6 +97,7 @@ def parse_consumer_stats(document: str | bytes) -> dict[Partition, PartitionLagS
             and row.broker in answering,
             row.fetchq_cnt > 0,
             answering.get(row.broker, inf),
+            row.hi_offset,
         )
         for topic in data.topics.values()
         for row in topic.partitions.values()

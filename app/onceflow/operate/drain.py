@@ -31,5 +31,6 @@ async def require_drained(runtime: EngineRuntime) -> None:
         raise OnceflowError(
             f"{runtime.app.conf.id} is not drained: records or rows wait ({listed}). Stop the "
             "producers, keep the workers and sinks running, and run the command again. The "
-            "progress of an outbox shows after up to 30 s."
+            "progress of an outbox shows after up to 30 s, and take() holds an incomplete list "
+            "until its within= has passed or a worker runs with --until-end."
         )

@@ -33,6 +33,7 @@ from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.run_mode import RunMode, build_test_mode
 from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.execution.record_delivery_pausing import release_lists
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.offline_kafka_sink import OfflineRecordSerializer
 from onceflow.engine.serde.sink_row_codec import DisplayRowCodec
@@ -311,7 +312,9 @@ class TopologyDriver:
     ) -> PendingRecord:
         name = str(topic)
         await self._runtime.topic_creator.ensure_topic(name)
-        described = find_declared_topic(self._app, name)
+        # The declarations that select from one topic have different codecs.
+        is_selective = not isinstance(topic, str) and getattr(topic, "selection", None)
+        described = cast("Topic", topic) if is_selective else find_declared_topic(self._app, name)
         if described.is_stock:
             codecs = described.codecs
             if codecs.schemas is not None:
@@ -353,6 +356,9 @@ class TopologyDriver:
             async with asyncio.timeout(self._settle_s):
                 while not self._is_all_input_committed():
                     await self._wait_for_processing()
+                    may_wait = self._runtime.context.mode.waits_for_full_lists
+                    if not may_wait and release_lists(self._runtime.gate):
+                        await self._wait_for_processing()
                     if self._waits_only_for_sinks():
                         continue  # A commit would forget how long the paused inputs were idle.
                     possible = self._runtime.graph.flow.possible
@@ -399,7 +405,8 @@ class TopologyDriver:
     async def finish(self) -> None:
         """Simulate the end of the input, as `worker --until-end` does.
 
-        This closes all windows of tables that have a grace period, and fires timers.
+        This delivers the incomplete lists of `Stream.take`, closes all windows of tables that have
+        a grace period, and fires timers.
 
         Raises:
             WorkerFailed: A real worker would have exited.
@@ -561,7 +568,7 @@ class TopologyDriver:
         return (
             f"Not everything was processed and committed within {self._settle_s} s. Records left: "
             f"{', '.join(left) or 'none'}. Check for an agent that is blocked, a take() that is "
-            "waiting for more records, or a record that is retried forever."
+            "waiting for more records (call finish() instead), or a record that is retried forever."
         )
 
     # -- output --

@@ -30,6 +30,7 @@ from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
 from simulation.workers.capacities import SHORT_TURNS, override_capacities
 from simulation.workers.directed_upgrades import (
     cutover_while_copy_is_held_back,
+    cutover_with_incomplete_lists,
     outer_join_renamed_and_rebuilt,
     rebuild_past_a_failed_call,
     rollback_after_tombstones_expired,
@@ -659,6 +660,7 @@ SCENARIOS = {
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
+        cutover_with_incomplete_lists,
         *(rebuild_past_a_failed_call, abort_under_backpressure, turn_of_a_blocked_partition),
         *(takeover_cancelled_while_reading_the_role, slow_reader_next_to_a_failing_record),
     )

@@ -8,6 +8,7 @@ from simulation.workers.directed_partial_commits import PARTIAL_COMMIT_SCENARIOS
 from simulation.workers.directed_progress import PROGRESS_SCENARIOS
 from simulation.workers.directed_rebalances import REBALANCE_SCENARIOS
 from simulation.workers.directed_rejections import REJECTION_SCENARIOS
+from simulation.workers.directed_selections import SELECTION_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_slow_readers import SLOW_READER_SCENARIOS
 from simulation.workers.directed_standbys import STANDBY_SCENARIOS
@@ -28,4 +29,5 @@ SCENARIOS = {
     **PROGRESS_SCENARIOS,
     **KEY_ORDER_SCENARIOS,
     **REJECTION_SCENARIOS,
+    **SELECTION_SCENARIOS,
 }

@@ -141,6 +141,39 @@ def cutover_while_copy_is_held_back(simulation: Simulation) -> None:
     store.check(2, kept=1, changed=4)
 
 
+def _listing_app(version: int) -> Any:
+    flags = {"upgrade_from": APP_ID, "rebuild": ["totals"]} if version > 1 else {}
+    app = onceflow.App(APP_ID, version=version, topic_partitions=1, **flags)
+    out, totals = app.topic("out"), app.Table("totals", default=int)
+
+    @app.agent(app.topic("a"))
+    async def add(stream):
+        async for values in stream.group_by(lambda _: "all", name="all").take(10, within=None):
+            totals["all"] += len(values)
+            await out.send(value=totals["all"])
+
+    return app
+
+
+def cutover_with_incomplete_lists(simulation: Simulation) -> None:
+    """Both versions hold records of their repartition topics in lists that will never fill."""
+    kafka = simulation.kafka
+    for topic in ("a", "out"):
+        kafka.create_topic(topic, 1)
+    for _ in range(13):
+        kafka.append("a", b"key", b"1")
+    for version in (1, 2):
+        simulation.add_worker(partial(_listing_app, version)).start()
+        simulation.wait_until(partial(kafka.records, "out"), PATIENCE_S)
+    _switch(simulation, cut_over, _listing_app)
+    for _ in range(10):
+        kafka.append("a", b"key", b"1")
+    simulation.wait_until(lambda: len(kafka.records("out")) > 2, PATIENCE_S)
+    totals = [each.value for each in kafka.records("out")]
+    for problem in compare("total", totals, [b"10", b"13", b"23"]):
+        simulation.report_problem(*problem)
+
+
 def _repartitioning_app(version: int) -> Any:
     flags = {"upgrade_from": APP_ID} if version > 1 else {}
     app = onceflow.App(APP_ID, version=version, topic_partitions=2, **flags)

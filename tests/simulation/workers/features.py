@@ -104,6 +104,7 @@ def planned_features(plan: Plan) -> set[str]:
         "deduplicate.concurrency": plan.deduplication and plan.deduplication.agent.concurrency > 1,
         "deduplicate.ahead": plan.deduplication and "ahead" in plan.deduplication.agent.style,
         "malformed_record": any(each.is_malformed for each in plan.records),
+        "unselected_record": any(each.unselected for each in plan.records),
         "addressed_record": any(each.reader for each in plan.records),
         "third_version": len(plan.versions) > 2,
         "rebuild": any(each.rebuild for each in plan.versions),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from itertools import count
+from functools import partial
+from itertools import count, islice
 
 from onceflow.engine.failures.dead_letters import READERS
 from onceflow.kafka.partitioner import partition_for
@@ -41,6 +42,18 @@ def append(cluster: Cluster, record: Record) -> None:
         else [(ID, record.id.encode())] * record.is_tombstone,
         gap=record.gap,
     )
+    partition = partial(partition_for, partition_count=cluster.topics()[record.topic])
+    keys = (b"other-%d" % each for each in count())
+    others = (each for each in keys if partition(each) == partition(record.key.encode()))
+    for key in islice(others, record.unselected):
+        # It cannot be decoded, and the ledger ignores it as it does a sentinel.
+        cluster.append(
+            record.topic,
+            key,
+            b'\xff{"id": "%s"' % SENTINEL.encode(),
+            timestamp_ms=record.time_ms,
+            headers=[("type", b"other")],
+        )
 
 
 def append_sentinels(cluster: Cluster, plan: Plan, ahead_ms: int = SENTINEL_AHEAD_MS) -> None:

@@ -228,6 +228,7 @@ class Record:
         gap: the number of offsets that are skipped before it.
         reader: the only agent that it is addressed to, as after ``dlq replay``.
         is_misrouted: whether its producer still uses the partition count from before a rescale.
+        unselected: how many records of another event type follow it, with the same timestamp.
     """
 
     id: str
@@ -241,6 +242,7 @@ class Record:
     is_tombstone: bool = False
     reader: str | None = None
     is_misrouted: bool = False
+    unselected: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -468,6 +470,8 @@ class Plan:
     """A table with ``on_expire``, and a sink of its own that replaces those of its agent."""
     lake_batches: tuple[float, int] | None = None
     """The batch interval and size, if the target of the outbox is a lake."""
+    selections: tuple[tuple[str, str], ...] = ()
+    """The topics that have ``select=``, and whether it looks at the "key" or the "header"."""
     capacities: tuple[tuple[str, int], ...] = ()
     producer_queue: int | None = None
     feature: str = ""

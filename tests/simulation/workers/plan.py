@@ -42,6 +42,7 @@ from simulation.workers.model import (
     TableJoin,
 )
 from simulation.workers.program import describe
+from simulation.workers.selections import with_selections
 from simulation.workers.simplify import simplifications
 from simulation.workers.sink_loss import with_sink_loss
 from simulation.workers.sweep import upgrade_seeds
@@ -105,6 +106,7 @@ def draw_plan(seed: int) -> Plan:
         plan = _with_behavior_of_0_3_0(with_ttls(rng, plan))
     else:
         plan = _with_set_up(with_sink_loss(rng, _draw_extended_plan(rng, seed)))
+    plan = with_selections(plan)
     return _with_lake(rng, _with_standby_replicas(rng, with_small_capacities(rng, plan)))
 
 

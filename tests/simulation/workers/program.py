@@ -57,6 +57,10 @@ from simulation.workers.templates import (
 from simulation.workers.versions import app_id
 
 FOLLOWED_TABLES = {Step.LOOKUP: "latest", Step.VERSIONED_LOOKUP: "versions"}
+SELECT_OPTIONS = {
+    "key": ', select=lambda key, headers: not key.startswith(b"other")',
+    "header": ', select=lambda key, headers: headers.get("type") != b"other"',
+}
 ENGINE_RETRIES_MAX = 1000
 """Retries of joins, repartitions and callbacks: too many for crashes to use up."""
 
@@ -175,7 +179,8 @@ def _arguments(values: dict[str, Any]) -> str:
 def _inputs(plan: Plan) -> Iterator[str]:
     idle = f", idle_after={plan.idle_after_s}" if plan.idle_after_s else ""
     for topic in plan.topics:
-        yield f'{topic} = app.topic("{topic}", key_type=str, value_serializer="json"{idle})'
+        options = idle + SELECT_OPTIONS.get(dict(plan.selections).get(topic, ""), "")
+        yield f'{topic} = app.topic("{topic}", key_type=str, value_serializer="json"{options})'
 
 
 def join_name(agent: Agent) -> str:

@@ -70,6 +70,7 @@ def _variants(plan: Plan) -> Iterator[Plan]:
     yield from (replace(plan, queries=each) for each in _subsets(plan.queries))
     for plain in ({"gap": 0}, {"is_malformed": False}, {"reader": None}, {"at_s": 0.0}):
         yield replace(plan, records=tuple(replace(each, **plain) for each in plan.records))
+    yield replace(plan, records=tuple(replace(each, unselected=0) for each in plan.records))
     for name in plan.settings:
         # The limit on records in flight must not be below the default batch size.
         if name != "run_records" or "in_flight_records" not in plan.settings:

@@ -11,11 +11,11 @@ the worker may have been cut off since an earlier one.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.order.sort_state import LAST_KEY
 from onceflow.decisions.order.wait_graph import Upstream
@@ -26,6 +26,10 @@ from onceflow.ids import MIN_OFFSET, Partition
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermark_propagation import PendingWatermarks
+
+
+_RECENT_ENDS_MAX: Final = 3
+"""A reader that has not reached the end of any of so many consumer reports is lagging."""
 
 
 class Scope(Enum):
@@ -72,6 +76,8 @@ class PartitionProgress:
         self.marks: PendingWatermarks | None = None
         self.load = InitialLoad()
         self.bounds = defaultdict[Scope, BoundQueue](BoundQueue)
+        self._last_report: tuple[float, int] | None = None
+        self._recent_ends = deque[tuple[float, int]](maxlen=_RECENT_ENDS_MAX)
 
     def on_queued(self, last_offset: int, now_s: float) -> None:
         self.reached, self.first_arrival_s = last_offset + 1, min(self.first_arrival_s, now_s)
@@ -80,6 +86,7 @@ class PartitionProgress:
         """Forget what the tables have applied, because the partition is read again."""
         self.materialized_ms.clear()
         self.restarted_s, self.first_end = now_s, None
+        self._recent_ends.clear()
 
     def on_set_aside(self, last_offset: int) -> None:
         """Note that polled records are held for sorting, or have to be fetched again."""
@@ -91,6 +98,24 @@ class PartitionProgress:
             is_lasting = at_end_s == math.inf
             self.confirmed_s = at_end_s if is_lasting else max(self.confirmed_s, self.at_end_s)
         self.at_end_s = -math.inf if at_end_s is None else at_end_s
+
+    def on_end_reported(self, now_s: float, end: int) -> None:
+        """Note the end of the log in a consumer report. Call `on_consumer_report` first."""
+        last, self._last_report = self._last_report, (now_s, end)
+        if self.at_end_s > -math.inf:
+            self._recent_ends.append((self.confirmed_s, max(self.reached, self.polled_to)))
+        elif last is not None and end > last[1] >= 0:
+            # Only a change proves that the broker has answered since the last report.
+            self._recent_ends.append((last[0], end))
+        elif self._recent_ends:
+            self._recent_ends.popleft()
+
+    def find_read_s(self, position: int) -> float | None:
+        """Return a recent time at which all records were before ``position``, if one is known.
+
+        Unlike `is_idle`, this also has an answer while records keep arriving.
+        """
+        return max((at_s for at_s, end in self._recent_ends if end <= position), default=None)
 
     def has_records_from(self, position: int) -> bool:
         """Return whether a record at or after ``position`` has been polled."""

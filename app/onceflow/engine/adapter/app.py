@@ -55,6 +55,7 @@ from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, ROWS_SUFF
 from onceflow.engine.clients.worker_context import get_compatibility, get_context
 from onceflow.engine.event_time.idle_timeout import set_idle_timeout
 from onceflow.engine.event_time.windowed_table import WindowWrapper
+from onceflow.engine.execution.record_selection import RecordSelection, RecordSelector
 from onceflow.engine.execution.timestamp_extraction import (
     EventTimeExtractionSpec,
     register_time_source,
@@ -377,9 +378,8 @@ class App(faust.App):
                 `retries_max`.
             retry_backoff_ms: The delay before the first retry. None uses the setting
                 `retry_backoff_ms`.
-            transient: The errors that are retried without limit, whatever `on_error` says: an
-                exception class, a function such as `is_transient_error` that takes the exception,
-                or a tuple of these.
+            transient: The errors to wait for, whatever `on_error` says: `is_transient_error`, an
+                exception class, a function that takes the exception, or a tuple of these.
             uses: The tables that the agent reads or writes and the topics that it sends to, as
                 objects or names. Workers find these themselves, so declare them only if a worker
                 asks for it, or to replace what workers have observed with earlier code.
@@ -626,6 +626,7 @@ class App(faust.App):
     def topic(  # pyright: ignore[reportIncompatibleMethodOverride] - no patterns
         self,
         *topics: str,
+        select: RecordSelector | None = None,
         time: str | Callable[[Any], Any] | None = None,
         time_unit: Literal["s", "ms", "us", "ns"] | None = None,
         time_zone: str = "UTC",
@@ -638,6 +639,9 @@ class App(faust.App):
 
         Args:
             *topics: The topic names. Sending requires exactly one name.
+            select: For a topic with several event types, a function that takes a record's key and
+                a dict of its headers, both as bytes, and returns whether to read the record. Other
+                records are not decoded. It does not affect sends. None reads all records.
             time: The timestamp extractor for event time: the name of a field of the value, a dotted
                 path such as `"order.at"`, or a function that takes a value and returns its time.
                 Times are ISO 8601 strings or numbers since the Unix epoch. None uses the Kafka
@@ -676,6 +680,8 @@ class App(faust.App):
             ```
         """
         made = cast("Topic", super().topic(*topics, **cast("Any", options)))
+        if select is not None:
+            made.selection = RecordSelection(select)
         if time is not None or time_unit is not None or time_zone != "UTC":
             times = get_runtime(self).topic_registry.time_extractors
             register_time_source(

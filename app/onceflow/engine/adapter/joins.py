@@ -390,6 +390,12 @@ def _resolve_topic(app: AppT, source: Any) -> Topic:
             "transformed stream, write it to a topic first with stream.group_by(..., topic=...) or "
             "stream.through(...). See 'onceflow docs joins'."
         )
+    if topic.selection is not None:
+        raise ConfigError(
+            f"app.join() cannot read {topic} with select=, because a join stores all records of "
+            "its topics. No records were processed. Join app.group_by(topic, key, name=...), which "
+            "has only the selected records. See 'onceflow docs event-types'."
+        )
     return topic
 
 

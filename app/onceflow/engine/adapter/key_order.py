@@ -295,8 +295,11 @@ async def _copy_records(event: RecordEvent, stop: int, target: str) -> None:
         await sender.topic_creator.ensure_topic(target)
     # The pending topic keeps its partition count if the input grows.
     number = run.number % sender.topic_creator.partition_counts[target]
-    if run.headers is not None:
+    selection = event.channel.selection
+    if run.headers is not None or selection is not None:
         for index in range(start, stop):
+            if selection is not None and selection.excludes(run, index):
+                continue
             each = RecordEvent(event.channel, event.batch, index, None)
             headers = readdress_key_header(each, target) or None
             await forward_unchanged(each, target, run.keys[index], number, headers)

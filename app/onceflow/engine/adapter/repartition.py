@@ -270,6 +270,7 @@ class Repartitioner:
             batch.run.headers is None
             and not self._is_one_by_one
             and source.is_stock
+            and source.selection is None
             and isinstance(target, Topic)
             and target.app is source.app
             and target.accepts_encoded_records
@@ -523,10 +524,11 @@ def declare_group_by(app: Any, source: Any, key: Any, name: str, partitions: int
             "partitions=. No records were processed. Pass the same arguments in both places (for "
             "example, one key function that both modules import), or use a different name=."
         )
-    if is_declared and {*app.agents[agent].channel.topics} != {*topic.topics}:
+    known = app.agents[agent].channel if is_declared else topic
+    if {*known.topics} != {*topic.topics} or known.selection != topic.selection:
         raise ConfigError(
-            f"The repartition topics of {topic} and of {app.agents[agent].channel} would have the "
-            "same name. No records were processed. For one of them, use a different name=."
+            f"The repartition topics of {topic} and of {known} would have the same name, but "
+            "other records. No records were processed. For one of them, use a different name=."
         )
     prefix, other_prefix = get_group_by_topic_prefixes(runtime.context)
     target = _derive_prefixed_topic(topic, name, partitions, prefix)

@@ -36,6 +36,7 @@ from onceflow.engine.adapter.keyword_argument_checks import with_checked_argumen
 from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
 from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
+from onceflow.engine.adapter.stream_selection import limit_to_selection, report_undecoded
 from onceflow.engine.adapter.stream_take import TakeBuffer
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Duration, V_co
@@ -286,8 +287,8 @@ class Stream(faust.Stream[V_co]):
         decode, values_of = channel.reading()
         processors, set_current, new = self._processors, current_event_ref.set, object.__new__
         event: RecordEvent | None = None
-        hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         started_here = await self._start_reading(is_ordered=self.enable_acks, is_single=True)
+        hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
@@ -314,7 +315,7 @@ class Stream(faust.Stream[V_co]):
                     try:
                         value = decode(values[index])
                     except Exception as error:  # noqa: BLE001 - loop root: a record is to blame
-                        get_runtime(app).failures.on_decode_error(channel, batch, index, error)
+                        report_undecoded(channel, batch, index, error)
                         cursor.in_progress -= 1
                         continue
                     event = new(RecordEvent)  # with its __init__ inlined
@@ -350,7 +351,7 @@ class Stream(faust.Stream[V_co]):
         finally:
             self._report_reader_exit([event] if event is not None else [], self._ack_mode, task)
             if hooks:
-                hooks.on_records_out(is_done=event is None or event.acked)
+                hooks.on_loop_exit(is_done=event is None or event.acked)
             await self._stop_reading(channel, started_here=started_here)
 
     async def processed(self, value: Any) -> Any:
@@ -418,7 +419,8 @@ class Stream(faust.Stream[V_co]):
     ) -> AsyncGenerator[T, None]:
         """Pass slices of unread records to ``process``, and yield the result of each call.
 
-        A slice is a range of consecutive records from one polled batch of one partition.
+        A slice is a range of consecutive records from one polled batch of one partition. With
+        ``select=``, its first record is selected, and ``process`` must leave out unselected ones.
 
         Args:
             process: A function that is called as ``process(event, stop)``. ``event`` is the
@@ -429,10 +431,10 @@ class Stream(faust.Stream[V_co]):
         """
         channel = cast("Topic", self.channel)
         event: RecordEvent | None = None
-        hooks = SensorHooks.for_stream(self.app, self)
         task = asyncio.current_task()
         is_ordered = get_runtime(self.app).graph.order.splits_batches(self.reader.agent)
         started_here = await self._start_reading(is_ordered=is_ordered)
+        hooks = SensorHooks.for_stream(self.app, self)
         try:
             while not self.should_stop:
                 sliced = await self._next_record_slice(channel.cursor)
@@ -445,9 +447,7 @@ class Stream(faust.Stream[V_co]):
                 self._set_failure_offset_range(event, stop)
                 stop, made = process(event, stop)
                 self._set_failure_offset_range(event, stop)
-                channel.cursor.index = stop
-                if stop == len(batch.run.offsets):
-                    channel.cursor.finish_batch(batch)
+                channel.cursor.advance_to(batch, stop)
                 self.events_total += stop - start
                 if hooks:
                     hooks.on_records_in(
@@ -462,7 +462,7 @@ class Stream(faust.Stream[V_co]):
         finally:
             self._report_reader_exit([event] if event is not None else [], AckMode.AUTOMATIC, task)
             if hooks:
-                hooks.on_records_out(is_done=event is None or event.acked)
+                hooks.on_loop_exit(is_done=event is None or event.acked)
             await self._stop_reading(channel, started_here=started_here)
 
     def _set_failure_offset_range(self, event: RecordEvent, stop: int) -> None:
@@ -500,6 +500,9 @@ class Stream(faust.Stream[V_co]):
         punctuator = get_punctuator(self.app)
         if punctuator is not None and punctuator.must_pause(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait(batch.partition)
+            return None
+        channel = cast("Topic", self.channel)
+        if cursor.selection and (stop := limit_to_selection(channel, batch, stop)) == start:
             return None
         cursor.in_progress += 1
         return batch, start, stop
@@ -576,7 +579,8 @@ class Stream(faust.Stream[V_co]):
         Args:
             max_: The maximum length of a list.
             within: How long to wait for a list to fill before it is yielded anyway, in seconds or
-                as a `timedelta` of wall-clock time. None waits without a limit.
+                as a `timedelta` of wall-clock time. None waits without a limit. A bounded run does
+                not wait at the end of its input.
         """
         if not isinstance(self.channel, Topic) and not get_runtime(self.app).inbox.is_running:
             # Unit tests only: in a worker, Faust's buffer would lose its values at an abort.
@@ -668,7 +672,7 @@ class Stream(faust.Stream[V_co]):
         finally:
             self._report_reader_exit(handed_out, acks, task)
             if hooks:
-                hooks.on_records_out(is_done=all(event.acked for event in handed_out))
+                hooks.on_loop_exit(is_done=all(event.acked for event in handed_out))
             await self._stop_reading(channel, started_here=started_here)
 
     def echo(self, *channels: str | ChannelT[Any]) -> Stream[V_co]:
@@ -890,9 +894,7 @@ class Stream(faust.Stream[V_co]):
         current_event_ref.set(CurrentRecordWeakRef(event))
         self._set_failure_offset_range(event, stop)
         cursor.in_progress += 1
-        cursor.index = stop
-        if stop == count:
-            cursor.finish_batch(batch)
+        cursor.advance_to(batch, stop)
         sender, name, done = repartitioner.target.sender, repartitioner.target.get_topic_name(), 0
         while done < len(keys):
             some = slice(done, None)

@@ -9,12 +9,14 @@ Until the agent receives a list, its records count as unread and are not decoded
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import faust
 
+from onceflow.engine.adapter.stream_selection import report_undecoded
 from onceflow.engine.execution.record_delivery_pausing import BufferedTakeRecords
 from onceflow.engine.execution.record_event import (
     FILTERED,
@@ -24,7 +26,7 @@ from onceflow.engine.execution.record_event import (
     track_unacknowledged,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
-from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
+from onceflow.engine.runtime.runtime import get_punctuator
 from onceflow.ids import MIN_OFFSET, AttemptId, Partition
 
 if TYPE_CHECKING:
@@ -133,7 +135,7 @@ class TakeBuffer:
                 or len(collected.records) >= self.max_size
             ):
                 return partition
-            if self.within_s is not None and now_s >= collected.due_s:
+            if now_s >= collected.due_s:
                 return partition
         return None
 
@@ -156,6 +158,8 @@ class TakeBuffer:
         if self.cursor.find_turn_end(batch, self.cursor.index + 1) == self.cursor.index:
             self.cursor.set_batch_aside()
             return
+        if self.cursor.selection is not None and self._skip_unselected_records(batch):
+            return
         collected = self.held.get(batch.partition) or self._join_or_start_list(batch.partition)
         self.held[batch.partition] = collected
         capacity = max(self.max_size - len(collected.records), 1)
@@ -165,16 +169,32 @@ class TakeBuffer:
             # Later records have not had their turn, and the next commit would force them through.
             stop = min(stop, self.gate.find_batch_read_limit(batch))
         collected.records.extend((batch, index) for index in range(self.cursor.index, stop))
-        self.cursor.index = stop
-        if stop == len(batch.run.offsets):
-            self.cursor.finish_batch(batch)
+        self.cursor.advance_to(batch, stop)
+
+    def _skip_unselected_records(self, batch: InFlightBatch) -> bool:
+        """Pass over unselected records that would start a list, and return whether there are any.
+
+        Such a list would hold the offset and the watermark back for nothing. Within a list, they
+        count towards its size, which limits the input that waits behind a rare selected record.
+        """
+        cursor, stop = self.cursor, len(batch.run.offsets)
+        if cursor.selection is None or any(
+            e.partition == batch.partition for e in cursor.collected
+        ):
+            return False
+        if self.gate.closed:
+            stop = self.gate.find_batch_read_limit(batch)
+        start, stop = cursor.index, cursor.find_turn_end(batch, stop)
+        first = cursor.selection.find_first_included(batch.run, start, stop)
+        cursor.advance_to(batch, first)
+        return first > start
 
     def _join_or_start_list(self, partition: Partition) -> BufferedTakeRecords:
         """Concurrent readers share a list, so that no full list overtakes an unfinished one."""
         for each in self.cursor.collected:
             if each.partition == partition:
                 return each
-        due_s = asyncio.get_running_loop().time() + (self.within_s or 0.0)
+        due_s = asyncio.get_running_loop().time() + (self.within_s or math.inf)
         self.cursor.collected.append(BufferedTakeRecords(partition, due_s))
         return self.cursor.collected[-1]
 
@@ -187,8 +207,7 @@ class TakeBuffer:
             await self.gate.opened.wait()
             return
         timeout_s = None
-        if self.within_s is not None and self.held:
-            due_s = min([each.due_s for each in self.held.values()])
+        if (due_s := min([e.due_s for e in self.held.values()], default=math.inf)) < math.inf:
             timeout_s = max(0.0, due_s - asyncio.get_running_loop().time())
         try:
             await asyncio.wait_for(self.cursor.waiters.wait(), timeout_s)
@@ -235,11 +254,10 @@ class TakeBuffer:
         return events
 
     async def _build_event(self, batch: InFlightBatch, index: int) -> RecordEvent | None:
-        failures = get_runtime(self.stream.app).failures
         try:
             value: Any = self.decode(self.values_of(batch.run)[index])
         except Exception as error:  # noqa: BLE001 - loop root: a record is to blame
-            failures.on_decode_error(self.channel, batch, index, error)
+            report_undecoded(self.channel, batch, index, error)
             return None
         event = RecordEvent(self.channel, batch, index, value)
         current_event_ref.set(CurrentRecordWeakRef(event))

@@ -386,7 +386,8 @@ class Topic(SubscribedTopic[K, V]):
             run.event_times,
             run.headers,
         )
-        return stop, columns[start:stop]
+        part = columns[start:stop]
+        return stop, part if self.selection is None else self.selection.filter_batch(part)
 
     @property
     def read_only_decoder(self) -> Callable[[Any], Any]:

@@ -72,7 +72,8 @@ class RunMode:
         faust_settings: The Faust settings that replace the application's.
         can_be_embedded: Whether the application may run inside another program, which a fatal
             error must not end.
-        tunes_process: Whether the worker configures the garbage collector.
+        tunes_process: Whether the worker configures the garbage collector, and flushes the
+            process's log handlers before a fatal exit.
         needs_coordinator: Whether two-phase sinks refuse to start without a coordinator.
         enforces_size_limits: Whether entries and records must fit Kafka's size limits.
         samples_checks: Whether diagnostics that cost time per record look only at some records.
@@ -81,6 +82,7 @@ class RunMode:
         spaces_watermark_commits: Whether commits that only pass on watermarks keep an interval.
         progress_poll_s: The interval between polls for end offsets. None lets each poll choose.
         waits_for_producers: Whether a sort allows for input that is about to be written.
+        waits_for_full_lists: Whether the test driver waits for the ``within`` of ``take()``.
         waits_for_sources: Whether readers of an intermediate topic wait for its senders.
         follows_global_tables: Whether records wait until the replicas of global tables catch up.
         counts_dead_letters: Whether the dead-letter queue is read for a gauge.
@@ -102,6 +104,7 @@ class RunMode:
     spaces_watermark_commits: bool = True
     progress_poll_s: float | None = None
     waits_for_producers: bool = True
+    waits_for_full_lists: bool = True
     waits_for_sources: bool = True
     follows_global_tables: bool = True
     counts_dead_letters: bool = True
@@ -184,6 +187,7 @@ def build_try_mode(test: RunMode) -> RunMode:
             "retries_max": 0,  # The user waits for the error.
             "strict": False,  # The command lists all diagnostics.
         },
+        waits_for_full_lists=False,  # The next line is fed only after the results of this one.
     )
 
 
@@ -206,6 +210,7 @@ def build_replay_mode(
             "record_bound_s": DEBUGGER_TIMEOUT_S,
             "silent_calls": SilentCalls.ALLOW if with_calls else SilentCalls.REFUSE,
         },
+        waits_for_full_lists=False,  # The original commit has delivered them.
         waits_for_sources=is_whole,  # Otherwise intermediate topics have their recorded content.
         follows_global_tables=False,  # Replicas stay at the start; lookups find changes in tasks.
         recorded_watermarks=recorded_watermarks,  # The same records must be late.

@@ -52,7 +52,6 @@ from onceflow.engine.execution.commit_event_queue import CommitEventInbox, Epoch
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.watermark_floors import WatermarkFloors
-from onceflow.environment import env
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import metric_definitions
 
@@ -664,13 +663,10 @@ class TaskWatermarks(EpochListener):
         if self.context.topology.pending_repartitions:
             at.withheld_ms = latest_ms
             return Progress()
-        unconfirmed_s = (
-            max(0, env.monotonic() - at.progress.confirmed_s) if at.progress.at_end_s > 0 else 0
-        )
-        unconfirmed_ms = round(unconfirmed_s * 1000)
+        is_caught_up, unconfirmed_ms = self.progress.check_idleness(at, position, latest_ms)
         progress = Progress(
             latest_ms,
-            self.progress.is_caught_up(at, position),
+            is_caught_up,
             None if first_ms is None else clock.age_ms(first_ms),
             None if latest_ms is None else clock.age_ms(latest_ms),
             self.upstream.watermark_limit_ms(

@@ -79,6 +79,23 @@ class ReadProgress:
         is_idle = at.progress.is_idle(position, env.monotonic() - RESPONSE_AGE_S_MAX)
         return is_idle and at.partition in self.fetched_partitions
 
+    def check_idleness(
+        self, at: InputPartition, position: int, latest_ms: int | None
+    ) -> tuple[bool, int]:
+        """Return whether a partition is caught up, and for how many ms that is unconfirmed.
+
+        ``latest_ms`` is the highest event time of the epoch's records. Unselected records have
+        none, and a steady stream of them must not keep the partition from becoming idle.
+        """
+        is_caught_up, now_s = self.is_caught_up(at, position), env.monotonic()
+        confirmed_s = at.progress.confirmed_s if at.progress.at_end_s > 0 else now_s
+        read_s = (
+            None if is_caught_up or latest_ms is not None else at.progress.find_read_s(position)
+        )
+        if read_s and at.partition in self.fetched_partitions:
+            is_caught_up, confirmed_s = True, read_s
+        return is_caught_up, round(max(0, now_s - confirmed_s) * 1000)
+
     def on_statistics(self, document: str) -> None:
         """Handle a librdkafka statistics report. Runs on the poll thread."""
         self._context.metrics.statistics.update("consumer", document)
@@ -121,6 +138,8 @@ class ReadProgress:
             is_at_end = measured.is_at_end and partition not in held_back
             at_end_s = min(measured_s, measured.answered_s)
             at.progress.on_consumer_report(at_end_s if is_at_end else None)
+            if partition.topic in self._context.topology.selectively_timed_topics:
+                at.progress.on_end_reported(measured_s, measured.high_offset)
             behind_s = 0.0
             if lag > 0 and at.timestamp_ms is not None:
                 behind_s = max(0.0, (at_ms - at.timestamp_ms) / 1000)

@@ -31,6 +31,7 @@ the event loop. It must not depend on Kafka, tables or transactions.
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
 
     from onceflow.engine.execution.gate_hooks import GateHooks
     from onceflow.engine.execution.merge_protocol import MergeParticipant
+    from onceflow.engine.execution.record_selection import RecordSelection
     from onceflow.engine.execution.undo_log import RecordUndoLog
     from onceflow.kafka.records import RecordRun
 
@@ -120,7 +122,7 @@ class BufferedTakeRecords:
 
     The agent has not seen these records yet, so a commit treats them as unread. ``records``
     holds (batch, index) pairs in offset order. ``due_s`` is the event loop time at which the
-    list is delivered even if it is not full.
+    list is delivered even if it is not full; it is infinite without ``within``.
 
     Invariant: a buffer in `SubscriptionCursor.collected` is never empty.
     """
@@ -178,6 +180,7 @@ class SubscriptionCursor:
         merge: the merge in which the current or last batch takes part, if any.
         unfinished_merges: the merges that were left while another task of the agent still had a
             record in progress. Their readers are woken again when no record is in progress.
+        selection: the topic's ``select=``, if it has one.
     """
 
     gate: RecordDeliveryGate
@@ -207,6 +210,7 @@ class SubscriptionCursor:
     merge: MergeParticipant | None = None
     unfinished_merges: dict[MergeParticipant, None] = field(default_factory=dict[Any, None])
     decode_key: Callable[[RecordRun, int], Any] = lambda run, index: run.keys[index]
+    selection: RecordSelection | None = None
 
     def push(self, batch: InFlightBatch) -> None:
         """Append a batch and wake one reader."""
@@ -297,6 +301,8 @@ class SubscriptionCursor:
             self.gate.hooks.on_misrouted(batch)
         elif batch.only and self.owner not in batch.only:
             return True  # Even if it exhausted its retries before its version became a standby.
+        elif self.selection is not None and self.selection.excludes(batch.run, 0):
+            return False  # The reader passes over the record, whatever is wrong with it.
         elif self.owner in batch.exhausted_by:
             self.gate.hooks.on_exhausted(batch, self.owner)
         elif batch.run.untimed and batch.run.offsets[0] in batch.run.untimed:
@@ -441,6 +447,12 @@ class SubscriptionCursor:
         done = self.done.get(batch.partition, MIN_OFFSET)
         self.done[batch.partition] = max(done, batch.next_offset)  # more, if it was given back
         self._release_batch(batch)
+
+    def advance_to(self, batch: InFlightBatch, index: int) -> None:
+        """Mark the records of the current batch before ``index`` as read."""
+        self.index = index
+        if index == len(batch.run.offsets):
+            self.finish_batch(batch)
 
     def drop_batch(self, batch: InFlightBatch) -> None:
         """Stop reading a batch, because its transaction was aborted or its partition was lost."""
@@ -877,6 +889,17 @@ def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
     if reached:
         floor = _NO_LIMIT if partition.topic in gate.awaited_topics else MIN_OFFSET
         gate.limits[partition] = max(*reached, gate.targets.get(partition, MIN_OFFSET), floor)
+
+
+def release_lists(
+    gate: RecordDeliveryGate, is_due: Callable[[BufferedTakeRecords], bool] = lambda _: True
+) -> bool:
+    """Make ``take()`` deliver its incomplete lists now. Return whether there were any."""
+    due = [(cursor, each) for cursor in gate.cursors for each in cursor.collected if is_due(each)]
+    for cursor, each in due:
+        each.due_s = -math.inf
+        cursor.waiters.wake_all()
+    return bool(due)
 
 
 def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, offset: int) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import compress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_origin
@@ -29,7 +29,7 @@ from onceflow.columns.timestamp_parsing import (
 )
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.faust_internals import model_fields
-from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.clients.worker_context import get_compatibility, get_context
 from onceflow.engine.execution.batch_slicing import filter_record_run, slice_record_run
 from onceflow.engine.execution.output_timestamp_policy import (
     get_header_or_kafka_times,
@@ -122,10 +122,17 @@ def assign_event_times(run: RecordRun, times: Mapping[str, TimestampExtractor]) 
 def register_time_source(
     times: dict[str, TimestampExtractor], topic: SubscribedTopic, source: EventTimeExtractionSpec
 ) -> None:
-    """Register a topic's timestamp extractor, which applies to all readers of the topic."""
+    """Register a timestamp extractor, which applies to all readers of the records it selects."""
     extractor = TimestampExtractor(topic, source)
     for name in topic.topics:
         known = times.setdefault(name, extractor)
+        if topic.selection is not None and not isinstance(known, SharedTopicExtractor):
+            known = times[name] = SharedTopicExtractor(known)
+            context = get_context(topic.app)
+            context.topology.selectively_timed_topics.add(name)
+            context.declaration_checks.append(partial(known.check_readers, name))
+        if isinstance(known, SharedTopicExtractor):
+            known = known.by_selection.setdefault(topic.selection, extractor)
         if known.source != source:
             raise ConfigError(
                 f"The topic {name} is declared twice with different time=, time_unit= or "
@@ -186,7 +193,7 @@ class TimestampExtractor:
 
     @cached_property
     def _value_decoders(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
-        return self._topic.reading()
+        return self._topic.get_value_decoders()
 
     def assign_times(self, run: RecordRun) -> None:
         """Set the event times of polled records, unless the times are already set."""
@@ -324,6 +331,56 @@ class TimestampExtractor:
                 self._has_guessed = True
                 log.warning(LogEvent.LOCAL_TIME_GUESSED, topic=str(self._topic), error=str(error))
             return error.guess_ms
+
+
+class SharedTopicExtractor(TimestampExtractor):
+    """Extracts the times of a topic with several event types, each by its own declaration.
+
+    A record that no declaration selects has no time. A declaration without ``select=`` has the key
+    None in ``by_selection``, and gets the records that no other selects.
+    """
+
+    def __init__(self, first: TimestampExtractor) -> None:
+        topic = first._topic  # noqa: SLF001 - of the base class
+        super().__init__(topic, first.source)
+        self.by_selection = {topic.selection: first}
+
+    def check_readers(self, name: str) -> None:
+        """Raise `ConfigError` if an agent may get records of the topic that have no time."""
+        agents: Any = self._topic.app.agents
+        for agent in () if None in self.by_selection else agents.values():
+            topic = agent.channel
+            is_reader = isinstance(topic, SubscribedTopic) and name in topic.topics
+            if is_reader and topic.selection not in self.by_selection:
+                raise ConfigError(
+                    f"Agent {agent.name} reads {name} without time=, but another declaration has "
+                    "time= for the records that it selects. All records of a partition share one "
+                    "watermark, so they need event times alike. No records were processed. Pass "
+                    "time= in each declaration. See 'onceflow docs event-types#event-time'."
+                )
+
+    def _extract_times(
+        self, run: RecordRun, sent_ms: list[int]
+    ) -> tuple[list[int], Mapping[int, Exception]]:
+        times_ms, untimed = dict[int, int](), dict[int, Exception]()
+        for selection in sorted(self.by_selection, key=lambda each: each is None):
+            if selection is None:
+                mask = [offset not in times_ms for offset in run.offsets]
+            else:
+                mask = selection.compute_mask(run)
+            if not any(mask):
+                continue
+            part, extractor = filter_record_run(run, mask), self.by_selection[selection]
+            found, errors = extractor._extract_times(part, [*compress(sent_ms, mask)])  # noqa: SLF001 - of the same class
+            for offset, at_ms in zip(part.offsets, found, strict=True):
+                if times_ms.setdefault(offset, at_ms) != at_ms:
+                    times_ms[offset] = _UNKNOWN_MS
+                    untimed[offset] = DeserializationError(
+                        f"two declarations of {run.topic} select the record, and their time= give "
+                        "it different event times; fix select= or time="
+                    )
+            untimed |= errors
+        return [times_ms.get(offset, _UNKNOWN_MS) for offset in run.offsets], untimed
 
 
 def _is_plain_json_path(model: Any, names: list[str]) -> bool:

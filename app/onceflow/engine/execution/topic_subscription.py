@@ -5,7 +5,7 @@ This module also builds the error messages for values that cannot be decoded.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from operator import attrgetter
 from reprlib import repr as shown
@@ -22,6 +22,11 @@ from faust.types.tuples import ConsumerMessage
 from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor, get_delivery_gate
+from onceflow.engine.execution.record_selection import (
+    RecordSelection,
+    SelectedValues,
+    SelectionError,
+)
 from onceflow.engine.serde.key_codecs import KEY_HEADER, decode_key_header
 from onceflow.engine.serde.structured_value_encoder import (
     get_schema_for_sends,
@@ -31,6 +36,7 @@ from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs, 
 from onceflow.errors import ConfigError
 from onceflow.kafka.backlog import ORIGIN_HEADER
 from onceflow.kafka.records import RecordRun
+from onceflow.public_names import repr_error
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.serialization.topics.sent_objects import SentObjectConverter
@@ -110,6 +116,8 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
     _owner = ""
     handovers = 0
     """How often this subscription has been kept for the next instance of an agent."""
+    selection: RecordSelection | None = None
+    """The ``select=`` function. Derived topics have none, because they get only its records."""
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
@@ -119,6 +127,11 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         self.written_tables: set[str] = set()
         self.output_topics: set[str] = set()
         self.is_stock = is_default_faust_schema(self.schema)
+
+    def _clone(self, **options: Any) -> ChannelT:
+        clone = cast("SubscribedTopic", super()._clone(**options))
+        clone.selection = self.selection
+        return clone
 
     def _compile_decode(self) -> None:
         """Do nothing: streams decode records themselves, without Faust's message decoder."""
@@ -142,8 +155,16 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         """Return the two functions ``(decode, values_of)`` that decode this topic's values.
 
         ``values_of`` takes a batch of records (`RecordRun`), and returns one undecoded item per
-        record. ``decode`` turns one item into the value.
+        record. ``decode`` turns one item into the value. Reading the item of a record that
+        ``select=`` excludes raises `Unselected`.
         """
+        decode, values_of = self.get_value_decoders()
+        if self.selection is None:
+            return decode, values_of
+        return decode, partial(SelectedValues, self.selection, values_of)
+
+    def get_value_decoders(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
+        """Return the functions of `reading`, for records that are known to be selected."""
         if self.is_stock:
             get_model_reader(self.schema.value_type)  # rejects a type that cannot be decoded
             return self.codecs.decode_value, _values_of
@@ -184,7 +205,9 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         """The read position of this subscription, shared by the actors that iterate it."""
         if self._cursor is None:
             gate = get_delivery_gate(self.app)
-            self._cursor = SubscriptionCursor(gate, owner=self._owner, decode_key=self.key_of)
+            self._cursor = SubscriptionCursor(
+                gate, owner=self._owner, decode_key=self.key_of, selection=self.selection
+            )
             gate.add(self._cursor)
         return self._cursor
 
@@ -244,17 +267,38 @@ def explain_decode_error(
 
     Return ``error`` unchanged if the cause is unknown.
     """
+    if isinstance(error, SelectionError):
+        return error
     message = (
         f"the record is a tombstone (it has no value), and {channel} does not accept tombstones. "
         "Declare the topic with allow_empty=True; the agent then receives None for a tombstone"
         if value is None
         else _diagnose_decode_error(channel, value, error)
     )
+    if channel.selection is None and (other := _find_reader_of_other_type(channel)):
+        message = (
+            f"{message or repr_error(error)}. Agent {other} reads this topic with another type. If "
+            "the topic has several event types, give each app.topic() a select=; filter() runs "
+            "only after decoding. See 'onceflow docs event-types'"
+        )
     if message is None:
         return error
     explanation = ValueDecodeError(message)
     explanation.__cause__ = error
     return explanation
+
+
+def _find_reader_of_other_type(channel: SubscribedTopic) -> str | None:
+    """Return the name of an agent that decodes the records of ``channel`` differently."""
+    agents = cast("Mapping[str, Any]", channel.app.agents)
+    # The channel of an agent in key order is a copy of its input.
+    inputs = {name: getattr(each, "input", each.channel) for name, each in agents.items()}
+    names = {*channel.topics, *getattr(inputs.get(channel.get_owner()), "topics", ())}
+    for name, topic in inputs.items():
+        is_typed = isinstance(topic, SubscribedTopic) and topic.value_type not in (None, bytes)
+        if is_typed and topic.value_type != channel.value_type and names & {*topic.topics}:
+            return name
+    return None
 
 
 def _diagnose_decode_error(channel: SubscribedTopic, value: bytes, error: Exception) -> str | None:

@@ -23,6 +23,7 @@ from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
+from onceflow.engine.execution.django_connections import install_django_connection_renewal
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.metadata import kinds
@@ -30,6 +31,7 @@ from onceflow.engine.pending.earlier_offsets import find_first_kept_offset
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.deployment_review import report_unsafe_changes
+from onceflow.engine.runtime.final_lists import FinalListReleaser
 from onceflow.engine.runtime.key_order_rollout import (
     needs_history_for_key_order,
     settle_key_order,
@@ -142,6 +144,7 @@ class EngineRuntime(EngineComponents):
     ) -> None:
         super().__init__(app, bootstrap_servers, settings, replication_factor)
         self.bounded_run = BoundedRunDriver(
+            lists=FinalListReleaser(self.gate, self.intake),
             context=self.context,
             state_registry=self.state_registry,
             graph=self.graph,
@@ -198,6 +201,7 @@ class EngineRuntime(EngineComponents):
         """Start clients, sinks and threads, and create the driver of the commit protocol."""
         self.context.report_state(WorkerState.STARTING)
         self.gate.loop.bind()
+        install_django_connection_renewal()
         self.app.exit_stack.callback(self._fail_pending_calls)
         # The application may have been imported long ago, in the process that forked this one.
         self._trimmed_s = env.monotonic()
@@ -250,6 +254,9 @@ class EngineRuntime(EngineComponents):
         self.sender.in_worker = True
         if self.context.mode.tunes_process:
             _tune_gc()
+        self._log_start()
+
+    def _log_start(self) -> None:
         log.info(
             LogEvent.WORKER_STARTED,
             app=self.app.conf.id,
@@ -312,7 +319,7 @@ class EngineRuntime(EngineComponents):
                 agent.policy,
                 agent.retries_max,
                 agent.retry_backoff_ms,
-                agent.is_transient,
+                agent.transient,
             )
             if self.context.topology.has_event_time and _may_repartition(agent):
                 self.context.topology.pending_repartitions.add(name)

@@ -37,6 +37,7 @@ from onceflow.decisions.event_time.watermarks import FeedingTopics
 from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.event_time.session_table import SessionTablePartition
+from onceflow.engine.runtime.final_lists import FinalListReleaser
 from onceflow.engine.runtime.final_window_close_order import DownstreamWatermarkLimiter
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.stores.table_base import StoredTable
@@ -197,6 +198,7 @@ class BoundedRunDriver:
     graph: DataflowGraph
     clients: KafkaClients
     get_cursors: Callable[[Partition], list[SubscriptionCursor]]
+    lists: FinalListReleaser
     inbox: CommitEventInbox
     stores: StoreManager
     tasks: TaskManager
@@ -246,6 +248,7 @@ class BoundedRunDriver:
             if reading.is_complete(ends, self.produced):
                 return
             while left := await self._count_unread_records(ends):
+                self.lists.release_at_end(ends)
                 await self._wait_for_progress(left)
 
     async def _wait_until_markers_are_passed(self) -> None:
@@ -579,6 +582,7 @@ class BoundedRunDriver:
         logged at intervals. Raise `StandsStill` if the run has made no progress for
         `STALL_TIMEOUT_S`.
         """
+        self.lists.release_if_blocking(left)
         now_s = env.monotonic()
         offsets = sum(self.inbox.machine.committed_offsets.values())
         offsets += sum(sum(each.read_to.values()) for each in self.outbox_sinks.appliers.values())

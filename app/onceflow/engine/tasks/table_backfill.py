@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from faust.exceptions import DecodeError
 
@@ -41,6 +41,7 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from onceflow.engine.execution.input_partition import InputPartitions
     from onceflow.engine.execution.timestamp_extraction import TimestampExtractor
+    from onceflow.engine.execution.topic_subscription import SubscribedTopic
     from onceflow.kafka.changelog_reader import ChangelogReader
 
 log = EventLogger(__name__)
@@ -86,6 +87,7 @@ def _split_into_backfill_chunks(run: RecordRun, until: int, app_id: str) -> Iter
             [run.values[index] for index in timed],
             [run.offsets[index] for index in timed],
             [run.event_times[index] for index in timed],
+            run.headers and [run.headers[index] for index in timed],
         )
         yield BackfillChunk(pop_readers_header(run), batch, below - len(timed))
 
@@ -198,10 +200,16 @@ async def _backfill_table(
 
     Records that cannot be deserialized are skipped, and a warning reports their number.
     """
-    unreadable = 0
+    unreadable, follower = 0, materializer_agent_name(table.name)
+    selection = cast("SubscribedTopic", table.app.agents[follower].channel).selection
     for only, batch, untimed in pieces:
-        if not only or materializer_agent_name(table.name) in only:
-            unreadable += _write_batch(table, batch) + untimed
+        if not only or follower in only:
+            selected, others = batch, 0
+            if selection is not None:
+                selected = selection.filter_batch(batch)
+                others = sum(selection.excludes(batch, index) for index in range(len(batch)))
+            failed = len(batch) - len(selected) - others
+            unreadable += _write_batch(table, selected) + untimed + failed
         await asyncio.sleep(0)
     if unreadable:
         log.warning(

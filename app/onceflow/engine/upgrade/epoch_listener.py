@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.record_delivery_pausing import release_lists
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
@@ -69,6 +70,7 @@ class StandbyEpochListener(EpochListener):
         self._encoded: tuple[StandbyPlan, MetadataRecord] | None = None
         self._copied: list[CopiedChangelogRecords] = []
         self._has_adopted_watermarks = False
+        self._released_number: int | None = None
         self.requires_commit = self._is_reporting = False
         self._report: WorkerUpgradeReport | None = None
         """This worker's report of its upgrade progress, to be published by the current commit."""
@@ -153,6 +155,7 @@ class StandbyEpochListener(EpochListener):
         It also decides whether the commit reports this worker's progress in the upgrade.
         """
         upgrade = self._upgrade
+        self._release_awaited_lists()
         # A standby skips the input that it does not need for its state. It commits the active
         # version's offsets for that input, to continue from there after the cutover.
         if skipped := self._get_skip_offsets(offsets):
@@ -176,6 +179,17 @@ class StandbyEpochListener(EpochListener):
         self._report = None
         is_done = bool(upgrade.role.other) and self.is_ready_for_cutover()
         self.requires_commit = self._is_reporting = upgrade.is_report_due(is_done=is_done)
+
+    def _release_awaited_lists(self) -> None:
+        """Release the incomplete lists of ``take()``, which would hold up a cutover.
+
+        Only the active version has input that can fill them. It learns from each new role number
+        that a cutover waits for its internal topics.
+        """
+        role = self._upgrade.role
+        is_new, self._released_number = role.number != self._released_number, role.number
+        if role.stage is not UpgradeStage.ACTIVE or (role.other and is_new):
+            release_lists(self.sender.gate)
 
     def request_progress_report(self) -> None:
         """Make the next commit include a progress report for a blue/green upgrade.
