@@ -28,13 +28,15 @@ class LiteralText:
 
 @dataclass(frozen=True, slots=True)
 class AmbiguousCell:
-    """A cell with several readings, which is an error only if they give different entries.
+    """A cell with several readings, which is reported only if they give different entries.
 
     Attributes:
         readings: The cell's values, by the option that selects each. The first is the usual one.
+        has_default: Whether the first is that of plain CSV, and applies with a warning.
     """
 
     readings: Mapping[str, Any]
+    has_default: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -137,6 +137,7 @@ class TableImport:
             self.staged = StagedEntries(self._scratch, codec, file, self._count)
             key = self._stage_file(file, build)
         build.check_types_were_used()
+        self.warnings += [f"{each}." for each in request.cells.doubts.values()]
         check_key_types_match(request.table, key, [each for _, each in staying])
         report = throttle_lines(self._report)
         for step, _ in enumerate(self.staged.compare(stored, request.existing)):
