@@ -52,8 +52,8 @@ develop: $(DEVELOPING) ## like setup, plus the dependencies of checks, tests and
 programs: $(BIN)/python ## download the non-Python programs that tests need, without a system-wide install
 	@$(PREREQUISITES)
 
-long-programs: programs $(MODEL_RUNTIME) ## like programs, plus PgBouncer, MySQL, pgvector, SeaweedFS and ONNX Runtime, for the long tests
-	@$(PREREQUISITES) pgbouncer mysql pgvector seaweedfs
+long-programs: programs $(MODEL_RUNTIME) ## like programs, plus PgBouncer, Redis, MySQL, pgvector, SeaweedFS and ONNX Runtime, for the long tests
+	@$(PREREQUISITES) pgbouncer redis-server mysql pgvector seaweedfs
 
 maven: $(BIN)/python
 	@$(PREREQUISITES) maven

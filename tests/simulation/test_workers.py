@@ -133,6 +133,14 @@ def test_a_restored_savepoint_continues_exactly_at_its_cut(seeds: int):
 @pytest.mark.parametrize(
     "seeds", [4, pytest.param(400, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
 )
+def test_an_outage_costs_no_record_and_a_bad_record_is_no_outage(seeds: int):
+    outcomes = run_requests({"seed": e, "scenario": "service_failures"} for e in range(seeds))
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+
+
+@pytest.mark.parametrize(
+    "seeds", [4, pytest.param(400, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
 def test_a_kafka_sink_delivers_each_record_once_and_in_order(seeds: int):
     outcomes = run_requests({"seed": e, "scenario": "kafka_sink"} for e in range(seeds))
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}

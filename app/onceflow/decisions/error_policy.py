@@ -11,8 +11,8 @@ memory, per agent.
 the same cause, the agent stops retrying such failures. A small sample of records still gets all
 retries. A successful retry turns retries back on.
 
-**Transient errors.** An error that the agent's ``transient=`` names is always retried, and uses up
-no retry.
+**Transient errors.** An error that the agent's ``transient=`` names is retried, and uses up no
+retry, unless `outage_evidence` has found the record at fault.
 
 **Crashes.** A record that crashes the process is a *poison pill*. A crash does not show
 which record caused it, and the poison pill may be thousands of records past the committed
@@ -44,6 +44,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PROBATION_ATTEMPTS,
     count_single_record_attempts,
 )
+from onceflow.decisions.outage_evidence import FailureCause, OutageEvidence, TransientFailure
 from onceflow.errors import invariant
 from onceflow.ids import Offset, OnRetriesExhausted, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX
@@ -143,8 +144,10 @@ class FailureOptions(Struct, frozen=True):
     backoff_s: float = 0.1
     """The delay before the first retry. It doubles with each further retry."""
     backoff_s_max: float = 5.0
-    is_transient: Callable[[BaseException], bool] | None = None
-    """Recognizes the errors that are retried without limit."""
+    classify_error: Callable[[BaseException], TransientFailure | None] | None = None
+    """Recognizes the transient errors."""
+    needs_evidence: bool = False
+    """Whether a record may be the cause of some of them."""
     honors_retry_after: bool = True
 
 
@@ -393,6 +396,7 @@ class FailurePolicy:
         """
         self._transient_failures: Final[dict[tuple[Partition, Offset, str], int]] = {}
         """The number of transient errors per record and agent, in retries that need no abort."""
+        self._evidence: Final[dict[tuple[str, bool], OutageEvidence]] = {}
         self._causes: Final = RepeatedFailureTracker()
 
     @property
@@ -585,13 +589,32 @@ class FailurePolicy:
 
     def is_transient(self, failure: RecordFailure) -> bool:
         """Return whether the agent's ``transient=`` names the error, and a retry can help."""
-        is_transient = self.get_options(failure.agent).is_transient
-        return (
-            is_transient is not None
-            and failure.raised is not None
-            and failure.kind is not FailureKind.REFUSED
-            and is_transient(failure.raised)
+        classify = self.get_options(failure.agent).classify_error
+        if classify is None or failure.raised is None or failure.kind is FailureKind.REFUSED:
+            return False
+        if (found := classify(failure.raised)) is None:
+            return False
+        return found.cause is FailureCause.OUTAGE or not any(
+            evidence.is_at_fault((failure.partition, failure.offset))
+            for (agent, _), evidence in self._evidence.items()
+            if agent == failure.agent
         )
+
+    def get_evidence(self, agent: str, *, is_loop: bool) -> OutageEvidence | None:
+        """Return the evidence of an agent's loop or of its async calls, if it needs any.
+
+        The two are separate because they usually call different services.
+        """
+        if not self.get_options(agent).needs_evidence:
+            return None
+        key = agent, is_loop
+        return self._evidence.get(key) or self._evidence.setdefault(key, OutageEvidence())
+
+    def cancel_loop_calls(self, now_s: float) -> None:
+        """Stop awaiting the outcomes of the agents' loops, because the epoch has ended."""
+        for (_, is_loop), evidence in self._evidence.items():
+            if is_loop:
+                evidence.cancel_all(now_s)
 
     def is_waiting_for_service(self, partition: Partition) -> bool:
         """Return whether an uncommitted record of the partition has met a transient error."""
@@ -610,6 +633,8 @@ class FailurePolicy:
         for partition, offset, agent in list(self._transient_failures):
             if partition not in committed or offset < committed[partition]:
                 del self._transient_failures[partition, offset, agent]
+        for evidence in self._evidence.values():
+            evidence.forget_committed(committed)
 
     def on_retry_succeeded(self, agent: str) -> None:
         """Reset the agent's count of repeated failures after a successful retry."""

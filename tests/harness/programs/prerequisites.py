@@ -59,7 +59,10 @@ PACKAGES = (
     ),
 )
 
-LONG_PACKAGES = (Package("pgbouncer", "usr/sbin", ("pgbouncer",)),)
+LONG_PACKAGES = (
+    Package("pgbouncer", "usr/sbin", ("pgbouncer",)),
+    Package("redis-server", "usr/bin", ("redis-server",)),
+)
 """Needed by long tests only, and unpacked only on request."""
 
 CONDA_PACKAGES = {

@@ -38,6 +38,13 @@ RESULTS = Path(".cache/sim-workers.jsonl")
 RESULT_FIELDS = ("seed", "digest", "cpu_s", "problems", "hits")
 FIXED_SEEDS = 36
 PROGRESS_S = 30.0
+GENERATORS = {
+    "key_order": "run agents in key order",
+    "rescales": "add partitions under load",
+    "savepoints": "cut and restore",
+    "kafka_sink": "write to a second cluster",
+    "service_failures": "mix outages and bad records",
+}
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
@@ -50,10 +57,9 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--feature", choices=FEATURES, metavar="NAME", help="run only the seeds of: %(choices)s")
     add("--refactorings", action="store_true", help="compare spellings; see refactoring.py")
     add("--outages", action="store_true", help="compare live and backlog; see outages.py")
-    add("--key-order", action="store_true", help="run agents in key order; see key_order.py")
-    add("--rescales", action="store_true", help="add partitions under load; see rescales.py")
-    add("--savepoints", action="store_true", help="cut and restore; see savepoints.py")
-    add("--kafka-sink", action="store_true", help="write to a second cluster; see kafka_sink.py")
+    for name, purpose in GENERATORS.items():
+        flag, text = f"--{name.replace('_', '-')}", f"{purpose}; see {name}.py"
+        add(flag, dest="generator", action="store_const", const=name, help=text)
     add("--chains", action="store_true", help="chain windows, timers and joins; see chains.py")
     add("--control", action="store_true", help="declare chains in order, with long grace periods")
     designs = chain_design if "--chains" in arguments else outage_design
@@ -158,10 +164,7 @@ def sweep_property(options: argparse.Namespace, **engine) -> bool:
         designs = chain_design if options.chains else outage_design
         seeds = designs.select_seeds(options.first, options.required, options.without)
     request = {"is_verbose": options.log, "design": options.design, "is_control": options.control}
-    request |= {"scenario": "key_order"} if options.key_order else {}
-    request |= {"scenario": "rescales"} if options.rescales else {}
-    request |= {"scenario": "savepoints"} if options.savepoints else {}
-    request |= {"scenario": "kafka_sink"} if options.kafka_sink else {}
+    request |= {"scenario": options.generator} if options.generator else {}
     requests = [request | {"seed": seed} for seed in islice(seeds, options.log or options.seeds)]
     for outcome in run_requests(requests, jobs=options.jobs, **engine):
         print_problems(outcome)
@@ -205,7 +208,7 @@ def main(arguments: list[str]) -> int:
         return int(not mutations.hunt(options.mutations, options.first, options.jobs))
     if options.mutation:
         engine = mutations.subprocess_options(options.mutation)
-    if options.key_order or options.rescales or options.savepoints or options.kafka_sink:
+    if options.generator:
         return int(not sweep_property(options, **engine))
     run = repeat if options.log or options.plan or options.scenario else sweep
     return int(not run(options, engine))

@@ -23,10 +23,12 @@ from simulation.workers.plan import Plan, draw_plan
 from simulation.workers.rescales import rescales
 from simulation.workers.savepoints import savepoint_of_sorted_backlog, savepoints
 from simulation.workers.scenario import run_plan
+from simulation.workers.service_failures import service_failures
 
 GENERATED = {
     "rescales": rescales,
     "savepoints": savepoints,
+    "service_failures": service_failures,
     "savepoint_of_sorted_backlog": savepoint_of_sorted_backlog,
     **KAFKA_SINK_SCENARIOS,
 }

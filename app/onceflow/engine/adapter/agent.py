@@ -185,7 +185,7 @@ class Agent(KeyOrderMixin):
             at most ``wait_s`` seconds.
         ahead: The async function to call for each record before the agent receives it, or None.
         in_order, call_timeout_s, rate_limit: The options of the agent's calls; see `App.agent`.
-        is_transient: The predicate that ``transient=`` describes, or None.
+        transient: The errors that ``transient=`` describes, or None.
         key_order: The pending topic of an agent that runs concurrently in key order, or None.
         deduplication: The state table of the agent's ``deduplicate`` call, or None.
     """
@@ -215,7 +215,7 @@ class Agent(KeyOrderMixin):
         self.ahead = ahead
         check_rate_limit(rate_limit, has_calls=ahead is not None or in_order == "key")
         self.in_order, self.call_timeout_s, self.rate_limit = in_order, call_timeout_s, rate_limit
-        self.is_transient = parse_transient(transient)
+        self.transient = parse_transient(transient)
         self.uses = parse_uses(uses, "An agent")
         self.after: tuple[Any, ...] = tuple(after) if isinstance(after, list | tuple) else (after,)
         self.wait_s = want_seconds(wait)

@@ -16,11 +16,13 @@ from faust.types import TP, AppT, SensorT
 
 from onceflow.engine.execution.sensor_error_isolation import SensorErrorGuard
 from onceflow.engine.execution.tracing import RecordTracer, RecordTraceSpan, is_opentelemetry_sensor
+from onceflow.engine.failures.call_observer import CallObserver
 from onceflow.engine.runtime.runtime import get_runtime
 
 if TYPE_CHECKING:
     from faust.types import StreamT
 
+    from onceflow.decisions.outage_evidence import ObservedCall
     from onceflow.engine.execution.record_event import RecordEvent
 
 
@@ -80,11 +82,17 @@ class GuardedSensors(SensorDelegate):
 
 
 class SensorHooks:
-    """Calls sensors and tracing before and after an agent processes the records of one stream."""
+    """Tells sensors, tracing and a `CallObserver` when an agent processes a stream's records."""
 
     def __init__(
-        self, sensors: list[GuardedSensor], traces: RecordTracer | None, stream: StreamT
+        self,
+        sensors: list[GuardedSensor],
+        traces: RecordTracer | None,
+        stream: StreamT,
+        observer: CallObserver | None = None,
     ) -> None:
+        self._observer = observer
+        self._call: ObservedCall | None = None
         self._sensors = sensors
         self._traces = traces
         self._stream = stream
@@ -93,11 +101,14 @@ class SensorHooks:
 
     @classmethod
     def for_stream(cls, app: AppT, stream: StreamT) -> SensorHooks | None:
-        """Create the hooks for a stream, or return None if no sensor has per-record hooks."""
+        """Create the hooks for a stream, or return None if nothing observes its records."""
         sensors = cast("GuardedSensors", app.sensors)
         found = [each for each in dict.fromkeys([app.monitor, *sensors]) if has_record_hooks(each)]
         plain = [sensors.guarded(each) for each in found if not is_opentelemetry_sensor(each)]
-        return cls(plain, get_runtime(app).tracing.traces, stream) if found else None
+        runtime, agent = get_runtime(app), cast("Any", stream).reader.agent
+        observer = CallObserver.create(runtime.failures.policy, agent, is_loop=True)
+        traces = runtime.tracing.traces if found else None
+        return cls(plain, traces, stream, observer) if found or observer else None
 
     def on_records_in(self, events: Sequence[RecordEvent]) -> None:
         """Report to the sensors that the agent is receiving ``events``; begin a tracing span.
@@ -105,6 +116,11 @@ class SensorHooks:
         Any events that remain from the previous call are first reported as finished.
         """
         self.on_records_out()
+        if self._observer is not None and events:
+            offsets = [each.offset for each in events]
+            self._call = self._observer.begin(events[0].batch.partition, offsets)
+        if not self._sensors and self._traces is None:
+            return
         self._begun = [
             (
                 event,
@@ -120,11 +136,19 @@ class SensorHooks:
         if self._traces is not None:
             self._span = self._traces.begin_span(self._stream, events)
 
+    def on_loop_exit(self, *, is_done: bool) -> None:
+        """Report the last records. A failed record is done too, so none counts as a success."""
+        if self._observer is not None and self._call is not None:
+            self._observer.end(self._call)
+        self.on_records_out(is_done=is_done)
+
     def on_records_out(self, *, is_done: bool = True) -> None:
         """Notify the sensors that the agent is done with its records, and end their tracing span.
 
         ``is_done`` is False if processing was aborted.
         """
+        if self._observer is not None and self._call is not None:
+            self._observer.end(self._call, has_succeeded=True)
         begun, self._begun = self._begun, []
         if begun and self._traces is not None and self._span is not None:
             self._traces.end_span(self._stream, begun[0][0], self._span, is_done=is_done)

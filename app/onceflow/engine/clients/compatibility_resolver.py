@@ -310,7 +310,7 @@ class CompatibilityResolver:
         return self.agent_choices[key]
 
     def ignores_retry_after(self, agent: Any) -> bool:
-        is_affected = agent.is_transient is None and agent.rate_limit is None
+        is_affected = agent.transient is None and agent.rate_limit is None
         return is_affected and self.is_kept_by(agent, KeptBehavior.RETRY_AFTER_IGNORED)
 
     def decide_for_agents(self) -> None:

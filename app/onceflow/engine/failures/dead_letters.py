@@ -30,7 +30,8 @@ from onceflow.decisions.error_policy import STOP_ADVICE
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
-from onceflow.engine.failures.outage_advice import OutageAdvisor, suggest_transient
+from onceflow.engine.failures.outage_advice import OutageAdvisor
+from onceflow.engine.failures.service_errors import find_failure_cause
 from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation
@@ -118,10 +119,10 @@ to the log lines for dead-lettered and skipped records.
 
 
 class _LastError(NamedTuple):
-    """An agent's last error for a record, and the result of `suggest_transient` for it."""
+    """An agent's last error for a record, and whether it is typical of an outage."""
 
     text: ErrorText
-    transient: str = ""
+    is_transient: bool = False
 
 
 _KILLED = _LastError(ErrorText(*("the process died while processing it",) * 2))
@@ -405,8 +406,8 @@ class DeadLetterWriter(EpochListener):
         this error.
         """
         text = format_error(error, redact_text)
-        transient = suggest_transient(error) if is_retriable else ""
-        self.errors[partition, offset, agent] = _LastError(text, transient)
+        is_transient = is_retriable and find_failure_cause(error) is not None
+        self.errors[partition, offset, agent] = _LastError(text, is_transient)
         return text
 
     def report_failure(self, suspected: SuspectedFailureRecords, error: BaseException) -> ErrorText:
@@ -419,7 +420,7 @@ class DeadLetterWriter(EpochListener):
             self.tracing.traces.record_error(suspected, error)
         key, text = (culprits.partition, culprits.offset, agent), format_error(error, redact_text)
         if culprits.records == 1 or key not in self.errors:
-            self.errors[key] = _LastError(text, suggest_transient(error))
+            self.errors[key] = _LastError(text, find_failure_cause(error) is not None)
         if _count_failure_and_should_log(self._failed, agent):
             log.error(
                 LogEvent.RECORD_FAILED,
@@ -449,7 +450,8 @@ class DeadLetterWriter(EpochListener):
         }
         error = _merge_errors({name: each.text for name, each in errors.items()})
         for name, each in errors.items():
-            self._outages.count_record(name, each.transient)
+            if each.is_transient:
+                self._outages.count_record(name)
         self.on_given_up(agent, partition, offset)
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         if action is OnRetriesExhausted.SKIP:

@@ -32,6 +32,10 @@ from onceflow.decisions.error_policy import (
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.in_flight_records import (
+    has_untracked_records,
+    list_in_flight_records,
+)
 from onceflow.engine.execution.reader_lockstep import (
     make_readers_wait_for_priority,
     prioritize_reader,
@@ -57,6 +61,7 @@ from onceflow.engine.execution.stream_reader import (
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, explain_decode_error
 from onceflow.engine.execution.undo_log import RecordUndoLog
+from onceflow.engine.failures.call_observer import CallObserver
 from onceflow.engine.failures.error_origin import (
     ATTEMPT_ERRORS,
     FATAL_ERRORS,
@@ -442,6 +447,7 @@ class FailureHandler(EpochListener):
         at = self.isolation.inputs[partition]
         failed, at.fails_since_ms = at.failed, at.fails_since_ms or wall_ms()
         tried = failed[record.offset, agent] = failed.get((record.offset, agent), 0) + 1
+        self._observe_failure(fault.suspected, fault.error)
         verdict = cast(
             "ApplyFailureActionNow | AbortAndRetry",
             self.on_failure_before_writes(fault.suspected, fault.error, None, tried),
@@ -626,6 +632,7 @@ class FailureHandler(EpochListener):
         _, attempt_id, culprits = suspected
         if attempt_id is not self.gate.attempt_id or self.stores.has_damaged_store:
             return None
+        self._observe_failure(suspected, error)
         failure = self._report_failure(suspected, error, kind)
         verdict = self.policy.handle_failure(failure)
         if failure.agent in self.policy.get_exhausted_records(culprits.partition).get(
@@ -639,6 +646,10 @@ class FailureHandler(EpochListener):
             raise TypeError(message)
         self._abort_attempt(culprits.partition, attempt_id, verdict)
         return verdict.stop_message
+
+    def _observe_failure(self, suspected: SuspectedFailureRecords, error: BaseException) -> None:
+        if observer := CallObserver.create(self.policy, suspected.agent, is_loop=True):
+            observer.fail_records(suspected.culprits, error)
 
     def _report_failure(
         self, suspected: SuspectedFailureRecords, error: BaseException, kind: FailureKind | None
@@ -747,7 +758,7 @@ class FailureHandler(EpochListener):
                 unacknowledged, build_missing_ack_error(timeout_s), FailureKind.TOO_SLOW
             )
             return
-        if untracked := [each for each in self.gate.cursors if _has_untracked_records(each)]:
+        if untracked := [each for each in self.gate.cursors if has_untracked_records(each)]:
             self._suspect_all_epoch_records(
                 untracked, build_timeout_error(timeout_s), FailureKind.TOO_SLOW
             )
@@ -867,6 +878,7 @@ class FailureHandler(EpochListener):
         """Increment ``aborts``, the count of aborted transactions."""
         del ended
         self.aborts += 1
+        self.policy.cancel_loop_calls(env.monotonic())
 
     def on_commit(self, ended: EpochEnded) -> None:
         """Discard the failure state of records that are now committed."""
@@ -877,6 +889,7 @@ class FailureHandler(EpochListener):
                 del at.failed[offset, agent]
                 at.fails_since_ms = None
                 self.policy.on_retry_succeeded(agent)
+        self.policy.cancel_loop_calls(env.monotonic())
         self.policy.forget_transient_failures(ended.offsets)
         if not self.policy.has_no_pending_failures:
             self.policy.on_commit(ended.offsets, self.inbox.machine.committed_attempts)
@@ -891,32 +904,6 @@ class FailureHandler(EpochListener):
             self.report_outage(error)
         else:
             self.context.fail(error)
-
-
-def list_in_flight_records(
-    cursors: Iterable[SubscriptionCursor],
-) -> list[tuple[StreamReader, DeliveredRecords]]:
-    """Return a (stream reader, records) pair for each reader that is processing records."""
-    return [
-        (reader, held)
-        for cursor in cursors
-        for reader in cursor.readers
-        if (held := reader.get_in_flight()) is not None
-        # An agent of an aborted attempt may still run; the gate does not wait for it.
-        and held.batch.attempt_id is cursor.gate.attempt_id
-        and (held.culprits.partition, held.culprits.end_offset - 1) not in cursor.unacknowledged
-    ]
-
-
-def _has_untracked_records(cursor: SubscriptionCursor) -> bool:
-    """Return whether some records are in progress that no stream reader can identify.
-
-    The cursor counts all records in progress, but a stream remembers only the last record
-    that it delivered. If several asyncio tasks read one stream, earlier records may still be
-    in progress. It is then unknown which record is holding up a commit.
-    """
-    tracked = dict(list_in_flight_records([cursor])).values()
-    return cursor.in_progress > sum(held.culprits.records for held in tracked)
 
 
 def get_task_exception(task: asyncio.Task[Any] | None) -> BaseException | None:

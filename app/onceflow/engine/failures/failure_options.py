@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from msgspec.structs import replace
 
 from onceflow.decisions.error_policy import (
@@ -12,7 +10,7 @@ from onceflow.decisions.error_policy import (
     OnRetriesExhausted,
     without_retries,
 )
-from onceflow.engine.failures.service_errors import read_retry_after_s
+from onceflow.engine.failures.service_errors import TransientErrors, read_retry_after_s
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.settings import OnError, Settings
 
@@ -22,7 +20,7 @@ def resolve_failure_options(
     policy: OnError | None = None,
     retries_max: int | None = None,
     backoff_ms: int | None = None,
-    is_transient: Callable[[BaseException], bool] | None = None,
+    transient: TransientErrors | None = None,
 ) -> FailureOptions:
     """Return an agent's error-handling options. Arguments that are None use ``settings``."""
     on_error = policy or settings.on_error
@@ -33,7 +31,8 @@ def resolve_failure_options(
         retries_max=UNLIMITED_RETRIES if on_error is OnError.WAIT else retries_max,
         backoff_s=backoff_ms / 1000,
         backoff_s_max=max(RETRY_BACKOFF_S_MAX, backoff_ms / 1000),
-        is_transient=is_transient,
+        classify_error=transient,
+        needs_evidence=transient is not None and transient.needs_evidence,
     )
     if on_error in {OnError.RETRY, OnError.WAIT}:
         return retrying

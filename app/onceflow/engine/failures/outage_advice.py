@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.engine.failures.service_errors import is_transient_error
-from onceflow.engine.failures.timeout_errors import is_missing_ack_error
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.environment import env
 from onceflow.observe.log_events import LogEvent
@@ -20,28 +18,6 @@ OUTAGE_RECORDS_MIN: Final = 5
 _SERIES_GAP_S: Final = 120.0
 """The pause that ends a series: twice the time of four attempts with the default timeout."""
 
-_POSSIBLE_OUTAGES: Final = frozenset(
-    {
-        "TimeoutError",  # Python, aiohttp, redis
-        "ReadTimeout",  # httpx, requests
-        "APITimeoutError",  # OpenAI, Anthropic
-        "OperationalError",  # database drivers
-        "gaierror",  # name resolution
-    }
-)
-"""The classes that `is_transient_error` rejects, because a record can cause them too."""
-
-
-def suggest_transient(error: BaseException) -> str:
-    """Return the ``transient=`` argument for an error; "" unless it is typical of an outage."""
-    if is_transient_error(error):
-        return "onceflow.is_transient_error"
-    for base in type(error).__mro__:
-        if base.__name__ in _POSSIBLE_OUTAGES and not is_missing_ack_error(error):
-            name = f"{base.__module__}.{base.__name__}".removeprefix("builtins.")
-            return f"(onceflow.is_transient_error, {name})"
-    return ""
-
 
 class OutageAdvisor:
     """Counts the records that each agent has dead-lettered or skipped after such errors.
@@ -52,33 +28,36 @@ class OutageAdvisor:
 
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
-        self._uncommitted = Counter[tuple[str, str]]()
+        self._uncommitted = Counter[str]()
         self._series: dict[str, tuple[int, float]] = {}
 
-    def count_record(self, agent: str, transient: str) -> None:
-        """Count a record for whose last error `suggest_transient` has returned ``transient``."""
-        if transient:
-            self._uncommitted[agent, transient] += 1
+    def count_record(self, agent: str) -> None:
+        """Count a record whose last error ``transient=is_transient_error`` would wait for."""
+        self._uncommitted[agent] += 1
 
     def discard_uncommitted(self) -> None:
         self._uncommitted.clear()
 
     def report_committed(self) -> None:
-        for (agent, transient), added in self._uncommitted.items():
+        for agent, added in self._uncommitted.items():
             now_s = env.monotonic()
             before, last_s = self._series.get(agent, (0, now_s))
             records = added + (before if now_s - last_s <= _SERIES_GAP_S else 0)
             self._series[agent] = records, now_s
             if records >= OUTAGE_RECORDS_MIN:
-                self._report(agent, transient, records)
+                self._report(agent, records)
 
-    def _report(self, name: str, transient: str, records: int) -> None:
+    def _report(self, name: str, records: int) -> None:
         agent: Any = self._context.app.agents.get(name)
-        if agent is not None and agent.is_transient is not None:
+        if agent is not None and agent.transient is not None:
             return
         # The agents that onceflow declares, as for the sinks of a callback, take no arguments.
         is_own = agent is not None and not is_onceflow_function(agent.fun)
-        option = f"the agent transient={transient}" if is_own else 'the app on_error="wait"'
+        option = (
+            "the agent transient=onceflow.is_transient_error"
+            if is_own
+            else 'the app on_error="wait"'
+        )
         self._context.diagnostics.report(
             LogEvent.OUTAGE_NOT_AWAITED,
             agent=name,

@@ -1,59 +1,64 @@
-"""Recognizes the errors with which an external service says "not now".
-
-Client libraries are recognized by their class and attribute names, so that none is imported.
-"""
+"""Applies an agent's ``transient=`` to an error, and reads the error's ``Retry-After``."""
 
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from email.utils import mktime_tz, parsedate_tz
-from typing import Any, cast
+from typing import Any, Final, cast
 
+from onceflow.decisions.outage_evidence import FailureCause, TransientFailure
+from onceflow.engine.failures.client_errors import (
+    ServiceError,
+    classify_client_error,
+    read_path,
+    walk_causes,
+)
+from onceflow.engine.failures.timeout_errors import is_missing_ack_error
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.limits import RETRY_AFTER_S_MAX
 
-_TRANSIENT_STATUSES = frozenset({429, 502, 503, 504})
-
-_CONNECTION_ERRORS = frozenset(
-    {
-        "ConnectionError",  # Python, requests, redis
-        "ClientConnectionError",  # aiohttp
-        "NetworkError",  # httpx
-        "RemoteProtocolError",  # httpx, if the server disconnects
-        "APIConnectionError",  # OpenAI, Anthropic
-    }
+_CAUSES: Final[dict[ServiceError | None, FailureCause]] = {
+    ServiceError.UNAVAILABLE: FailureCause.OUTAGE,
+    ServiceError.RATE_LIMITED: FailureCause.QUOTA,
+    ServiceError.DISCONNECTED: FailureCause.UNKNOWN,
+    ServiceError.FAILED: FailureCause.UNKNOWN,
+}
+_HEADERS: Final = (
+    ("headers",),
+    ("response", "headers"),
+    ("response", "ResponseMetadata", "HTTPHeaders"),
 )
-_CONNECT_TIMEOUTS = frozenset({"ConnectTimeout", "ConnectionTimeoutError", "PoolTimeout"})
-_RESPONSE_TIMEOUTS = frozenset({"TimeoutError", "APITimeoutError"})
 
 
 def is_transient_error(error: BaseException) -> bool:
-    """Return whether an error is a failed connection, or HTTP status 429, 502, 503 or 504.
+    """Return whether an error is an outage, a rate limit or a lost connection.
 
-    Pass this function to `App.agent` as `transient=`. It knows the errors of aiohttp, httpx,
-    requests and clients in the style of OpenAI's. A response that times out does not count, because
-    the record may be the cause.
+    It knows the errors of aiohttp, httpx, requests, gRPC, botocore, the OpenAI and Anthropic
+    clients, psycopg, asyncpg, PyMySQL, SQLAlchemy, Django and redis.
+
+    Pass this function itself to `App.agent` as `transient=`. The agent then also waits after a
+    timeout or a status 500, for which the function returns False because a record can cause them
+    too. If a record keeps failing in such a way while the agent's other calls succeed, `on_error`
+    applies to it.
 
     Args:
         error: The exception. Those from which it was raised (`raise ... from`) count too.
     """
-    for each in _walk_causes(error):
-        for status in _read_response_fields(each, "status_code", "status"):
-            if isinstance(status, int):
-                return status in _TRANSIENT_STATUSES
-        names = {base.__name__ for base in type(each).__mro__}
-        if names & _CONNECT_TIMEOUTS or (
-            names & _CONNECTION_ERRORS and not names & _RESPONSE_TIMEOUTS
-        ):
-            return True
-    return False
+    return classify_client_error(error) not in {None, ServiceError.FAILED, ServiceError.REJECTED}
 
 
-def read_retry_after_s(error: BaseException) -> float:
+def find_failure_cause(error: BaseException) -> FailureCause | None:
+    """Return what ``transient=is_transient_error`` makes of an error; None if it does not wait."""
+    return None if is_missing_ack_error(error) else _CAUSES.get(classify_client_error(error))
+
+
+def read_retry_after_s(error: BaseException, limit_s: float = RETRY_AFTER_S_MAX) -> float:
     """Return the delay in the ``Retry-After`` header of an error's HTTP response, or else 0."""
-    return max(map(_read_own_retry_after_s, _walk_leaves(error)))
+    return min(max(map(_read_own_retry_after_s, _walk_leaves(error))), limit_s)
 
 
 def _walk_leaves(
@@ -71,12 +76,12 @@ def _walk_leaves(
 
 
 def _read_own_retry_after_s(error: BaseException) -> float:
-    for each in _walk_causes(error):
-        for headers in _read_response_fields(each, "headers"):
+    for each in walk_causes(error):
+        for headers in (read_path(each, *path) for path in _HEADERS):
             if hasattr(headers, "get") and (
                 value := headers.get("Retry-After") or headers.get("retry-after")
             ):
-                return min(max(0.0, _parse_delay_s(str(value))), RETRY_AFTER_S_MAX)
+                return max(0.0, _parse_delay_s(str(value)))
     return 0.0
 
 
@@ -88,29 +93,31 @@ def _parse_delay_s(text: str) -> float:
         return 0.0
 
 
-def _walk_causes(error: BaseException | None) -> Iterator[BaseException]:
-    seen: set[int] = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        error = error.__cause__
+@dataclass(frozen=True)
+class TransientErrors:
+    """An agent's ``transient=``. Calling it classifies an error, and never raises.
+
+    Fields:
+        named: the program's own classes and predicates, whose errors count as outages.
+        needs_evidence: whether it includes `is_transient_error`.
+    """
+
+    named: tuple[Any, ...]
+    needs_evidence: bool
+
+    def __call__(self, error: BaseException) -> TransientFailure | None:
+        cause = FailureCause.OUTAGE
+        for each in _walk_leaves(error, self._is_named):
+            if not self.needs_evidence or (found := find_failure_cause(each)) is None:
+                return None
+            cause = max(cause, found)
+        return TransientFailure(cause, read_retry_after_s(error, math.inf))
+
+    def _is_named(self, error: BaseException) -> bool:
+        return any(_passes(test, error) for test in self.named)
 
 
-def _read_response_fields(error: BaseException, *names: str) -> list[Any]:
-    """Return these attributes of an error and of its response, with None for missing ones."""
-    holders = error, _read_attribute(error, "response")
-    return [_read_attribute(holder, name) for holder in holders for name in names]
-
-
-def _read_attribute(holder: object, name: str) -> Any:
-    try:
-        return getattr(holder, name, None)
-    except Exception:  # noqa: BLE001 - a library's property may raise anything if it is not set
-        return None
-
-
-def parse_transient(transient: Any) -> Callable[[BaseException], bool] | None:
-    """Convert an agent's ``transient=`` argument to a predicate that never raises."""
+def parse_transient(transient: Any) -> TransientErrors | None:
     if transient is None:
         return None
     tests = cast("tuple[Any, ...]", transient if isinstance(transient, tuple) else (transient,))
@@ -120,11 +127,8 @@ def parse_transient(transient: Any) -> Callable[[BaseException], bool] | None:
             "exception class, a plain function that takes the exception, or a tuple of these. See "
             "'onceflow docs error-handling'."
         )
-
-    def is_named(error: BaseException) -> bool:
-        return any(_passes(test, error) for test in tests)
-
-    return lambda error: next(_walk_leaves(error, is_named), None) is None
+    named = tuple(each for each in tests if each is not is_transient_error)
+    return TransientErrors(named, len(named) < len(tests))
 
 
 def _is_error_test(test: Any) -> bool:
@@ -137,7 +141,10 @@ def _passes(test: Any, error: BaseException) -> bool:
     try:
         return isinstance(error, test) if isinstance(test, type) else bool(test(error))
     except Exception as raised:  # noqa: BLE001 - it is reported in the record's own traceback
-        note = f"This error is not transient, because transient= raised {raised!r}."
-        if note not in getattr(error, "__notes__", ()):
-            error.add_note(note)
+        add_note_once(error, f"This error is not transient, because transient= raised {raised!r}.")
         return False
+
+
+def add_note_once(error: BaseException, note: str) -> None:
+    if note not in getattr(error, "__notes__", ()):
+        error.add_note(note)

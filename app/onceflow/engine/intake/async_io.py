@@ -56,6 +56,7 @@ from onceflow.engine.execution.stream_reader import (
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.execution.uncommitted_writes import SpeculativeLookups, UncommittedWrites
+from onceflow.engine.failures.call_observer import Conclusion, observe_async_call
 from onceflow.engine.failures.failure_options import resolve_retry_after_s
 from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.engine.intake.call_pacing import CallPacer, TimedCallThrottle
@@ -203,8 +204,11 @@ class AgentAsyncCallRunner:
         unless the aborted attempt may have modified a result irreversibly.
         """
         partition, by_key = run.partition, self.ahead.in_order is not None
-        state = self.get_partition_calls(partition)
+        state, selection = self.get_partition_calls(partition), self._channel.selection
         for index, offset in enumerate(run.offsets):
+            if selection is not None and selection.excludes(run, index):
+                self.scheduler.add_record_without_call(partition, offset)
+                continue
             key = run.keys[index] if by_key else None
             if self.scheduler.add_record(partition, offset, key):
                 state.pending[offset] = PendingAsyncCall(run, index)
@@ -272,7 +276,9 @@ class AgentAsyncCallRunner:
             await self._pacer.wait_for_turn()
         self._leave_line(call)
         if call.records and self.scheduler.may_call(call.partition, min(call.records)):
-            await self._make_call(call)
+            policy = self._manager.failures.policy
+            with observe_async_call(policy, self.name, call.partition, [*call.records]) as conclude:
+                await self._make_call(call, conclude)
         else:
             self._end_call(call)
         self.start_ready_calls()
@@ -315,7 +321,7 @@ class AgentAsyncCallRunner:
         self.scheduler.on_call_returned(call.partition, size_bytes)
         self._manager.schedule_delivery(call.partition)
 
-    async def _make_call(self, call: _Call) -> None:
+    async def _make_call(self, call: _Call, conclude: Conclusion) -> None:
         begun_s, timeout = env.monotonic(), asyncio.timeout(self.ahead.timeout_s)
         keys = [each.key for each in call.records.values()]
         attempt = self._throttle.begin_attempt(
@@ -349,9 +355,11 @@ class AgentAsyncCallRunner:
             self._keep_results(call, values)
         elif error is None:
             if values:  # Otherwise the function was not called.
+                conclude(None)
                 self._throttle.on_success(attempt)
             self._on_call_succeeded(call, values)
         else:
+            conclude(error)
             self._end_call(call)
             kind = FailureKind.TOO_SLOW if timeout.expired() else None
             self._on_call_failed(call, attempt, error, kind)

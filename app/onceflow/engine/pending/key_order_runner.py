@@ -24,6 +24,7 @@ from onceflow.engine.execution.detached_event import BufferedEffects, DetachedEv
 from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
 from onceflow.engine.execution.topic_subscription import explain_decode_error
+from onceflow.engine.failures.call_observer import observe_async_call
 from onceflow.engine.failures.failure_options import resolve_retry_after_s
 from onceflow.engine.intake.call_pacing import CallPacer, TimedCallThrottle
 from onceflow.engine.pending.earlier_offsets import take_earlier_offset
@@ -335,19 +336,23 @@ class KeyOrderRunner:
             self._on_failure(record, attempt, event, undecodable, FailureKind.REFUSED)
             return
         work.at.running += 1
-        try:
-            async with asyncio.timeout(self.timeout_s):
-                on_finished = partial(self._on_finished, record, attempt, event)
-                error = await instance.process(event, work.at.owned, on_finished)
-        except TimeoutError:
-            kind = FailureKind.TOO_SLOW
-            error = TimeoutError(f"the record took longer than call_timeout_s={self.timeout_s}")
-        finally:
-            work.at.running -= 1
-            has_finished, event.live = not event.live, False
-            if not has_finished:
-                instance.task.cancel()
-                self._context.diagnostics.unfinished_records += 1
+        policy = self.applier.failures.policy
+        with observe_async_call(policy, self.name, work.at.partition, [record.offset]) as conclude:
+            try:
+                async with asyncio.timeout(self.timeout_s):
+                    on_finished = partial(self._on_finished, record, attempt, event)
+                    error = await instance.process(event, work.at.owned, on_finished)
+            except TimeoutError:
+                kind = FailureKind.TOO_SLOW
+                error = TimeoutError(f"the record took longer than call_timeout_s={self.timeout_s}")
+            finally:
+                work.at.running -= 1
+                has_finished, event.live = not event.live, False
+                if not has_finished:
+                    instance.task.cancel()
+                    self._context.diagnostics.unfinished_records += 1
+            if has_finished or error is not None:
+                conclude(None if has_finished else error)
         took_s = env.monotonic() - begun_s
         self._context.metrics.update(metric_definitions.CALL_DURATION, took_s, self.name)
         if not has_finished and error is not None:

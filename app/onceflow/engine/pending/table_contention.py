@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.engine.execution.detached_event import BufferedEffects
+from onceflow.engine.execution.in_flight_records import list_in_flight_records
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
-from onceflow.engine.failures.failure_handler import list_in_flight_records
 from onceflow.engine.pending.pending_record import RecordWork
 from onceflow.environment import env
 from onceflow.ids import Partition

@@ -11,7 +11,8 @@ import pytest
 import onceflow
 from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.failures import outage_advice
-from onceflow.engine.failures.outage_advice import OUTAGE_RECORDS_MIN, suggest_transient
+from onceflow.engine.failures.outage_advice import OUTAGE_RECORDS_MIN
+from onceflow.engine.failures.service_errors import find_failure_cause
 from onceflow.engine.failures.timeout_errors import build_missing_ack_error
 from onceflow.testing import TopologyDriver
 
@@ -95,7 +96,7 @@ async def test_bugs_own_choices_and_successful_retries_are_no_outage(tmp_path, o
 
 
 def test_a_missing_acknowledgement_is_no_outage():
-    assert suggest_transient(build_missing_ack_error(15)) == ""
+    assert find_failure_cause(build_missing_ack_error(15)) is None
 
 
 def test_failures_far_apart_are_no_outage(monkeypatch):
@@ -103,7 +104,7 @@ def test_failures_far_apart_are_no_outage(monkeypatch):
     context = get_context(create_app())
     advisor = outage_advice.OutageAdvisor(context)
     for _ in range(OUTAGE_RECORDS_MIN):
-        advisor.count_record("charge", "OSError")
+        advisor.count_record("charge")
         advisor.report_committed()
         advisor.discard_uncommitted()
     assert context.diagnostics.found == ()

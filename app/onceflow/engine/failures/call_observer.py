@@ -1,0 +1,78 @@
+"""Reports the calls of an agent with ``transient=is_transient_error`` to its `OutageEvidence`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+from onceflow.decisions.error_policy import FailurePolicy
+from onceflow.decisions.outage_evidence import FailureCause, ObservedCall, OutageEvidence
+from onceflow.engine.execution.stream_reader import FailureOffsetRange
+from onceflow.engine.failures.service_errors import add_note_once
+from onceflow.environment import env
+from onceflow.ids import Partition
+
+_AT_FAULT: Final = (
+    "onceflow no longer waits for this error: the record kept failing, and the agent's other calls "
+    "showed no outage. See 'onceflow docs error-handling#outage-or-bad-record'."
+)
+
+Conclusion = Callable[[BaseException | None], None]
+"""Takes a call's error, or None after a success."""
+
+
+class CallObserver:
+    """Observes either an agent's loop, or the calls that run outside its transactions."""
+
+    def __init__(self, policy: FailurePolicy, agent: str, evidence: OutageEvidence) -> None:
+        self._classify, self._evidence = policy.get_options(agent).classify_error, evidence
+
+    @classmethod
+    def create(cls, policy: FailurePolicy, agent: str, *, is_loop: bool) -> CallObserver | None:
+        """Return None if the agent needs no evidence."""
+        evidence = policy.get_evidence(agent, is_loop=is_loop)
+        return evidence and cls(policy, agent, evidence)
+
+    def begin(self, partition: Partition, offsets: Sequence[int]) -> ObservedCall:
+        record = partition, offsets[0]
+        return self._evidence.begin(record, env.monotonic(), is_single=len(offsets) == 1)
+
+    def end(self, call: ObservedCall, *, has_succeeded: bool = False) -> None:
+        """Note a success or a cancellation. Nothing happens if the call has failed."""
+        self._evidence.end(call, env.monotonic(), has_succeeded=has_succeeded)
+
+    def fail(self, call: ObservedCall, error: BaseException) -> None:
+        failure = self._classify and self._classify(error)
+        self._evidence.end(call, env.monotonic(), failure)
+        is_doubtful = failure is not None and failure.cause is not FailureCause.OUTAGE
+        if is_doubtful and self._evidence.is_at_fault(call.record):
+            add_note_once(error, _AT_FAULT)
+
+    def conclude(self, call: ObservedCall, error: BaseException | None) -> None:
+        if error is None:
+            self.end(call, has_succeeded=True)
+        else:
+            self.fail(call, error)
+
+    def fail_records(self, culprits: FailureOffsetRange, error: BaseException) -> None:
+        """Note a failure in the agent's loop, which may have ended before it is reported."""
+        record, is_single = (culprits.partition, culprits.offset), culprits.records == 1
+        call = self._evidence.find_running(record)
+        self.fail(call or self._evidence.begin(record, env.monotonic(), is_single=is_single), error)
+
+
+@contextmanager
+def observe_async_call(
+    policy: FailurePolicy, agent: str, partition: Partition, offsets: Sequence[int]
+) -> Generator[Conclusion]:
+    """Observe a call outside of transactions. It is no evidence unless it is concluded."""
+    if (observer := CallObserver.create(policy, agent, is_loop=False)) is None:
+        yield lambda _: None
+        return
+    call = observer.begin(partition, offsets)
+    try:
+        yield partial(observer.conclude, call)
+    finally:
+        observer.end(call)

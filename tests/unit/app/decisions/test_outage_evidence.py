@@ -1,0 +1,119 @@
+"""Telling a bad record from an outage by the agent's other calls."""
+
+from itertools import count
+from random import Random
+
+import pytest
+
+from onceflow.decisions.outage_evidence import (
+    LONE_WAIT_S,
+    WAIT_S_MIN,
+    FailureCause,
+    OutageEvidence,
+    TransientFailure,
+)
+from onceflow.ids import Partition
+
+OUTAGE, QUOTA, UNKNOWN = map(TransientFailure, FailureCause)
+PARTITION = Partition("in", 0)
+DAY_S = 86_400
+
+
+class Agent:
+    def __init__(self):
+        self.evidence, self.now_s, self.others = OutageEvidence(), 0.0, count(1000)
+
+    def call(self, offset, failure=None, took_s=0.1):
+        """Make a call, and return whether its record is at fault."""
+        call = self.evidence.begin((PARTITION, offset), self.now_s)
+        self.now_s += took_s
+        self.evidence.end(call, self.now_s, failure, has_succeeded=failure is None)
+        return self.evidence.is_at_fault((PARTITION, offset))
+
+    def succeed(self, calls=1, took_s=0.1):
+        for _ in range(calls):
+            self.call(next(self.others), took_s=took_s)
+
+    def fail_until_blamed(self, offsets, failure, between=lambda: None):
+        """Retry the records every second. Return the seconds until one is blamed, or None."""
+        start_s = self.now_s
+        while self.now_s - start_s < DAY_S / 4:
+            if any(self.call(each, failure) for each in offsets):
+                return self.now_s - start_s
+            between()
+            self.now_s += 1
+        return None
+
+
+def about(seconds):
+    return pytest.approx(seconds, abs=3)
+
+
+@pytest.mark.parametrize("failure", [QUOTA, UNKNOWN])
+def test_a_record_that_fails_among_successes_is_at_fault(failure):
+    agent = Agent()
+    assert agent.fail_until_blamed([0], failure, agent.succeed) == about(WAIT_S_MIN[failure.cause])
+
+
+def test_a_known_outage_is_never_put_down_to_a_record():
+    agent = Agent()
+    assert agent.fail_until_blamed([0], OUTAGE, agent.succeed) is None
+
+
+def test_a_retry_after_is_believed_for_an_hour_beyond_its_delay():
+    agent, refusal = Agent(), QUOTA._replace(retry_after_s=7200)
+    assert agent.fail_until_blamed([0], refusal, agent.succeed) == about(3 * 3600)
+
+
+def test_cache_hits_do_not_show_that_the_service_is_up():
+    agent = Agent()
+    assert agent.fail_until_blamed([0], QUOTA, lambda: agent.succeed(took_s=0.0001)) is None
+
+
+@pytest.mark.parametrize(("records", "factor"), [(1, 1), (2, 4), (3, 16)])
+def test_without_other_calls_records_that_fail_together_wait_longer(records, factor):
+    assert Agent().fail_until_blamed(range(records), UNKNOWN) == about(factor * LONE_WAIT_S)
+
+
+def test_without_other_calls_a_rate_limit_is_awaited_without_limit():
+    assert Agent().fail_until_blamed([0], QUOTA) is None
+
+
+def test_the_last_unfinished_record_is_at_fault_if_later_calls_have_succeeded():
+    agent = Agent()
+    agent.call(0, UNKNOWN)
+    agent.succeed(3)
+    assert agent.fail_until_blamed([0], UNKNOWN) == about(WAIT_S_MIN[UNKNOWN.cause])
+
+
+def test_slow_successes_from_before_an_outage_are_no_evidence():
+    agent = Agent()
+    running = [agent.evidence.begin((PARTITION, n), 0) for n in range(1, 50)]
+
+    def finish_one():
+        if running:
+            agent.evidence.end(running.pop(), agent.now_s, has_succeeded=True)
+
+    assert agent.fail_until_blamed([0], QUOTA, finish_one) is None
+
+
+def test_frequent_bad_records_shorten_the_wait_until_an_outage_restores_it():
+    agent, waits_s = Agent(), []
+    for offset in range(20):
+        waits_s.append(agent.fail_until_blamed([offset], UNKNOWN))
+        agent.succeed()
+    assert waits_s[-1] < 2
+    assert sum(waits_s) < 2.2 * LONE_WAIT_S
+    agent.fail_until_blamed([20], UNKNOWN)
+    assert agent.fail_until_blamed([21], UNKNOWN) == about(4 * LONE_WAIT_S)
+
+
+@pytest.mark.parametrize("rate", [0.1, 0.5, 0.9, 0.99])
+def test_random_failures_blame_no_record(rate):
+    agent, rng = Agent(), Random(0)
+    slots = [next(agent.others) for _ in range(5)]
+    for turn in range(20_000):
+        has_failed = rng.random() < rate
+        assert not agent.call(slots[turn % 5], QUOTA if has_failed else None, took_s=10)
+        if not has_failed:
+            slots[turn % 5] = next(agent.others)
