@@ -41,7 +41,7 @@ SOURCES = {
         ],
         "`state get`, `state scan`": [
             "cli.record_formatting:build_state_document",
-            "operate.state.table_reader:StateRow",
+            "operate.state.changelog_entries:StateRow",
         ],
         "`state import`": [
             "cli.state_import:_build_document",
@@ -68,17 +68,17 @@ SOURCES = {
         ],
         "`audit`": ["operate.replay.audit:AuditResult"],
         "Dead-letter record": [
-            "cli.record_formatting:summarize_dead_letter",
+            "cli.dead_letter_formatting:summarize_dead_letter",
             "operate.dlq.dead_letters:FailedRecordOrigin",
             "operate.dlq.dead_letters:RedriveReceipt",
         ],
         "`dlq list`": ["cli.dlq:list_records"],
         "`dlq show`": [
-            "cli.record_formatting:describe_dead_letter",
+            "cli.dead_letter_formatting:describe_dead_letter",
             "operate.schema_decoding:decode_key_and_value",
         ],
         "`dlq replay`": [
-            "cli.record_formatting:build_redrive_document",
+            "cli.dead_letter_formatting:build_redrive_document",
             "operate.dlq.late_records:LateDeadLetterSummary",
             "operate.dlq.redrive:RedriveStatus",
         ],

@@ -121,7 +121,7 @@ def test_aggregates_are_read_too_and_too_much_is_rejected(shop, monkeypatch):
         "window": {"start_ms": 60_000, "end_ms": 120_000},
         "value": {"count": 2, "sum": 90},
     }
-    monkeypatch.setattr("onceflow.operate.state.table_reader.STATE_ROWS_HELD_MAX", 0)
+    monkeypatch.setattr("onceflow.operate.state.changelog_entries.STATE_ROWS_HELD_MAX", 0)
     code, _, err = shop.run("state", "scan", "APP", "sums")
     assert (code, "more than 0 matching entries" in err) == (1, True)
 

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow.coordinator import transaction_log_state
+from onceflow.coordinator.findings import Finding
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
     Committed,
     Ended,
-    Finding,
     Heuristic,
     Leased,
     Left,

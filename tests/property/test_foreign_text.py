@@ -17,12 +17,8 @@ from hypothesis import strategies as st
 from harness.monitoring.page_documents import troubled_worker
 from harness.sampling import examples
 from onceflow.cli.console_output import print_json
-from onceflow.cli.record_formatting import (
-    print_dead_letters,
-    print_polled_records,
-    print_redrive_result,
-    print_state_entries,
-)
+from onceflow.cli.dead_letter_formatting import print_dead_letters, print_redrive_result
+from onceflow.cli.record_formatting import print_polled_records, print_state_entries
 from onceflow.cli.sink_transaction_actions import print_document
 from onceflow.cli.topology import print_topology
 from onceflow.engine.runtime.topology_description import AgentNode, Topology
@@ -35,7 +31,8 @@ from onceflow.observe import logs, metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
-from onceflow.operate.state.table_reader import StateQueryResult, StateRow, TableChangelogSource
+from onceflow.operate.state.changelog_entries import StateRow, TableChangelogSource
+from onceflow.operate.state.table_reader import StateQueryResult
 from onceflow.text_sanitizing import escape_controls, format_json, format_one_line
 
 ACTING = [

@@ -15,7 +15,6 @@ import sys
 import traceback
 from collections.abc import Sequence
 from importlib import import_module
-from importlib.metadata import version
 from io import TextIOWrapper
 from typing import Annotated, Any, NamedTuple, cast
 
@@ -176,6 +175,8 @@ app = typer.Typer(
 
 def _show_version(value: object) -> None:
     if value:
+        from importlib.metadata import version
+
         print_text(f"onceflow {version('onceflow')}")
         raise typer.Exit
 

@@ -1,6 +1,6 @@
 """``onceflow dlq``: lists, shows, replays and discards the records in the dead-letter queue.
 
-``operate.dlq`` contains the logic, and ``cli.record_formatting`` formats the output.
+``operate.dlq`` contains the logic, and ``cli.dead_letter_formatting`` formats the output.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ def list_records(
 
     Example: onceflow dlq list shop:app --since 2h
     """
-    from onceflow.cli.record_formatting import print_dead_letters, summarize_dead_letter
+    from onceflow.cli.dead_letter_formatting import print_dead_letters, summarize_dead_letter
 
     dlq = _open_dlq(load_connected_app(app_path, broker), chosen.of)
     newest: deque[DeadLetter] = deque(maxlen=limit)
@@ -226,7 +226,7 @@ def show(
 
     Example: onceflow dlq show shop:app 0:12
     """
-    from onceflow.cli.record_formatting import describe_dead_letter
+    from onceflow.cli.dead_letter_formatting import describe_dead_letter
     from onceflow.cli.sink_transaction_actions import print_document
     from onceflow.operate.schema_decoding import decode_key_and_value
 
@@ -288,7 +288,7 @@ def replay(
 
     Example: onceflow dlq replay shop:app --error KeyError --since 2h --execute
     """
-    from onceflow.cli.record_formatting import (
+    from onceflow.cli.dead_letter_formatting import (
         build_redrive_document,
         format_compaction_warnings,
         format_late_record_warnings,
@@ -370,7 +370,7 @@ def discard(
 
     Example: onceflow dlq discard shop:app 0:12 --execute
     """
-    from onceflow.cli.record_formatting import print_discard_result, summarize_dead_letter
+    from onceflow.cli.dead_letter_formatting import print_discard_result, summarize_dead_letter
     from onceflow.operate.dlq.dead_letters import RedriveReceipt
     from onceflow.operate.dlq.redrive import discard_dead_letters, ensure_receipt_topic
 

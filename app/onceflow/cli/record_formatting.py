@@ -1,21 +1,15 @@
-"""Formats table entries, dead-letter records and topic records for CLI output.
+"""Formats table entries and topic records for CLI output.
 
-The commands ``state``, ``dlq``, ``topic`` and ``try`` use this module.
-
-In JSON output, the bytes of a dead-letter record appear in a field named ``text`` if they are valid
-UTF-8. Otherwise they appear in a field named ``base64``. A program therefore never has to guess the
-encoding.
+The commands ``state``, ``topic``, ``try``, ``replay`` and ``audit`` use this module.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 from textwrap import indent
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from onceflow.cli.console_output import (
-    create_console,
     format_utc_time,
     print_lossless_json,
     print_message,
@@ -25,28 +19,21 @@ from onceflow.cli.console_output import (
 from onceflow.cli.shared_options import OutputOption
 from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.dlq.compacted_topics import CompactionReport
-from onceflow.operate.dlq.dead_letters import (
-    DeadLetter,
-    DeadLetterQueue,
-    RedriveReceipt,
-)
-from onceflow.operate.dlq.late_records import LateRecordOutcome, LateRedriveReport
-from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
-from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.records.in_memory_app_runner import (
     DecodedDeadLetter,
     DecodedOutputRecord,
     InMemoryAppRun,
 )
-from onceflow.operate.records.json_records import build_record_document, encode_bytes_for_json
-from onceflow.operate.replay.runner import ReplayedInputRecord
-from onceflow.operate.replay.state_comparison import ChangedEntry
+from onceflow.operate.records.json_records import build_record_document
 from onceflow.operate.schema_decoding import decode_with_schema
-from onceflow.operate.state.table_reader import StateQueryResult
 from onceflow.schemas.schema_cache import SchemaCache
 from onceflow.serialization.json_parsing import encode_plain_json
 from onceflow.text_sanitizing import format_one_line
+
+if TYPE_CHECKING:
+    from onceflow.operate.replay.runner import ReplayedInputRecord
+    from onceflow.operate.replay.state_comparison import ChangedEntry
+    from onceflow.operate.state.table_reader import StateQueryResult
 
 
 def build_state_document(result: StateQueryResult) -> dict[str, Any]:
@@ -91,202 +78,6 @@ def format_json_value(value: object) -> str:
     if isinstance(value, str):
         return format_one_line(value)
     return encode_plain_json(value).decode()
-
-
-def summarize_dead_letter(
-    dead_letter: DeadLetter, receipt: RedriveReceipt | None
-) -> dict[str, Any]:
-    """Return the JSON summary of a dead-letter record, without its key, value and headers.
-
-    ``receipt`` says when and by whom the record was replayed. Pass None for a record that was not
-    replayed.
-    """
-    return {
-        "id": str(dead_letter.place),
-        "partition": dead_letter.place.number,
-        "offset": dead_letter.place.offset,
-        "timestamp_ms": dead_letter.timestamp_ms,
-        "source": None if dead_letter.origin is None else dead_letter.origin._asdict(),
-        "agent": dead_letter.agent or None,
-        "sink": dead_letter.sink or None,
-        "error": dead_letter.error,
-        "size_bytes": dead_letter.size_bytes,
-        "is_whole": dead_letter.is_whole,
-        "replayed": None if receipt is None else {"unix_ms": receipt.unix_ms, "by": receipt.by},
-    }
-
-
-def describe_dead_letter(
-    dead_letter: DeadLetter, receipt: RedriveReceipt | None, topic: str
-) -> dict[str, Any]:
-    """Return the JSON output of ``dlq show``: the full contents of one dead-letter record."""
-    return {
-        "topic": topic,
-        **summarize_dead_letter(dead_letter, receipt),
-        "key": encode_bytes_for_json(dead_letter.key),
-        "value": encode_bytes_for_json(dead_letter.value),
-        "headers": [
-            {"name": name, "value": encode_bytes_for_json(value)}
-            for name, value in dead_letter.headers
-        ],
-        "stack": dead_letter.stack,
-    }
-
-
-def build_redrive_document(
-    dlq: DeadLetterQueue,
-    plan: Sequence[PlannedRedrive],
-    late: LateRedriveReport,
-    is_executed: object,
-    sent: int,
-    is_truncated: object,
-) -> dict[str, Any]:
-    """Return the JSON output of ``onceflow dlq replay``, with or without ``--execute``.
-
-    Args:
-        dlq: the dead-letter queue.
-        plan: the selected dead-letter records, each with its replay status.
-        late: the report on records that are too old to be replayed normally.
-        is_executed: true with ``--execute``, and false for a dry run.
-        sent: the number of records that were replayed.
-        is_truncated: true if more records matched than ``--limit`` allows.
-    """
-    counts = Counter(each.standing for each in plan)
-    ready, replayed = counts[RedriveStatus.READY], counts[RedriveStatus.REPLAYED]
-    return {
-        "topic": dlq.topic,
-        "is_executed": bool(is_executed),
-        "is_cut": bool(is_truncated),
-        "ready": ready,
-        "sent": sent,
-        "already_replayed": replayed,
-        "refused": len(plan) - ready - replayed,
-        "letters": [
-            summarize_dead_letter(each.letter, None)
-            | {
-                "standing": each.standing.value,
-                "late_for": list(late.letters.get(each.letter.place, ())),
-            }
-            for each in plan
-        ],
-        "late": [each._asdict() for each in late.tables],
-    }
-
-
-def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
-    """Yield warnings about dead-letter records that would arrive late if they were replayed.
-
-    For example, the windows of such a record may already be closed. If there are warnings, a final
-    line suggests ``--time now``, which gives the records the current time.
-    """
-    for table, count, outcome, late_topic in late.tables:
-        records = "1 record is" if count == 1 else f"{count:,} records are"
-        if outcome is LateRecordOutcome.FIRES_AT_ONCE:
-            yield (
-                f"{records} older than the watermark of the timers {table}: a timer that is set "
-                "for an earlier time fires immediately"
-            )
-            continue
-        if outcome is LateRecordOutcome.EXPIRES_AT_ONCE:
-            yield (
-                f"{records} older than the TTL of the table {table}: the entry of that time has "
-                "expired, and such a record updates the current one"
-            )
-            continue
-        goes = (
-            f"go to {late_topic}" if late_topic else "are only counted as late, and change nothing"
-        )
-        yield (
-            f"{records} late for closed windows of {table}: for those windows, late records {goes}"
-        )
-    if late.tables:
-        yield (
-            "with --time now, the records get the current time and count in the windows that are "
-            "open"
-        )
-
-
-def format_compaction_warnings(report: CompactionReport, *, is_accepted: bool) -> Iterator[str]:
-    """Yield what a replay into compacted topics does to their other readers."""
-    for topic in report.topics:
-        unchecked = " It could not be searched for newer values." * (topic in report.unchecked)
-        yield (
-            f"{topic} is compacted, so a replayed record replaces all earlier records of its key. "
-            "Only the agents that failed receive it: a table or application that reads the topic "
-            f"from its start afterwards can miss that key.{unchecked}"
-        )
-    if report.superseded:
-        records = pluralize(len(report.superseded), "record")
-        yield (
-            f"{records} will replace a newer value of the same key"
-            if is_accepted
-            else f"{records} would replace a newer value of the same key, and will not be "
-            "replayed. Discard such records with 'onceflow dlq discard'. If the agent needs them "
-            "and no reader needs the newer values, add --accept."
-        )
-
-
-def print_discard_result(document: Mapping[str, Any]) -> None:
-    """Print how many dead-letter records ``dlq discard`` has discarded or would discard."""
-    records = pluralize(len(document["letters"]), "dead-letter record")
-    print_text(f"{records} {'discarded' if document['is_executed'] else 'would be discarded'}")
-    _print_error_counts(document["letters"])
-
-
-def print_dead_letters(document: Mapping[str, Any]) -> None:
-    """Print a list of dead-letter records, one per line, without truncating any text.
-
-    In a terminal, each record's error is printed on a second line.
-    """
-    if document.get("total"):
-        print_text(f"{pluralize(document['total'], 'dead-letter record')}, oldest first")
-    before_error = "\n    " if create_console().is_terminal else "  "
-    for entry in document["letters"]:
-        receipt, source = entry["replayed"], entry["source"]
-        parts = (
-            f"{entry['id']:8}",
-            format_utc_time(entry["timestamp_ms"]),
-            source and f"{source['topic']}[{source['partition']}] {source['offset']}",
-            entry["agent"] or entry["sink"] or "?",
-            None if entry["is_whole"] else "too large",
-            entry.get("standing"),
-            receipt and f"replayed {format_utc_time(receipt['unix_ms'])} by {receipt['by']}",
-        )
-        heading = "  ".join(format_one_line(part) for part in parts if part)
-        print_text(heading + before_error + format_one_line(entry["error"]))
-    if not document["letters"]:
-        print_text("none")
-
-
-def print_redrive_result(document: Mapping[str, Any], *, is_each: bool = False) -> None:
-    """Print how many dead-letter records ``dlq replay`` has replayed or would replay.
-
-    If ``is_each`` is True, also list every record. Otherwise print the number of records per error
-    type.
-    """
-    if document["is_executed"]:
-        print_text(f"{pluralize(document['sent'], 'dead-letter record')} replayed")
-    else:
-        print_text(f"{pluralize(document['ready'], 'dead-letter record')} would be replayed")
-    if is_each:
-        print_dead_letters(document)
-    else:
-        _print_error_counts(document["letters"])
-
-
-def _print_error_counts(dead_letters: Iterable[Mapping[str, Any]]) -> None:
-    """Print the number of dead letters per agent, topic, status and error type."""
-    kinds: dict[tuple[str, ...], list[str]] = {}
-    for each in dead_letters:
-        source, owner = each["source"], each["agent"] or each["sink"] or "?"
-        topic = source["topic"] if source else "?"
-        kind = owner, topic, each["standing"], each["error"].partition(":")[0]
-        kinds.setdefault(kind, []).append(each["error"])
-    for (owner, topic, status, _), errors in kinds.items():
-        location = f"{format_one_line(owner)}, from {format_one_line(topic)}"
-        print_text(f"{len(errors):>7,}  {status}: {location}")
-        more = " and others" if len({*errors}) > 1 else ""
-        print_text(f"         {format_one_line(errors[0])}{more}")
 
 
 def print_polled_records(
@@ -353,14 +144,14 @@ class LocalRunPrinter:
                 )
             elif self._is_json:
                 print_lossless_json(each._asdict())
-            elif isinstance(each, ReplayedInputRecord):
-                location = f"{each.topic}[{each.partition}] {each.offset}"
-                timestamp, key = format_utc_time(each.timestamp_ms), format_json_value(each.key)
-                print_text(f"{location}  {timestamp}  {key}  {format_json_value(each.value)}")
-            else:
+            elif isinstance(each, DecodedOutputRecord):
                 self._print_columns(
                     each.topic, "" if each.key is None else format_json_value(each.key), each.value
                 )
+            else:
+                location = f"{each.topic}[{each.partition}] {each.offset}"
+                timestamp, key = format_utc_time(each.timestamp_ms), format_json_value(each.key)
+                print_text(f"{location}  {timestamp}  {key}  {format_json_value(each.value)}")
 
     def _print_columns(self, topic: str, key: str, value: object) -> None:
         wide = [

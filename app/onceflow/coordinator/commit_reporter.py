@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from onceflow import limits
+from onceflow.coordinator.findings import Finding
 from onceflow.coordinator.limits import COORDINATOR_TEXT_BYTES_MAX
 from onceflow.coordinator.messages import (
     EVERY_EPOCH,
@@ -29,7 +30,6 @@ from onceflow.coordinator.messages import (
     Begun,
     Committed,
     Ended,
-    Finding,
     Heuristic,
     Leased,
     Left,

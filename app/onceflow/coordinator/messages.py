@@ -17,6 +17,8 @@ from typing import TypeVar
 
 import msgspec
 
+from onceflow.coordinator.findings import Finding
+
 MAGIC_BYTE = b"\xc1"
 """The first byte of every command and query of the transaction log.
 
@@ -57,37 +59,6 @@ class TxnDecision(IntEnum):
     NONE = 0
     COMMIT = 1
     ABORT = 2
-
-
-class Finding(IntEnum):
-    """The ways in which a sink can disagree with Kafka about the outcome of a transaction."""
-
-    BRANCH_MISSING = 1
-    """Kafka committed the transaction, but the sink shows it as neither prepared nor committed.
-
-    The transaction's rows may be lost.
-    """
-    ROW_BEHIND = 2
-    """The sink has lost commits, so it is behind Kafka.
-
-    The sink and Kafka each record the last committed transaction, and the sink's is older.
-    """
-    ROW_AHEAD = 3
-    """Kafka has lost commits, so the sink is ahead of Kafka.
-
-    The sink and Kafka each record the last committed transaction, and Kafka's is older.
-    """
-    FORCED_COMMIT = 4
-    """An operator forced a sink to commit a prepared transaction.
-
-    The evidence in Kafka or in the coordinator's log did not support a commit.
-    """
-    FORCED_ABORT = 5
-    """An operator forced a sink to roll back a prepared transaction.
-
-    The evidence in Kafka or in the coordinator's log did not support a rollback.
-    """
-    OTHER = 6
 
 
 class Begun(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):

@@ -26,7 +26,7 @@ from enum import StrEnum
 from errno import EADDRINUSE
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Protocol, Self, cast
+from typing import TYPE_CHECKING, Any, Protocol, Self, cast
 
 from aiohttp import web
 
@@ -60,7 +60,6 @@ from onceflow.http.status_page import (
     build_content_security_policy,
     render_status_page,
 )
-from onceflow.observe.coordinator_monitoring import NodeStatusDocument
 from onceflow.observe.health import HealthVerdict, WorkerHealth
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -68,6 +67,9 @@ from onceflow.observe.metrics import EXPOSITION_CONTENT_TYPE
 from onceflow.observe.status_page_data import WorkerStatusDocument
 from onceflow.settings import host_port
 from onceflow.text_sanitizing import format_json
+
+if TYPE_CHECKING:
+    from onceflow.observe.coordinator_monitoring import NodeStatusDocument
 
 log = EventLogger(__name__)
 

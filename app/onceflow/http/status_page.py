@@ -24,10 +24,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.http.chart_layout import FlowDirection, layout_topology, layout_trend_plot
 from onceflow.limits import PAGE_STALE_S
-from onceflow.observe.coordinator_monitoring import NodeStatusDocument
 from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.status_page_data import WorkerStatusDocument
 from onceflow.text_sanitizing import escape_controls, format_duration, format_timestamp
+
+if TYPE_CHECKING:
+    from onceflow.observe.coordinator_monitoring import NodeStatusDocument
 
 if TYPE_CHECKING:
     from jinja2 import Environment

@@ -51,8 +51,9 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.lag import read_offset_backup_topic
+from onceflow.operate.state.changelog_entries import TableChangelogSource
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
-from onceflow.operate.state.table_reader import TableChangelogSource, find_state_source
+from onceflow.operate.state.table_reader import find_state_source
 from onceflow.operate.stopped_app.conditions import StoppedApp
 from onceflow.operate.stopped_app.fencing import (
     RESET_WRITER_NAME,

@@ -33,7 +33,6 @@ from onceflow.engine.adapter.worker import (
     resolve_repartition_topic_names,
     run,
 )
-from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow.supervisor.parent_watchdog import open_supervisor_liveness_pipe
 from onceflow.supervisor.restart_policy import EXIT_FAILURE
 
@@ -70,6 +69,8 @@ def run_embedded_coordinator(
 
     The coordinator is a child process, and is restarted if it fails.
     """
+    from onceflow.localkafka.cluster_config import find_free_ports  # noqa: PLC0415 - few apps need it
+
     (port,) = find_free_ports(1)
     lifeline, writer = open_supervisor_liveness_pipe()
     command = [*program, *arguments, f"--port={port}", f"--lifeline={lifeline}"]

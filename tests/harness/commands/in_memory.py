@@ -24,7 +24,8 @@ from onceflow.operate.dlq.redrive import RedriveStatus
 from onceflow.operate.reset import execute
 from onceflow.operate.reset.planning import check_reset_allowed, plan_reset
 from onceflow.operate.state import table_reader
-from onceflow.operate.state.table_reader import TableChangelogSource, read_state_from_changelog
+from onceflow.operate.state.changelog_entries import TableChangelogSource
+from onceflow.operate.state.table_reader import read_state_from_changelog
 from onceflow.operate.stopped_app import fencing, inspection, lockout
 from onceflow.operate.stopped_app.guards import RESET_GUARD
 from onceflow.testing import TopologyDriver

@@ -22,7 +22,8 @@ from onceflow.kafka import changelog_reader
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.operate.state import table_reader
-from onceflow.operate.state.table_reader import TableChangelogSource, read_state_from_changelog
+from onceflow.operate.state.changelog_entries import TableChangelogSource
+from onceflow.operate.state.table_reader import read_state_from_changelog
 from onceflow.operate.state_edit import plan_state_edit
 from onceflow.testing.memory_clients import MemoryReader, PendingRecord
 from property.classes.generation import SEEDS, sample_of, samples

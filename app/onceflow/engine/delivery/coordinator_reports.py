@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from onceflow.coordinator.connection_options import options_from_settings
-from onceflow.coordinator.messages import Finding
+from onceflow.coordinator.findings import Finding
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.decisions.commit.prepared_txn_recovery import (
     SinkKafkaMismatchFound,

@@ -118,6 +118,21 @@ to the log lines for dead-lettered and skipped records.
 """
 
 
+def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers]:
+    """Split a dead letter's headers into onceflow's headers and the record's original headers."""
+    own_headers: dict[str, str] = {}
+    original: Headers = []
+    # A name occurs twice if a resent dead letter failed again. The last occurrence is onceflow's,
+    # and the earlier one counts as an original header.
+    for name, value in reversed(headers):
+        if name in HEADERS and name not in own_headers:
+            own_headers[name] = (value or b"").decode(errors="replace")
+        else:
+            original.append((name, value))
+    original.reverse()
+    return own_headers, original
+
+
 class _LastError(NamedTuple):
     """An agent's last error for a record, and whether it is typical of an outage."""
 

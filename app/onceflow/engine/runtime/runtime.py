@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version
 from platform import python_version
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from faust.types import AppT
 
@@ -68,7 +68,6 @@ from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk, OnceflowE
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.query_api import QueryClient
 from onceflow.http.query_thread_bridge import WorkerQueryReceiver
-from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
 from onceflow.kafka.configuration import librdkafka_version
@@ -85,6 +84,9 @@ from onceflow.observe.health import HeartbeatSource, TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, bind_process_log_keys, print_to_console
 from onceflow.settings import Settings
+
+if TYPE_CHECKING:
+    from onceflow.http.server import HttpServer
 
 log = EventLogger(__name__)
 
@@ -444,8 +446,12 @@ class EngineRuntime(EngineComponents):
         address = self.context.settings.http_address
         if address is None:
             return
+        from onceflow.http import server  # noqa: PLC0415 - tests and commands serve nothing
+
         explicit = self.context.settings.is_explicit("http")
-        origin = ListenAddressOrigin.EXPLICIT if explicit else ListenAddressOrigin.DEFAULT
+        origin = (
+            server.ListenAddressOrigin.EXPLICIT if explicit else server.ListenAddressOrigin.DEFAULT
+        )
         settings = self.context.settings
         protection = HttpSecurity.from_settings(
             token=settings.http_token,
@@ -462,9 +468,9 @@ class EngineRuntime(EngineComponents):
                 action="advertise an https:// URL, or set http_exposure=allow if the network is "
                 "trusted",
             )
-        self._http = HttpServer(
-            ListenAddress(address.host, address.port, origin),
-            HttpDataSources(
+        self._http = server.HttpServer(
+            server.ListenAddress(address.host, address.port, origin),
+            server.HttpDataSources(
                 self.context.metrics,
                 self.context.health,
                 self.context.status_board,

@@ -102,7 +102,7 @@ def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
     """Parse polled records of the dead-letter topic into `DeadLetter` objects."""
     all_headers = run.headers or [None] * len(run)
     for index, (key, value) in enumerate(zip(run.keys, run.values, strict=True)):
-        own_headers, original = split_dead_letter_headers(all_headers[index] or [])
+        own_headers, original = named.split_dead_letter_headers(all_headers[index] or [])
         yield DeadLetter(
             DeadLetterId(run.number, run.offsets[index]),
             run.kafka_timestamps[index],
@@ -120,21 +120,6 @@ def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
             own_headers.get(named.READERS),
             int(text) if (text := own_headers.get(named.LOG_OFFSET, "")).isdecimal() else None,
         )
-
-
-def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers]:
-    """Split a dead letter's headers into onceflow's headers and the record's original headers."""
-    own_headers: dict[str, str] = {}
-    original: Headers = []
-    # A name occurs twice if a resent dead letter failed again. The last occurrence is onceflow's,
-    # and the earlier one counts as an original header.
-    for name, value in reversed(headers):
-        if name in named.HEADERS and name not in own_headers:
-            own_headers[name] = (value or b"").decode(errors="replace")
-        else:
-            original.append((name, value))
-    original.reverse()
-    return own_headers, original
 
 
 def _parse_origin_headers(own_headers: dict[str, str]) -> FailedRecordOrigin | None:

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
 from onceflow.engine.clients.run_mode import RunMode, build_try_mode
-from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
+from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC, split_dead_letter_headers
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms
@@ -22,10 +22,9 @@ from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
 from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.logs import strip_library_frames
-from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.input_line_reader import InputLine
-from onceflow.operate.state.table_reader import (
+from onceflow.operate.state.changelog_entries import (
     ChangelogBatch,
     StateRow,
     TableChangelogSource,

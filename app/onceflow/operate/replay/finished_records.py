@@ -13,7 +13,7 @@ from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.state.table_reader import fold_changelog_to_rows
+from onceflow.operate.state.changelog_entries import fold_changelog_to_rows
 
 
 def list_key_orders(app: Any) -> list[Any]:

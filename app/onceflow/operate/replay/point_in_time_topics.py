@@ -30,7 +30,7 @@ from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import LOG_IDLE_TIMEOUT_S, RESTORE_POLL_RECORDS, RESTORE_POLL_S
-from onceflow.operate.state.table_reader import fold_changelog_to_rows
+from onceflow.operate.state.changelog_entries import fold_changelog_to_rows
 from onceflow.testing.manual_clock import ManualClock
 from onceflow.testing.memory_clients import MemoryLog, MemoryReader, PendingRecord
 

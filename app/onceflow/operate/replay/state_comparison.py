@@ -24,13 +24,13 @@ from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partitions_for
 from onceflow.operate.replay.runner import ReplayRunner
+from onceflow.operate.state.changelog_entries import fold_changelog_to_rows
 from onceflow.operate.state.comparable_entries import (
     decode_entry_value,
     extract_comparable_entries,
     is_entry_window_expired,
     is_internal_row,
 )
-from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.serialization.stored_value import count_state_hints, is_row_expired
 from onceflow.state.restore import StoreKeyLayout
 

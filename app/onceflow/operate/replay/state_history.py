@@ -44,7 +44,7 @@ from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
+from onceflow.operate.state.changelog_entries import TableChangelogSource, fold_changelog_to_rows
 from onceflow.operate.state.ttl_cutoffs import find_past_ttl_cutoffs_ms
 from onceflow.text_sanitizing import format_timestamp
 

@@ -11,16 +11,15 @@ from types import CodeType
 from typing import Any, Final
 
 from onceflow.engine.clients.standby_topic import standby_topic_name
-from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
+from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC, split_dead_letter_headers
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.observe.logs import strip_library_frames
-from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
 from onceflow.operate.simulation.sandbox_messages import ObservedResult
-from onceflow.operate.state.table_reader import (
+from onceflow.operate.state.changelog_entries import (
     ChangelogBatch,
     TableChangelogSource,
     materialize_entries_from_changelog,

@@ -29,6 +29,7 @@ from onceflow.engine.tables.row_decoders import (
 from onceflow.engine.tables.table import WINDOW_TYPES
 from onceflow.errors import DeserializationError, TaskCorrupted
 from onceflow.kafka.records import RecordRun
+from onceflow.operate.state.changelog_entries import fold_changelog_to_rows
 from onceflow.operate.state.comparable_entries import (
     EntryKey,
     decode_entry_value,
@@ -36,7 +37,6 @@ from onceflow.operate.state.comparable_entries import (
     is_entry_window_expired,
     is_internal_row,
 )
-from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.serialization.json_parsing import encode_plain_json
 from onceflow.serialization.stored_value import is_row_expired, strip_write_time
 from onceflow.state.restore import StoreKeyLayout

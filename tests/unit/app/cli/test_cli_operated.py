@@ -10,16 +10,15 @@ from rich.console import Console
 
 from onceflow.cli import console_output, shared_options
 from onceflow.cli.console_output import format_utc_time, print_table
-from onceflow.cli.dlq import parse_dead_letter_id as read_letter
-from onceflow.cli.record_formatting import (
+from onceflow.cli.dead_letter_formatting import (
     build_redrive_document,
-    encode_bytes_for_json,
-    format_json_value,
     format_late_record_warnings,
     print_dead_letters,
     print_redrive_result,
     summarize_dead_letter,
 )
+from onceflow.cli.dlq import parse_dead_letter_id as read_letter
+from onceflow.cli.record_formatting import format_json_value
 from onceflow.cli.reset import (
     build_reset_document,
     format_duplicate_output_warnings,
@@ -45,6 +44,7 @@ from onceflow.operate.dlq.late_records import (
 )
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
 from onceflow.operate.progress_reporting import create_progress_reporter
+from onceflow.operate.records.json_records import encode_bytes_for_json
 from onceflow.operate.reset.planning import DuplicatedOutputs, ResetPlan
 from onceflow.operate.stopped_app.lockout_plan import CommittedOffsetChange, TableResetMode
 from onceflow.operate.stopped_app.state import ChangelogInfo

@@ -15,8 +15,8 @@ from onceflow.cli.sink_transaction_actions import (
     summarize_transaction,
     summarize_unlogged_transaction,
 )
+from onceflow.coordinator.findings import Finding
 from onceflow.coordinator.messages import (
-    Finding,
     HeuristicOutcomeEntry,
     TransactionRow,
     TxnCategory,

@@ -14,12 +14,12 @@ from onceflow.coordinator.commit_reporter import (
     ReporterIdentity,
 )
 from onceflow.coordinator.connection_options import options_from_settings
+from onceflow.coordinator.findings import Finding
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
     Committed,
     Ended,
-    Finding,
     Leased,
     Prepared,
     TxnCategory,

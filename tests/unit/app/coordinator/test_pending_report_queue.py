@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from onceflow.coordinator.findings import Finding
 from onceflow.coordinator.messages import (
     Aborted,
     Committed,
     Ended,
-    Finding,
     Heuristic,
     OffsetsMoved,
     Prepared,

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from onceflow.coordinator import messages, transaction_log_state
+from onceflow.coordinator.findings import Finding
 from onceflow.coordinator.limits import (
     COORDINATOR_CHANGES_MAX,
     COORDINATOR_ENDED_KEPT,
@@ -17,7 +18,6 @@ from onceflow.coordinator.messages import (
     CommandResults,
     Committed,
     Ended,
-    Finding,
     Heuristic,
     Leased,
     Left,

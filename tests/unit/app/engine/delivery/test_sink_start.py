@@ -9,7 +9,7 @@ import pytest
 from harness.awaiting import until
 from harness.sinks.small_apps import copy_into, feed, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant
-from onceflow.coordinator.messages import Finding
+from onceflow.coordinator.findings import Finding
 from onceflow.decisions.commit import prepared_txn_recovery as bs
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.engine.clients.run_mode import SINK_COMMAND

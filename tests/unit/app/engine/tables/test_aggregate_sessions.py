@@ -11,7 +11,7 @@ import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import ConfigError
-from onceflow.operate.state.table_reader import (
+from onceflow.operate.state.changelog_entries import (
     TableChangelogSource,
     materialize_entries_from_changelog,
 )

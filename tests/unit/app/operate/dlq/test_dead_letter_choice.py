@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from onceflow.cli.dlq import DeadLetterFilter
-from onceflow.engine.failures.dead_letters import HEADERS
+from onceflow.engine.failures.dead_letters import HEADERS, split_dead_letter_headers
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
@@ -15,7 +15,6 @@ from onceflow.operate.dlq.dead_letters import (
     RedriveReceipt,
     get_source_partition,
     parse_dead_letters,
-    split_dead_letter_headers,
 )
 from onceflow.operate.dlq.redrive import (
     REPLAY_HEADER,

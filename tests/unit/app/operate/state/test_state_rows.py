@@ -33,7 +33,7 @@ from onceflow.engine.tables.row_decoders import (
     row_sort_key,
 )
 from onceflow.errors import DeserializationError
-from onceflow.operate.state.table_reader import fold_changelog_to_rows
+from onceflow.operate.state.changelog_entries import fold_changelog_to_rows
 from onceflow.state import versioned_table_codec
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.timer_codec import ROWS_FROM, pack_timer_or_session_row

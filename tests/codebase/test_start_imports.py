@@ -1,0 +1,83 @@
+"""Imports take most of a start, so a small run must not import subsystems that it does not use."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+README = Path(__file__).parents[2] / "README.md"
+
+UNUSED_BY_ALL = """
+    onceflow.coordinator.commit_reporter onceflow.coordinator.messages onceflow.debezium
+    onceflow.demo onceflow.localkafka onceflow.observe.coordinator_monitoring onceflow.simulation
+    onceflow.cli.dead_letter_formatting onceflow.operate.check onceflow.operate.dlq
+    onceflow.operate.lag onceflow.operate.replay onceflow.operate.savepoint
+    onceflow.operate.simulation onceflow.operate.upgrade onceflow.sinks.files onceflow.sinks.iceberg
+    onceflow.sinks.mysql onceflow.sinks.postgresql onceflow.sinks.sqlite onceflow_consensus.client
+    onceflow_consensus.server confluent_kafka.schema_registry fastavro google.protobuf jinja2
+    jsonschema numpy psycopg pyarrow pyiceberg pymysql uvloop
+"""
+
+DRIVER = """
+import asyncio, pathlib
+from onceflow.testing import TopologyDriver
+from shop import app
+
+async def test():
+    async with TopologyDriver(app, pathlib.Path("data")) as driver:
+        await driver.feed("orders", {"cents": 3}, key="ann")
+        await driver.settle()
+        assert driver.table("spent") == {"ann": 3}
+
+asyncio.run(test())
+"""
+
+# What a worker imports before it connects. The other runs cover the start of the engine.
+WORKER = """
+import onceflow.cli.worker, onceflow.http.server, onceflow.supervisor.embedded_coordinator
+import shop
+"""
+
+COMMAND = "from onceflow.cli import main; main({!r}.split())"
+
+RUNS = {
+    "help": (
+        COMMAND.format("--help"),
+        "onceflow.engine onceflow.operate onceflow.settings onceflow.cli.worker faust",
+    ),
+    "try": (
+        COMMAND.format("try shop:app orders.jsonl --key customer"),
+        "onceflow.http.server onceflow.supervisor aiohttp.web",
+    ),
+    "driver": (
+        DRIVER,
+        "onceflow.cli onceflow.http.server onceflow.operate onceflow.supervisor aiohttp.web",
+    ),
+    "worker": (WORKER, "onceflow.operate onceflow.testing"),
+}
+
+
+@pytest.mark.parametrize("run", RUNS)
+def test_small_run_imports_no_unused_subsystem(run: str, tmp_path: Path):
+    (program,) = re.findall(
+        r"^# shop\.py$.*?(?=^```)", README.read_text(), re.MULTILINE | re.DOTALL
+    )
+    (tmp_path / "shop.py").write_text(program)
+    (tmp_path / "orders.jsonl").write_text('{"customer": "ann", "cents": 3}\n')
+    code, unused = RUNS[run]
+    report = "import atexit, sys; atexit.register(lambda: print(*sys.modules))\n"
+    done = subprocess.run(
+        [sys.executable, "-c", report + code],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    imported = set(done.stdout.splitlines()[-1].split())
+    assert "onceflow" in imported
+    assert imported & {*UNUSED_BY_ALL.split(), *unused.split()} == set()
