@@ -224,3 +224,33 @@ def play(name):
             }
 
         return simulation.run(run)
+
+
+def count_retries_before_a_suspect(seconds):
+    """Return the calls for a record that fails after the next one has aborted a transaction."""
+    calls = []
+
+    def create():
+        app = onceflow.App("calls", topic_partitions=1, commit_interval_ms=5000)
+
+        @app.agent(app.topic("in", value_type=int), concurrency=2, transient=ConnectionError)
+        async def request(stream):
+            async for value in stream:
+                calls.append(value)
+                await asyncio.sleep(2 if calls == [0] else CALL_S)
+                raise ConnectionError
+
+        return app
+
+    def run():
+        simulation.kafka.create_topic("in", 1)
+        simulation.add_worker(create).start()
+        simulation.kafka.append("in", None, b"0", partition=0)
+        simulation.wait_until(lambda: calls, 60)
+        simulation.kafka.append("in", None, b"1", partition=0)
+        simulation.sleep(seconds)
+        return calls.count(0)
+
+    with temporary_run_directory() as directory:
+        simulation = Simulation(0, directory)
+        return simulation.run(run)

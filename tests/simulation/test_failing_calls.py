@@ -30,7 +30,7 @@ def cases(scenarios, *regular):
 @pytest.fixture(scope="module")
 def outcomes(request):
     items = [each for each in request.session.items if each.module is request.module]
-    names = {each.callspec.params["name"] for each in items}
+    names = {each.callspec.params["name"] for each in items if "name" in each.fixturenames}
     return dict(run_in_subprocesses("simulation.failing_calls:play", sorted(names)))
 
 
@@ -88,3 +88,9 @@ def test_an_application_of_0_3_0_waits_for_a_retry_after_only_on_request(outcome
     scenario = OLD_PROGRAMS[name]
     assert outcome["dead_letters"] == [0]
     assert (outcome["last_result_s"] > scenario.retry_after_s) == ("rate_limit" in scenario.options)
+
+
+def test_a_record_that_fails_before_a_suspect_keeps_its_backoff():
+    target = "simulation.failing_calls:count_retries_before_a_suspect"
+    [(_, calls)] = run_in_subprocesses(target, [6])
+    assert 3 <= calls <= 10

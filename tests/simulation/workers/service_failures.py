@@ -1,7 +1,7 @@
 """Runs agents with ``transient=is_transient_error`` through outages, among bad records.
 
-The service answers a bad record with the same errors that all records get in an outage. Partition 0
-has only healthy records, which keep arriving, so the agent always has other calls to make.
+The service answers a bad record with the same errors that all records get in an outage. Partitions 0
+and 1 have only healthy records, which keep arriving, so the agent always has other calls to make.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from simulation.workers.upgrader import SESSION_S
 
 TIMEOUT_S = 2
 GAP_S = 3
-"""The mean time between two records of partition 0."""
+"""The mean time between two of those records."""
 BAD_RECORD_S = 150
 """The time that one bad record may take while other calls succeed."""
 
@@ -60,7 +60,7 @@ class Design:
 
 
 def draw_design(rng: Random) -> Design:
-    style, partitions = rng.choice(STYLES), rng.choice((2, 3, 4))
+    style, partitions = rng.choice(STYLES), rng.choice((3, 4))
     options = {"on_error": rng.choice(("retry", "retry", "dead_letter"))}
     slots = rng.choice((2, 4, 20))
     if style == "concurrent":
@@ -79,7 +79,7 @@ def draw_design(rng: Random) -> Design:
         end_s = start_s + lasts_s
     backlog = rng.choice((4, 20))
     arrivals_s = (*[0.0] * backlog, *sorted(rng.uniform(0, end_s) for _ in range(6)))
-    others = [n for n in range(len(arrivals_s)) if n % partitions]
+    others = [n for n in range(len(arrivals_s)) if n % partitions > 1]
     bad = {n: rng.choice(BAD_RECORDS) for n in rng.sample(others, rng.choice((1, 1, 2)))}
     kinds = rng.choice(((), (), (FaultKind.KILL,), (FaultKind.STOP,), (FaultKind.ABORTABLE_ERROR,)))
     faults = tuple(Fault(each, rng.uniform(0, end_s), 0, 0.5, None) for each in kinds)
@@ -188,7 +188,7 @@ class Run:
     def write_healthy_records(self) -> None:
         rng, number = self.simulation.scheduler.get_random("healthy records"), 1000
         while not self.is_over:
-            self.write(number := number + 1, 0)
+            self.write(number := number + 1, number % 2)
             self.simulation.sleep(GAP_S * rng.uniform(0.5, 1.5))
 
     def check_commit(self, transaction) -> None:

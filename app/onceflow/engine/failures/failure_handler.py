@@ -381,7 +381,7 @@ class FailureHandler(EpochListener):
             elif not was_skipped:
                 self.skipper.skip_record(fault)
             self.skipper.restart_actor(record)
-        elif can_restart and not was_skipped and self.skipper.can_retry_without_abort(fault):
+        elif can_restart and not was_skipped and self._can_retry_without_abort(fault):
             self._retry_without_abort(fault, record)
         elif was_skipped:
             # Its dead letter has the reason. Effects of the agent after that must not be committed.
@@ -391,6 +391,13 @@ class FailureHandler(EpochListener):
             self._abort_attempt(failure.partition, fault.suspected.attempt_id, AbortAndRetry())
         else:
             self._blame_unless_misled(fault, record)
+
+    def _can_retry_without_abort(self, fault: AgentRecordFailure) -> bool:
+        # An epoch that must reach a suspect would retry the record without its backoff.
+        is_before_suspect = self.isolation.is_reading_up_to_suspect(
+            fault.suspected.culprits.partition
+        )
+        return not is_before_suspect and self.skipper.can_retry_without_abort(fault)
 
     def await_missed_entries(self, fault: AgentRecordFailure) -> None:
         """Report a failure that a missing table entry may have caused, unlike a lost connection."""

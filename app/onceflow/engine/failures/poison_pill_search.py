@@ -172,6 +172,9 @@ class PoisonPillIsolator:
             case _:
                 return partition in self.policy.partitions_with_failing_records
 
+    def is_reading_up_to_suspect(self, partition: Partition) -> bool:
+        return isinstance(self.plan, ReadUntilSuspectRecord) and self.plan.partition == partition
+
     def is_isolating_one_record(self, partition: Partition) -> bool:
         """Return whether the current epoch processes nothing but one record of ``partition``."""
         match self.plan:
@@ -311,8 +314,7 @@ class PoisonPillIsolator:
         unread = [
             batch.next_offset
             for cursor in cursors
-            for batch in cursor.list_unfinished_batches()
-            if batch.partition == partition
+            for batch in cursor.iter_unfinished_batches(partition)
         ]
         if unread:
             # This can be lower than `offset`, because offsets can have gaps. The next transaction

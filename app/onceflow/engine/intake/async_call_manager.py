@@ -285,7 +285,10 @@ class AsyncCallManager(EpochListener):
         causes = [f"{name}, which runs in key order, to finish it" for name in sorted(in_order)]
         if names != in_order or not names:
             causes.append("an async I/O call (ahead=)")
-        return ", or for ".join(causes)
+        cause = ", or for ".join(causes)
+        if self.failures.policy.is_waiting_for_service(partition):
+            return f"{cause}; {' or '.join(sorted(names))} retries transient errors (record_failed)"
+        return cause
 
     def on_reader_idle(self, cursor: SubscriptionCursor) -> None:
         """Tell the runners that an agent has nothing to read."""

@@ -95,6 +95,11 @@ class WorkerStallMonitor:
                 error=why,
                 meaning="the worker is stalled and reports that it is not ready; no data is lost. "
                 "It exits if the stall continues and a restart could help",
+                action="remove the cause of the last error; a record that keeps failing may reach "
+                "on_error later. See 'onceflow docs error-handling#outage-or-bad-record'"
+                if isinstance(stall.item, Partition)
+                and self.failures.policy.is_waiting_for_service(stall.item)
+                else "see 'onceflow docs troubleshooting'",
             )
         self._is_logged = stall is not None
         if stall is not None and stall.should_exit and self._exit_task is None:
