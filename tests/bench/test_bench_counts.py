@@ -4,11 +4,12 @@ import json
 
 import pytest
 
-from bench.counts.report import RECORDED, WORKLOADS, count, list_grown_counts
+from bench.counts.cases import REGULAR_WORKLOADS
+from bench.counts.report import RECORDED, count, list_grown_counts
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("stage", [each for each in WORKLOADS if each != "whole"])
+@pytest.mark.parametrize("stage", [each for each in REGULAR_WORKLOADS if each != "whole"])
 def test_no_count_has_grown(stage):
     recorded, counts = json.loads(RECORDED.read_text())[stage], count(stage)
     advice = "see `make counts ARGS='--functions 30'`; `ARGS=--record` accepts the growth"

@@ -7,6 +7,7 @@ these protocols. Add a member here before the engine uses it.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ class PollThreadProtocol(Protocol):
     def heartbeat_age_s(self) -> float: ...
 
     @property
-    def started_partitions(self) -> frozenset[Partition]: ...
+    def started_partitions(self) -> AbstractSet[Partition]: ...
 
     async def subscribe(self, topics: Iterable[str]) -> None: ...
 

@@ -310,9 +310,9 @@ class PollThread:
         return generation
 
     @property
-    def started_partitions(self) -> frozenset[Partition]:
-        """The partitions that have been started with ``start_at`` and not paused since."""
-        return frozenset(self._generation)
+    def started_partitions(self) -> AbstractSet[Partition]:
+        """A view of the partitions that were started with ``start_at``, and not paused since."""
+        return self._generation.keys()
 
     def pause(self, partitions: Iterable[Partition]) -> None:
         """Pause partitions until the next ``start_at``, and mark their polled records as stale.

@@ -25,6 +25,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -716,7 +717,7 @@ class MemoryConsumer:
         return BackpressureState.HELD if self.flight.is_full() else BackpressureState.OPEN
 
     @property
-    def started_partitions(self) -> frozenset[Partition]:
+    def started_partitions(self) -> AbstractSet[Partition]:
         """The partitions that deliver records: started by ``start_at`` and not paused since."""
         return frozenset(self._started)
 

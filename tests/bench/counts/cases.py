@@ -18,10 +18,16 @@ class Case(NamedTuple):
     epoch_orders: int = BACKLOG_EPOCH_ORDERS
     measured_epochs: int = 3
     order_interval_ms: int = 10
+    epochs_per_poll: int = 1
 
 
-WORKLOADS = {stage: Case((stage,)) for stage in STAGES + MODEL_STAGES} | {
+def _live(partitions: int, epoch_orders: int) -> Case:
+    return Case(STAGES, partitions, epoch_orders, 10, order_interval_ms=50, epochs_per_poll=5)
+
+
+REGULAR_WORKLOADS = {stage: Case((stage,)) for stage in STAGES + MODEL_STAGES} | {
     "whole": Case(STAGES),
-    "live-4": Case(STAGES, 4, epoch_orders=50, measured_epochs=10, order_interval_ms=50),
-    "live-48": Case(STAGES, 48, epoch_orders=5, measured_epochs=10, order_interval_ms=50),
+    "live-4": _live(4, epoch_orders=50),
+    "live-48": _live(48, epoch_orders=5),
 }
+WORKLOADS = REGULAR_WORKLOADS | {"live-480": _live(480, epoch_orders=5)}

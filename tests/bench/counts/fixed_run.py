@@ -49,7 +49,9 @@ class CountingDriver(TopologyDriver):
         self.counts: Counter[str] = Counter()
 
     def _build_mode(self) -> Any:
-        return replace(super()._build_mode(), samples_checks=True)  # as in a worker
+        mode = super()._build_mode()
+        as_in_worker = "samples_checks", "skips_quiet_tasks"
+        return replace(mode, **{each: True for each in as_in_worker if hasattr(mode, each)})
 
     async def _start_app(self) -> None:
         self._runtime.context.diagnostics.is_sampling = True  # the same, for a checkout of 0.5.0
@@ -65,7 +67,7 @@ class CountingDriver(TopologyDriver):
         for stage, ledger in self.ledgers.items():
             ledger.expect(portion.results[stage])
 
-    async def run_epoch(self, meter: Meter | None = None) -> None:
+    async def run_epoch(self, meter: Meter | None = None, *, has_poll: bool = True) -> None:
         """Process and commit the released input, and what the previous epoch repartitioned."""
         log, loop = self._log, asyncio.get_running_loop()
         add, on_change, watermarks = log.add, log.on_change, self._runtime.tasks.watermarks
@@ -96,7 +98,7 @@ class CountingDriver(TopologyDriver):
         ]
         loop.time = repeat(0.0).__next__  # No timer of a background task fires.
         if meter:  # A worker polls by the clock, and not for each commit.
-            watermarks.poll_upstream = partial(_run_unmetered, meter, poll_upstream)
+            watermarks.poll_upstream = partial(_run_unmetered, meter, poll_upstream, is_due=has_poll)
         gc.freeze()
         if meter:
             meter.start()
@@ -119,9 +121,10 @@ class CountingDriver(TopologyDriver):
                 sys.exit(f"{ledger.wrong} results of {stage} are wrong")
 
 
-async def _run_unmetered(meter: Meter, step: Callable[[], Awaitable[None]]) -> None:
+async def _run_unmetered(meter: Meter, step: Callable[[], Awaitable[None]], *, is_due: bool) -> None:
     meter.stop()
-    await step()
+    if is_due:
+        await step()
     meter.start()
 
 
@@ -147,7 +150,8 @@ async def count_work(case: Case, directory: Path, meter: Meter) -> dict[str, flo
             warm_up += [case.epoch_orders] * SMALL_WARM_UP_EPOCHS
         for epoch, orders in enumerate(warm_up + [case.epoch_orders] * case.measured_epochs):
             driver.release(generator.draw_portion(orders * case.order_interval_ms))
-            await driver.run_epoch(meter if epoch >= len(warm_up) else None)
+            has_poll = not (epoch + 1 - len(warm_up)) % case.epochs_per_poll
+            await driver.run_epoch(meter if epoch >= len(warm_up) else None, has_poll=has_poll)
         if isinstance(meter, OperationMeter):  # Every report includes such a run.
             await driver.verify(generator.draw_closing_portion())
     return _per_order(case, {**meter.counts, **driver.counts})

@@ -13,7 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from bench.counts.cases import WORKLOADS
+from bench.counts.cases import REGULAR_WORKLOADS, WORKLOADS
 from bench.counts.meters import InstructionMeter
 from bench.places import TESTS, RunFailed
 
@@ -49,7 +49,13 @@ def list_grown_counts(recorded: dict[str, float], counts: dict[str, float]) -> l
 def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="counts", description=__doc__)
     add = parser.add_argument
-    add("--only", nargs="+", choices=WORKLOADS, default=[*WORKLOADS], help="all by default")
+    add(
+        "--only",
+        nargs="+",
+        choices=WORKLOADS,
+        default=[*REGULAR_WORKLOADS],
+        help="default: all but live-480",
+    )
     add("--instructions", action="store_true", help="also count these; needs valgrind")
     add("--functions", type=int, default=0, metavar="N", help="list the N most called functions")
     add("--checkout", type=Path, default=TESTS.parent, help="count another checkout's engine")
@@ -73,7 +79,8 @@ def main(arguments: list[str]) -> None:
         print(f"{workload:9}", *(f"{counts[name]:14,.2f}" for name in columns), flush=True)
         for function, calls in islice(counts["functions"].items(), options.functions):
             print(f"{calls:15.2f}  {function}")
-        recorded[workload] = {name: counts[name] for name in OPERATIONS}
+        if workload in REGULAR_WORKLOADS:
+            recorded[workload] = {name: counts[name] for name in OPERATIONS}
     if options.record:
         RECORDED.write_text(json.dumps(recorded, indent=2) + "\n")
 

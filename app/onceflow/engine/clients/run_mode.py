@@ -80,6 +80,7 @@ class RunMode:
         probes_topics: Whether the first record of a shared topic is paced; see `reader_pacing`.
         backs_off_after_aborts: Whether a partition pauses after its record has caused an abort.
         spaces_watermark_commits: Whether commits that only pass on watermarks keep an interval.
+        skips_quiet_tasks: Whether most commits visit only the tasks with news; see `commit_scope`.
         progress_poll_s: The interval between polls for end offsets. None lets each poll choose.
         waits_for_producers: Whether a sort allows for input that is about to be written.
         waits_for_full_lists: Whether the test driver waits for the ``within`` of ``take()``.
@@ -102,6 +103,7 @@ class RunMode:
     probes_topics: bool = True
     backs_off_after_aborts: bool = True
     spaces_watermark_commits: bool = True
+    skips_quiet_tasks: bool = True
     progress_poll_s: float | None = None
     waits_for_producers: bool = True
     waits_for_full_lists: bool = True
@@ -172,6 +174,7 @@ def build_test_mode(clock: Clock, *, enforces_size_limits: bool) -> RunMode:
         probes_topics=False,  # The order of agents would depend on how fast they are.
         backs_off_after_aborts=False,  # An epoch stays open while the test does other things.
         spaces_watermark_commits=False,  # The clock stands still between two commits.
+        skips_quiet_tasks=False,  # Each commit must see the time that the test has set.
         progress_poll_s=0.001,  # A poll of the log in memory costs nothing.
         waits_for_producers=False,  # No record arrives while the test waits for results.
         counts_dead_letters=False,  # Nothing scrapes the gauge.

@@ -215,6 +215,8 @@ class WorkerContext:
         """What stands for each input topic in idempotency keys; see `record_id_prefixes`."""
         self.is_bounded = False
         self.is_stopping = False
+        self.visited_numbers: set[int] | None = None
+        """The numbers of the tasks that the commit in progress visits; None for all."""
         self.ended: ApplicationEnded | None = None
         self.exit_with_error = exit_with_error
         self.http_url = ""

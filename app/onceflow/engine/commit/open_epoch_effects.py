@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.worker_context import WorkerContext
@@ -74,12 +73,14 @@ class OpenEpoch:
         self.gate = self.sender.gate
         self._store_failures = self.membership.failures.stores
         self.sealed: EpochStoreChanges | None = None
+        self._changed_bytes: dict[int, int] = {}
 
     def on_gate_opened(self) -> None:
         """Update the worker's state and metrics when record processing starts or resumes."""
         has_begun = self.tasks.mark_restored_tasks_running()
         if self.membership.hooks.end_rebalance() or has_begun:
             self.context.report_state(WorkerState.RUNNING)
+        self._changed_bytes.clear()
         self.tasks.watermarks.opened()
         self.edges.on_epoch_opened()
         self.punctuator.reset()
@@ -120,15 +121,17 @@ class OpenEpoch:
             or bool(self.state_registry.list_state_with_pending_work(self.standby.frozen))
         )
 
-    def estimate_memory_bytes(self) -> int:
-        """Estimate how much memory the current transaction uses.
+    def estimate_memory_bytes(self, number: int) -> int:
+        """Estimate how much memory the transaction uses, after a run of the task ``number``.
 
         The estimate covers input records, sends, table writes, sink rows, and results of async I/O
         calls.
         """
-        changed_bytes = 0
-        for table in self.state_registry.list_tables():  # This runs after every run of records.
-            changed_bytes += sum(map(attrgetter("changed_bytes"), table.parts.values()))
+        parts = [table.parts.get(number) for table in self.state_registry.list_tables()]
+        self._changed_bytes[number] = sum(
+            [each.changed_bytes for each in parts if each is not None]
+        )
+        changed_bytes = sum(self._changed_bytes.values())
         rows_bytes = self.participants.rows.size_bytes
         given_bytes = self.intake.calls.delivered_bytes
         read_bytes = self.intake.size_bytes
@@ -228,7 +231,8 @@ class OpenEpoch:
         ):
             with self._store_failures.abandon_if_damaged():
                 source.on_commit()
-        trim_partition_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
+        if self.tasks.watermarks.scope.is_sweep or self.intake.records > len(parts):
+            trim_partition_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
         return rows
 
     def notify_committed(self, ended: EpochEnded) -> None:

@@ -35,6 +35,7 @@ from onceflow.decisions.event_time.watermarks import (
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.event_time.chained_stages import ChainedStages
+from onceflow.engine.event_time.commit_scope import CommitScope
 from onceflow.engine.event_time.fed_tables import FedTable, FedTableCache
 from onceflow.engine.event_time.history_readers import iter_reader_times_ms
 from onceflow.engine.event_time.idle_mode import IDLE_PROPAGATION_MS, IdleMode
@@ -136,6 +137,7 @@ class TaskWatermarks(EpochListener):
         self._graph = graph
         self.upstream = upstream
         self.idle = IdleMode(context, self, backup, inbox)
+        self.scope = CommitScope(context, state, progress, tasks)
         self._late_warner = LateRecordWarner(context, graph, tasks, upstream.quiet)
         self.stages = ChainedStages(context, state, tasks, backup.store)
         self._lag_warner = WatermarkLagWarner(context, graph, upstream.quiet)
@@ -337,9 +339,12 @@ class TaskWatermarks(EpochListener):
         commits. In a blue/green upgrade, it is reported to the other application version.
         """
         closed: dict[str, WindowClosingProgress] = {}
-        for task in self.tasks_with_pending_watermarks():
+        for task in self.tasks_with_watermarks():
+            if task.pending is None and self.scope.includes(task):
+                continue
             for table, _ in self.event_time_tables(task):
-                reached_ms = self.pending_watermark_ms(table, task.id.number)
+                known = task.pending or task.watermarks
+                reached_ms = self.compute_table_watermark_ms(table, task, known)
                 at = closed.setdefault(
                     table.name,
                     WindowClosingProgress(get_window_timing(table), table.partition_count, {}),
@@ -403,6 +408,7 @@ class TaskWatermarks(EpochListener):
         ``starts`` has each partition's watermark, taken from the metadata of its committed offset.
         ``backups`` adds the values for which that metadata has no room.
         """
+        self.scope.widen()
         if not self.context.topology.has_event_time:
             return
         self._adopt_pending_watermarks()
@@ -440,6 +446,7 @@ class TaskWatermarks(EpochListener):
         A task is normally revoked as a whole. This method matters when the worker loses only some
         of a task's partitions, and keeps the task.
         """
+        self.scope.widen()
         if self.context.topology.has_event_time:
             self._adopt_pending_watermarks()
             # A task is normally revoked as a whole. But it can gain a partition of another topic,
@@ -456,12 +463,14 @@ class TaskWatermarks(EpochListener):
         ``offsets`` are the offsets that the transaction will commit. Call this method only when
         all records below these offsets are processed.
         """
+        is_coupled = self.closing is not None or bool(self.upstream.sorted.sorters)
+        self.scope.choose(self._graph.flow, needs_sweep=is_coupled)
         if not self.context.topology.has_event_time:
             return
         clock = self.context.mode.clock
         now_ms = clock.process_ms()
         limit_ms = clock.wall_ms() + self.context.settings.clock_ahead_ms
-        timed = self.tasks_with_watermarks()
+        timed = [task for task in self.scope.list_tasks() if task.watermarks.inputs]
         self._late_warner.warn_if_late_due_to_idleness(now_ms)
         self._is_pending = True
         self._fed_tables.clear()
@@ -494,7 +503,8 @@ class TaskWatermarks(EpochListener):
                     self._advance_to_final_watermarks(task, feeds, self.closing)
         self._track_source_watermark_advance()
         self.idle.update(offsets)
-        self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
+        if self.scope.is_sweep:
+            self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
         self._held = {}
         self._note_held_results()
         is_marked = any(
@@ -794,11 +804,12 @@ class TaskWatermarks(EpochListener):
 
         The tables use these watermarks to decide which records are late.
         """
+        changed = [task for task in self.scope.finish(self._graph.flow) if task.watermarks.inputs]
         if not self.context.topology.has_event_time:
             return
         self._adopt_pending_watermarks()
         rescale = self.context.rescale
-        for task, tables in self.iter_table_watermarks(self.tasks_with_watermarks()):
+        for task, tables in self.iter_table_watermarks(changed):
             for table, part, at_ms in tables:
                 part.set_watermark(at_ms)
                 if rescale is not None and rescale.old_times:
@@ -829,6 +840,7 @@ class TaskWatermarks(EpochListener):
     def on_abort(self, ended: EpochEnded) -> None:
         """Discard the watermarks and the late record counts of an aborted transaction."""
         del ended
+        self.scope.widen()
         self.context.pop_late_record_counts()
         for at in self.progress.inputs.values():
             at.event_times.clear()
@@ -850,6 +862,7 @@ class TaskWatermarks(EpochListener):
             await self.upstream.poll_sources(
                 self._input_watermarks_ms, clock.process_ms(), clock.age_ms, self.stages.graph
             )
+            self.scope.request_sweep()
 
     def _watch_quiet_partitions(self) -> None:
         """Let idle partitions follow their topics, if they are behind and anything waits."""

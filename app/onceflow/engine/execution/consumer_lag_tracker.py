@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
@@ -32,6 +33,7 @@ class ReadProgress:
     Fields:
         inputs: the input partitions of this worker.
         deliveries: how often records of each topic have been delivered to its subscriptions.
+        moved_numbers: the partition numbers with a new position since the last epoch ended.
     """
 
     def __init__(
@@ -44,6 +46,7 @@ class ReadProgress:
         """Create the tracker. ``poll_thread`` returns the current poll thread, or None."""
         self.inputs = inputs
         self.deliveries = Counter[str]()
+        self.moved_numbers: set[int] = set()
         self._context = context
         self._inbox = inbox
         self._poll_thread = poll_thread
@@ -64,10 +67,10 @@ class ReadProgress:
         return None if at is None or at.event_ms is None else at.event_ms / 1000
 
     @property
-    def fetched_partitions(self) -> frozenset[Partition]:
-        """The partitions that the poll thread is currently fetching."""
+    def fetched_partitions(self) -> AbstractSet[Partition]:
+        """A view of the partitions that the poll thread is currently fetching."""
         poll = self._poll_thread()
-        return frozenset() if poll is None else poll.started_partitions
+        return frozenset[Partition]() if poll is None else poll.started_partitions
 
     def is_caught_up(self, at: InputPartition, position: int) -> bool:
         """Return whether a partition is processed to its end. ``position`` is its next offset.

@@ -112,7 +112,7 @@ class RecordIntake(EpochListener):
 
     Fields:
         inputs: the input partitions of this worker.
-        held_bytes: a function that returns the approximate size of the current transaction.
+        held_bytes: estimates the size of the current transaction, after a run of a task number.
         records: the number of records finished since the last commit. Reaching a limit
             triggers a commit.
         size_bytes: the size of those finished records, which stay in memory until the commit.
@@ -145,7 +145,7 @@ class RecordIntake(EpochListener):
         inbox: CommitEventInbox,
         policy: FailurePolicy,
         dead_letters: DeadLetterWriter,
-        held_bytes: Callable[[], int],
+        held_bytes: Callable[[int], int],
         catch_up_replicas: Callable[[], Awaitable[None]],
         is_set_up_blocked: Callable[[str], bool],
     ) -> None:
@@ -301,6 +301,7 @@ class RecordIntake(EpochListener):
 
     def _on_position(self, partition: Partition, offset: int) -> None:
         self.inputs[partition].progress.fetched_to = offset
+        self.progress.moved_numbers.add(partition.number)
         if (sorter := self.sorted.sorters.get(partition)) is not None:
             sorter.advance(offset)
             self.sorted.release_soon(partition)
@@ -705,7 +706,7 @@ class RecordIntake(EpochListener):
         settings, inbox = self.context.settings, self.inbox
         if self.records >= settings.commit_records and inbox.is_open:
             inbox.post(ev.CommitDue(ev.CommitReason.RECORDS))
-        elif inbox.is_open and self.held_bytes() >= settings.commit_bytes:
+        elif inbox.is_open and self.held_bytes(run.number) >= settings.commit_bytes:
             inbox.post(ev.CommitDue(ev.CommitReason.BYTES))
         at = self.inputs.get(run.partition)
         if at is not None and reader_lockstep.finish_lockstep_slice(

@@ -285,7 +285,7 @@ class EngineComponents:
             inbox=self.inbox,
             policy=policy,
             dead_letters=dead_letters,
-            held_bytes=lambda: self.epochs.work.estimate_memory_bytes(),  # noqa: PLW0108
+            held_bytes=lambda number: self.epochs.work.estimate_memory_bytes(number),  # noqa: PLW0108
             catch_up_replicas=self.replicas.wait_until_caught_up,
             is_set_up_blocked=set_ups.is_blocked,
         )

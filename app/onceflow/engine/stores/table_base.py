@@ -15,7 +15,7 @@ choose a kind with the methods of `table.Table`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from copy import copy
 from dataclasses import replace
 from functools import cached_property, partial, update_wrapper
@@ -774,7 +774,9 @@ class StoredTable(TableMapping[K, V]):
         """
         self.copies.check()
         self.updates.on_seal()
-        if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
+        numbers = self.context.visited_numbers
+        parts, is_sweep = self.select_parts(numbers), numbers is None
+        if is_sweep and self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
             self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
         if self.split_keys is not None and self.layout in _KEYS_FROM and self.partition_count > 1:
             for number in self.parts.keys() - self._sampled_partitions:
@@ -782,7 +784,7 @@ class StoredTable(TableMapping[K, V]):
                 keys = sample_stored_keys(self.parts[number], _KEYS_FROM[self.layout])
                 partitioners = self.context.partitioners
                 partitioners.sample_entries(self.name, keys, number, self.partition_count)
-        changed = {n: part for n, part in self.parts.items() if part.has_rows}
+        changed = {n: part for n, part in parts.items() if part.has_rows}
         sealed = {number: rows for number, part in changed.items() if (rows := part.seal())}
         if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:
             new, start = self._unchecked_partitions & sealed.keys(), _KEYS_FROM[self.layout]
@@ -796,11 +798,21 @@ class StoredTable(TableMapping[K, V]):
                 self._unchecked_partitions.clear()
         if self.split_keys is not None:
             self.split_keys.warn_if_partitions_share_key(sealed, self.kind.text_of)
-        for number, part in self.parts.items():
+        for number, part in parts.items():
             has_new_close_time = part.closed is not None and part.closed.is_new
             if has_new_close_time and number not in changed and len(rows := part.seal()):
                 sealed[number] = rows
         return sealed
+
+    def select_parts(self, numbers: Container[int] | None) -> Mapping[int, TablePartition]:
+        """Return the partitions with these numbers or with changes; all of them for None."""
+        if numbers is None:
+            return self.parts
+        return {
+            n: part
+            for n, part in self.parts.items()
+            if n in numbers or part.dirty or part.changed_bytes or part.expiry.backlog
+        }
 
     def is_dirty(self) -> bool:
         """Return whether the table has changes to commit."""
@@ -809,7 +821,7 @@ class StoredTable(TableMapping[K, V]):
     def on_commit(self) -> None:
         """Mark the table's pending changes as committed, after the transaction commits."""
         self.unknown_fields.clear()
-        for part in self.parts.values():
+        for part in self.select_parts(self.context.visited_numbers).values():
             part.on_commit()
         if self.lookup_timing is not None:
             self.lookup_timing.on_commit()

@@ -489,7 +489,7 @@ class StreamJoinBufferTable(Table):
     def seal(self) -> dict[int, PartitionRowChanges]:
         sealed = {
             number: part.seal()
-            for number, part in self.parts.items()
+            for number, part in self.select_parts(self.context.visited_numbers).items()
             if part.is_dirty or (part.closed is not None and part.closed.is_new)
         }
         return {number: rows for number, rows in sealed.items() if len(rows)}

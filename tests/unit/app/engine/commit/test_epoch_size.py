@@ -59,24 +59,24 @@ def test_a_row_written_often_is_held_once(world):
     with world.driver.record():
         for _ in range(10):
             world.string_indexes["a"] = "x" * (MIB // 4)
-    assert MIB // 4 < world.work.estimate_memory_bytes() < MIB // 2
+    assert MIB // 4 < world.work.estimate_memory_bytes(0) < MIB // 2
     world.driver.abort()
-    assert world.work.estimate_memory_bytes() == 0
+    assert world.work.estimate_memory_bytes(0) == 0
 
 
 async def test_a_committed_epoch_holds_nothing_any_more(world):
     with world.driver.record():
         world.string_indexes["a"] = "x" * 100
         del world.string_indexes["a"]
-    assert world.work.estimate_memory_bytes() > 0
+    assert world.work.estimate_memory_bytes(0) > 0
     await world.driver.commit()
-    assert world.work.estimate_memory_bytes() == 0
+    assert world.work.estimate_memory_bytes(0) == 0
 
 
 async def test_sends_with_and_without_a_record_and_dead_letters_count(world):
     with world.driver.record():
         world.runtime.sender.send("out", b"k", b"v" * 99)
-    assert world.work.estimate_memory_bytes() == 100
+    assert world.work.estimate_memory_bytes(0) == 100
     sent = world.runtime.sender.send("out", b"k", b"v" * (MIB // 2))
     world.runtime.sender.count_engine_send("letters", MIB // 2)
     assert finish_a_batch(world) == [ev.CommitReason.BYTES]
