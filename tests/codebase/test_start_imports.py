@@ -51,11 +51,11 @@ RUNS = {
     ),
     "try": (
         COMMAND.format("try shop:app orders.jsonl --key customer"),
-        "onceflow.http.server onceflow.supervisor aiohttp.web",
+        "onceflow.http.server onceflow.supervisor",
     ),
     "driver": (
         DRIVER,
-        "onceflow.cli onceflow.http.server onceflow.operate onceflow.supervisor aiohttp.web",
+        "onceflow.cli onceflow.http.server onceflow.operate onceflow.supervisor",
     ),
     "worker": (WORKER, "onceflow.operate onceflow.testing"),
 }

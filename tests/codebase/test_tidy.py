@@ -219,7 +219,8 @@ def test_no_machine_path_is_named():
     found: list[str] = []
     for name in _tracked():
         path = ROOT / name
-        if not path.is_file() or path.suffix in {".png", ".gz", ".xz", ".zip", ".bin", ".lock"}:
+        is_data = path.suffix in {".png", ".gz", ".xz", ".zip", ".bin", ".lock", ".crc", ".parquet"}
+        if not path.is_file() or is_data:
             continue
         for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
             if MACHINE_PATH.search(line) and not name.startswith("tests/codebase/"):

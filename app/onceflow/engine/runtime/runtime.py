@@ -13,6 +13,8 @@ from importlib.metadata import version
 from platform import python_version
 from typing import TYPE_CHECKING, Any
 
+# Programs that import only aiohttp have always found this submodule loaded.
+import aiohttp.web  # noqa: F401 # pyright: ignore[reportUnusedImport]
 from faust.types import AppT
 
 from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported
