@@ -58,9 +58,11 @@ QUICK = Size(
     snapshots=500,
     bound_s=120.0,
     orders_plan=orders.Plan(portion_orders=10_000, warm_up_limit_s=0),
-    live_plan=live.LivePlan(warm_up_s=9, round_s=4, rest_s=4, idle_round_s=2),
+    live_plan=live.LivePlan(warm_up_s=9, round_s=4, rest_s=4, idle_round_s=2, solo_round_s=2),
 )
 ROUNDS, SIDE_BY_SIDE_ROUNDS = 5, 3
+LIVE_PHASES = ("warm_up_s", "round_s", "idle_round_s", "solo_round_s")
+LIVE_CHANGES = ("orders_per_s", "partitions", "commit_ms", "round_trip_ms")
 
 
 def parse(arguments):
@@ -86,6 +88,7 @@ def parse(arguments):
         type=float,
         help=f"for a level rate of Kafka Streams in orders; {FULL.orders_plan.warm_up_limit_s:g}",
     )
+    add_live_options(parser)
     other = parser.add_mutually_exclusive_group()
     other.add_argument(
         "--against", metavar="COMMIT", help="which also runs orders, live and latency"
@@ -113,6 +116,31 @@ def parse(arguments):
     return parser.parse_args(arguments)
 
 
+def add_live_options(parser):
+    """Add an option for each phase of live traffic, and for each of its conditions."""
+    group = parser.add_argument_group("live traffic")
+    for name in LIVE_PHASES:
+        default = f"{getattr(FULL.live_plan, name):g}"
+        group.add_argument(f"--live-{name.replace('_', '-')}", type=float, help=default)
+    for name in LIVE_CHANGES:
+        group.add_argument(f"--live-{name.replace('_', '-')}", type=int, help="of every shape")
+
+
+def live_plan_of(options, plan):
+    """Return the plan with the phases and conditions that the options name."""
+    phases, changes = (
+        {name: value for name in names if (value := getattr(options, f"live_{name}")) is not None}
+        for names in (LIVE_PHASES, LIVE_CHANGES)
+    )
+    for name, value in (phases | changes).items():
+        may_be_zero = name in ("idle_round_s", "solo_round_s", "round_trip_ms")
+        if value < 0 or (value == 0 and not may_be_zero):
+            sys.exit(f"bench: --live-{name.replace('_', '-')} cannot be {value:g}")
+    if 1000 % changes.get("orders_per_s", 1):
+        sys.exit("bench: --live-orders-per-s must divide 1000, as orders are whole ms apart")
+    return replace(plan, **phases, changes=changes)
+
+
 def baseline_of(options):
     """Return the other version of onceflow that the options name, or None."""
     if options.against is None:
@@ -133,7 +161,7 @@ def size_of(options):
         plan = replace(plan, warm_up=options.portions[0], measured=options.portions[1])
     if options.warm_up_limit_s is not None:
         plan = replace(plan, warm_up_limit_s=options.warm_up_limit_s)
-    named["orders_plan"] = plan
+    named |= {"orders_plan": plan, "live_plan": live_plan_of(options, size.live_plan)}
     if options.rows:
         named |= {"rows": options.rows[0], "more_rows": tuple(options.rows[1:])}
     size = replace(size, **{name: value for name, value in named.items() if value is not None})
@@ -147,10 +175,11 @@ def size_of(options):
 def is_selected(name, pattern):
     """Return whether a name is, or begins with, the words of a pattern.
 
-    The growth of the orders application is selected only by a pattern that names it.
+    The growth of the orders application and its calm traffic need a pattern that names them.
     """
-    if name.startswith(orders.GROWTH) and not f"{pattern}-".startswith(orders.GROWTH):
-        return False
+    for prefix in (orders.GROWTH, live.CALM):
+        if name.startswith(prefix) and not f"{pattern}-".startswith(prefix):
+            return False
     return fnmatchcase(f"{name}-", f"{pattern}-*")
 
 
@@ -166,7 +195,7 @@ def selected(turns, only):
         sys.exit(f"bench: nobody is called {', '.join(unknown)}; there are {known}")
     if not wanted:
         on_request = (UNMEASURED, GROWTH, BESIDE, ROUND_TRIP, PREFIX, *LARGE_STATE_BY_TIME)
-        on_request += (orders.GROWTH, "failover", "iceberg", "savepoint")
+        on_request += (orders.GROWTH, live.CALM, "failover", "iceberg", "savepoint")
         return [turn for turn in turns if not turn[0].startswith(on_request)]
     return [turn for turn in turns if any(is_selected(turn[0], name) for name in wanted)]
 
@@ -229,7 +258,7 @@ def main(arguments):
         output.open("ab") as file,
         LocalKafka(heap_mb=HEAP_MB, progress=say) as kafka,
     ):
-        bench = Bench(kafka.bootstrap, Path(root), size, say)
+        bench = Bench(kafka.bootstrap, Path(root), size, say, kafka.pid() if kafka.owned else None)
         turns = choose_turns(bench.turns(), options)
         lines = []
 

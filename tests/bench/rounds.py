@@ -41,6 +41,7 @@ from bench.load import fill_events
 from bench.nexmark import Nexmark, programs
 from bench.orders import live, measurement, side_by_side
 from bench.orders import turns as orders
+from bench.orders.broker_cost import BrokerMeter
 from bench.orders.driver import create_topics
 from bench.pipeline import Pipeline
 from bench.places import NotRun, RunFailed
@@ -86,9 +87,11 @@ class Bench:
     """What outlives a turn: input topics, what must come of them, what is installed.
 
     ``root`` is an empty directory for logs and local state; ``say`` is told of what takes long.
+    ``broker_pid`` is None if the broker is external.
     """
 
-    def __init__(self, bootstrap, root, size, say):
+    def __init__(self, bootstrap, root, size, say, broker_pid=None):
+        self._broker_pid = broker_pid
         self._bootstrap = bootstrap
         self._root = root
         self._size = size
@@ -100,7 +103,7 @@ class Bench:
         self._states = {}
         plan = size.orders_plan
         self._entrants = orders.comparison(plan, size.baseline) + orders.growth(plan)
-        self._live_entrants = live.list_entrants(size.baseline)
+        self._live_entrants = live.list_entrants(size.live_plan, size.baseline)
         self._nexmark = Nexmark(bootstrap, root, size, say)
         self._pipeline = Pipeline(bootstrap, root, size)
 
@@ -170,19 +173,28 @@ class Bench:
         return [line | load for line in lines]
 
     def run_live(self, names, rounds):
-        """Run engines on the same live input at the same time, and return their lines."""
-        load, lines, started = {"load1": round(os.getloadavg()[0], 1)}, [], []
+        """Run engines on the same live input, together and then solo, and return their lines."""
+        load, plan = {"load1": round(os.getloadavg()[0], 1)}, self._size.live_plan
         entrants = [each for each in self._live_entrants if each.name in names]
-        with ExitStack() as stack:
-            source, shape = stack.enter_context(self._job("live", None, 0)), entrants[0].shape
-            create_topics(source, (), shape.partitions)
-            run = live.LiveRun(stack, source, shape, self._size.live_plan)
+        traffic = plan.get_traffic(names[0])
+        lines = self._run_live_together(entrants, traffic, rounds)
+        verified = {line["name"] for line in lines if line["verified"]}
+        if plan.solo_round_s and verified:
+            load_cores = self._measure_load_cores(traffic) if self._broker_pid else None
+            for entrant in (each for each in entrants if each.name in verified):
+                self._say(f"solo: {entrant.name}")
+                solo = self._run_live_solo(entrant, traffic, rounds, load_cores)
+                own_lines = (line for line in lines if line["name"] == entrant.name)
+                for line, figures in zip(own_lines, solo, strict=True):
+                    line.update(figures)
+        return [line | load | {"traffic": traffic.title} for line in lines]
+
+    def _run_live_together(self, entrants, traffic, rounds):
+        lines, started = [], []
+        with self._live_run(traffic) as (stack, source, run):
             for entrant in entrants:
                 try:
-                    prepared = self._prepare(entrant)
-                    job = stack.enter_context(self._job(entrant.name, source.source, COMMIT_MS))
-                    process = stack.enter_context(entrant.start(prepared, job))
-                    run.add_engine(entrant.name, job, process)
+                    self._start_live(stack, source, run, entrant, traffic)
                     started.append(entrant.name)
                 except (NotRun, RunFailed, TimeoutError) as error:
                     lines.append({"name": entrant.name} | _describe_failure(error))
@@ -190,7 +202,48 @@ class Bench:
                 lines += run.measure(rounds) if started else []
             except RunFailed as error:
                 lines += [{"name": name} | _describe_failure(error) for name in started]
-        return [line | load for line in lines]
+        return lines
+
+    def _measure_load_cores(self, traffic):
+        """Return the broker's share of a core while orders are sent and no engine runs."""
+        with self._live_run(traffic) as (_, _, run):
+            meter = functools.partial(BrokerMeter, self._broker_pid, None)
+            return run.measure_broker(run.send_history(), 1, meter)[0].cores
+
+    def _run_live_solo(self, entrant, traffic, rounds, load_cores):
+        """Return what a new process of one engine costs the broker, in each round."""
+        try:
+            with self._live_run(traffic) as (stack, source, run):
+                orders = run.send_history()
+                proxy = self._start_live(stack, source, run, entrant, traffic, is_counted=True)
+                meter = functools.partial(BrokerMeter, self._broker_pid, proxy)
+                usages = run.measure_broker(orders, rounds, meter)
+                verdict = run.verify(orders)[entrant.name]
+        except (RunFailed, TimeoutError) as error:
+            return [_describe_failure(error)] * rounds
+        checked = {"solo_wrong": verdict["wrong"], "verified": verdict["verified"]}
+        return [each.describe(load_cores) | checked for each in usages]
+
+    @contextmanager
+    def _live_run(self, traffic):
+        with self._job("live", None, 0) as source, ExitStack() as stack:
+            create_topics(source, (), traffic.partitions)
+            yield stack, source, live.LiveRun(stack, source, traffic, self._size.live_plan)
+
+    def _start_live(self, stack, source, run, entrant, traffic, *, is_counted=False):
+        """Add an engine to a run. Return its proxy, or None if it needs none."""
+        prepared, proxy = self._prepare(entrant), None
+        job = routed = stack.enter_context(
+            self._job(entrant.name, source.source, traffic.commit_ms)
+        )
+        settings = {"ONCEFLOW_COMMIT_INTERVAL_MS": str(traffic.commit_ms)}
+        if is_counted or traffic.round_trip_ms:
+            proxy = stack.enter_context(distant(self._bootstrap, traffic.round_trip_ms))
+            routed = replace(job, bootstrap=proxy.address)
+            settings["ONCEFLOW_BROKER"] = proxy.address
+        process = stack.enter_context(entrant.start(prepared, routed, **settings))
+        run.add_engine(entrant.name, job, process)
+        return proxy
 
     def _live_alone(self, name):
         return self.run_live([name], 1)[0]
@@ -242,7 +295,8 @@ class Bench:
         """Measure throughput with a backlog, then latency and pauses under a steady load."""
         round_trip_ms = self._size.round_trip_ms
         commit_ms, rate, _ = LATENCY_WITH["100"]
-        with distant(self._bootstrap, round_trip_ms) as address:
+        with distant(self._bootstrap, round_trip_ms) as proxy:
+            address = proxy.address
             backlog = self._throughput(contestant, address)
             steady = self._latency(contestant, commit_ms, rate, {"BENCH_PAUSES": "1"}, address)
         pause_ms, _ = steady.get("phases_ms", {}).get("closed", (None, None))

@@ -33,6 +33,17 @@ EXTRA_TABLES = (
 )
 """The measures of the live, Iceberg and savepoint benchmarks, with their headings."""
 
+BROKER_COSTS = {
+    "broker_cores": "broker, cores",
+    "load_broker_cores": "without an engine",
+    "broker_ms_per_order": "broker ms/order",
+    "requests_per_order": "requests/order",
+    "produce_per_order": "Produce/order",
+    "add_partitions_per_commit": "AddPartitionsToTxn/commit",
+    "commits_per_s": "commits/s",
+}
+"""The measures of the solo rounds of live traffic, with their headings."""
+
 MEASURES = (
     "per_wall_s",
     "per_cpu_s",
@@ -50,6 +61,7 @@ MEASURES = (
     *(f"{step}_{measure}" for step in SAVEPOINT_STEPS for measure in ("ratio", "rss_mb")),
     "rocksdb_mb",
     *(measure for table in EXTRA_TABLES for measure in table),
+    *BROKER_COSTS,
 )
 
 
@@ -253,6 +265,7 @@ def render(lines, titles, goals=GOALS, *, full=True):
     if failovers:
         text.append(_columns([("longest pause, s", *SCENARIOS), *failovers]))
     text += _extra_tables(found)
+    text += _live_tables(found, lines)
     reached = [
         (row["goal"], row["wanted"], _goal_number(row["value"]), VERDICTS[row["holds"]])
         for row in verdicts(found, goals, lines, full=full)
@@ -271,6 +284,25 @@ def _extra_tables(found):
         ]
         if rows:
             yield _columns([("", *headings.values()), *rows])
+
+
+def _live_tables(found, lines):
+    costs = [
+        (name, *(_goal_number(each[m]) if m in each else "not measured" for m in BROKER_COSTS))
+        for name, each in found.items()
+        if "commits_per_s" in each
+    ]
+    if costs:
+        yield _columns([("solo", *BROKER_COSTS.values()), *costs])
+    ratios = []
+    for name, engine in product(found, ("baseline", "streams")):
+        peer = f"{name.removesuffix('onceflow')}{engine}"
+        if cores := round_ratios(lines, name, peer, "cores"):
+            latencies = round_ratios(lines, name, peer, "p50_ms")
+            cells = (f"{statistics.median(e):.2f}" if e else "-" for e in (cores, latencies))
+            ratios.append((f"{name} / {peer}", *cells, " ".join(f"{e:.2f}" for e in cores)))
+    if ratios:
+        yield _columns([("median ratio, live", "cores", "p50 ms", "cores by round"), *ratios])
 
 
 def _ratio_tables(found, lines):

@@ -54,7 +54,10 @@ def drop_topics(bootstrap, run):
     names = [name for name in admin.list_topics(timeout=10).topics if run in name]
     if names:
         for future in admin.delete_topics(names).values():
-            future.result()
+            # A busy broker still lists a topic that was just deleted with another run.
+            error = future.exception()
+            if error and error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                raise error
 
 
 def partitions_of(client, topic):
