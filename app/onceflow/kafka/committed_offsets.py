@@ -37,6 +37,8 @@ Clients:
 - Latest and stable reads use separate consumers, because the isolation level selects the
   kind of read.
 - A consumer is closed by its last user, because closing it during a read would crash.
+- librdkafka may miss a timeout, and closes a consumer without one. These calls therefore run on
+  threads of their own, which are left behind if they take too long.
 
 Broker behaviour:
 
@@ -55,9 +57,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator, Iterable, Mapping
+from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from enum import Enum
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
@@ -81,6 +84,9 @@ from onceflow.kafka.errors import (
     unwrap_kafka_error_from_system_error,
 )
 from onceflow.limits import ADMIN_RETRY_S, ADMIN_S_MAX
+from onceflow.observe.logs import with_current_log_keys
+
+T = TypeVar("T")
 
 OFFSETS_ATTEMPT_S = 0.2
 """Timeout of the first attempt to read committed offsets. It doubles with each retry.
@@ -88,6 +94,9 @@ OFFSETS_ATTEMPT_S = 0.2
 A request can hang in librdkafka even after the group coordinator has been found (as in
 librdkafka #5456). With a short timeout, such a request is soon retried.
 """
+
+OVERDUE_S = 3.0
+"""How long a read may exceed its timeout, or a consumer take to close, before nobody waits."""
 
 OFFSETS_RETRY_S = 0.02
 """Delay between attempts to read committed offsets."""
@@ -516,11 +525,13 @@ class _OffsetConsumer:
         self.connection = ConnectionMonitor()
         self.users = 0
         self.is_retired = False
+        self._overdue: list[Future[list[TopicPartition]]] = []
         hooks = ClientHooks(on_error=self.connection)
         with translate_kafka_errors(f"committed offsets of {group}"):
-            self._consumer = env.kafka_client(
-                Consumer, build_offsets_config(config, group, _ISOLATION[stable], hooks=hooks)
+            settings = build_offsets_config(
+                config, group, _ISOLATION[stable], hooks=hooks, stays_connected=True
             )
+            self._consumer = env.kafka_client(Consumer, settings)
 
     def fetch_once(
         self, partitions: frozenset[Partition], timeout_s: float
@@ -530,14 +541,21 @@ class _OffsetConsumer:
         An error for any partition raises a KafkaException.
         """
         rows = [TopicPartition(p.topic, p.number) for p in sorted(partitions)]
-        try:
-            response = self._consumer.committed(rows, timeout=timeout_s)
-        finally:
-            # Serves the callbacks: log lines, and errors of connections.
-            with unwrap_kafka_error_from_system_error():
-                self._consumer.poll(0)
+
+        def fetch() -> list[TopicPartition]:
+            try:
+                return self._consumer.committed(rows, timeout=timeout_s)
+            finally:
+                # Serves the callbacks: log lines, and errors of connections.
+                with unwrap_kafka_error_from_system_error():
+                    self._consumer.poll(0)
+
+        response = _call_on_thread(fetch, timeout_s + OVERDUE_S)
+        if not response.done():
+            self._overdue.append(response)
+            raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
         found: dict[Partition, OffsetAndMetadata] = {}
-        for row in response:
+        for row in response.result():
             if row.error is not None:
                 raise KafkaException(row.error)
             found[Partition(row.topic, row.partition)] = OffsetAndMetadata(
@@ -554,7 +572,29 @@ class _OffsetConsumer:
         self._consumer.commit(offsets=[probe], asynchronous=True)
 
     def close(self) -> None:
-        self._consumer.close()
+        def close_after_reads() -> None:
+            for read in self._overdue:
+                while not read.done():
+                    env.wait_for_any([read], ADMIN_S_MAX)
+            self._consumer.close()
+
+        if (closed := _call_on_thread(close_after_reads, OVERDUE_S)).done():
+            closed.result()
+
+
+def _call_on_thread(call: Callable[[], T], wait_s: float) -> Future[T]:
+    """Start a call on a new daemon thread, and wait at most ``wait_s`` for its outcome."""
+    outcome: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(call())
+        except Exception as error:  # noqa: BLE001 - handed over to the waiter
+            outcome.set_exception(error)
+
+    env.start_thread(with_current_log_keys(run), "onceflow-offset-reader")
+    env.wait_for_any([outcome], wait_s)
+    return outcome
 
 
 def _is_valid_commit_marker(metadata: str) -> bool:

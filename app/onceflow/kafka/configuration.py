@@ -354,9 +354,19 @@ def _size_transaction_queue_kbytes(config: ClientConfig) -> int:
 
 
 def build_offsets_config(
-    config: ClientConfig, group: str, isolation: Isolation, *, hooks: ClientHooks = NO_HOOKS
+    config: ClientConfig,
+    group: str,
+    isolation: Isolation,
+    *,
+    hooks: ClientHooks = NO_HOOKS,
+    stays_connected: bool = False,
 ) -> Settings:
-    """Return the settings of a consumer that fetches offsets without joining its group."""
+    """Return the settings of a consumer that fetches offsets without joining its group.
+
+    A call may miss its timeout and wait until a connection changes state, by default for ten
+    minutes. Idle connections are therefore closed, and librdkafka opens them again at once. With
+    ``stays_connected`` they stay open, and the caller must limit its waits itself.
+    """
     return {
         **_build_common_config(config, hooks, _PRODUCER_ONLY | _CONSUMER_ONLY),
         "group.id": group,
@@ -366,9 +376,8 @@ def build_offsets_config(
         # How soon the offsets of an ended transaction are noticed; by default up to a second.
         "retry.backoff.ms": 5,
         "retry.backoff.max.ms": 20,
-        # A request may miss its timeout and wait until a connection changes state. By default that
-        # happens only when the broker closes the connection, after ten minutes.
-        "connections.max.idle.ms": 5_000,
+        # Either way, an idle client soon leaves a broker that is no longer the coordinator.
+        "coordinator.query.interval.ms" if stays_connected else "connections.max.idle.ms": 5_000,
     }
 
 
