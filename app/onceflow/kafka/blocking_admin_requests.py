@@ -93,9 +93,10 @@ class InterruptibleAdminClient:
 
     def await_result(self, future: Any, timeout_s: float) -> Any:
         """Wait for a request's future and return its result; raise on timeout or error."""
-        env.wait_for_any([future, self._abandoned], timeout_s + ADMIN_LATE_S)
-        if not future.done():
-            raise concurrent.futures.TimeoutError
+        if not future.done():  # One response completes the futures of all its partitions.
+            env.wait_for_any([future, self._abandoned], timeout_s + ADMIN_LATE_S)
+            if not future.done():
+                raise concurrent.futures.TimeoutError
         result = future.result()
         self._on_response()
         return result
