@@ -638,6 +638,83 @@ async def test_an_unknown_partition_is_a_topology_error(admin, make, blocking, u
         producer.produce(topic, b"b", None, 9)
 
 
+@pytest.fixture
+async def warm(admin, make, blocking, unique):
+    """A producer with an open transaction, and a topic that it has committed records to."""
+    topic = unique("out")
+    await admin.create_topic(topic, 2)
+    producer = await make(options={"message.max.bytes": "2000"})
+    producer.begin()
+    producer.produce(topic, b"first", None, 1)
+    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is TxnEndOutcome.COMMITTED
+    producer.begin()
+    return producer, topic
+
+
+async def test_buffered_records_keep_their_order_and_content(kafka, warm, blocking):
+    producer, topic = warm
+    headers, reports = [("a", b"1")], []
+    roll_back = producer.create_rollback_point()
+    producer.produce(topic, b"of a timer", b"k", 1, 7, headers, lambda *r: reports.append(r))
+    assert not roll_back()
+    roll_back = producer.create_rollback_point()
+    assert producer.produce_many(topic, 1, [b"k", b"k"], [None, b"batch"], [0, 9]) == 2
+    assert not roll_back()
+    assert len(producer._buffered) == 3
+    headers.clear()
+    producer.produce(topic, b"at once", b"k", 1, 10, {"b": "2"})
+    producer.produce(topic, b"last", b"k", 1, 11)
+    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is TxnEndOutcome.COMMITTED
+    assert [error for error, _ in reports] == [None]
+    records = await blocking(read_committed_records, kafka.bootstrap, topic, 2)
+    assert [record[3:] for record in records[1:]] == [
+        (b"of a timer", 7, [("a", b"1")]),
+        (None, 1, []),
+        (b"batch", 9, []),
+        (b"at once", 10, [("b", b"2")]),
+        (b"last", 11, []),
+    ]
+
+
+async def test_an_invalid_record_for_a_known_topic_fails_its_own_send(kafka, warm, blocking):
+    producer, topic = warm
+    for error, value, partition, at_ms, headers in [
+        (TopologyError, b"v", 2, 1, None),
+        (TopologyError, b"v", -2, 1, None),
+        (TypeError, b"v", "0", 1, None),
+        (TypeError, 5, 0, 1, None),
+        (TypeError, bytearray(b"v"), 0, 1, None),
+        (TypeError, b"v", None, 1.5, None),
+        (OverflowError, b"v", None, 2**63, None),
+        (SerializationError, bytes(2000), 0, 1, None),
+        (SerializationError, b"v", 0, 1, [("a", bytes(2000))]),
+        (SerializationError, b"v", 0, 1, [("a", None)] * 1000),
+        (TypeError, b"v", 0, 1, [("a", 5)]),
+        (TypeError, b"v", 0, 1, [("a",)]),
+    ]:
+        with pytest.raises(error):
+            producer.produce(topic, value, None, partition, at_ms, headers)
+        with pytest.raises(error):
+            producer.produce_many(topic, partition, [None], [value], [at_ms], [headers])
+    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is TxnEndOutcome.COMMITTED
+    assert await blocking(committed_values, kafka.bootstrap, topic, 2) == [b"first"]
+
+
+async def test_a_buffered_record_for_a_lost_partition_aborts_and_then_fails_its_send(
+    warm, blocking
+):
+    producer, topic = warm
+    producer._known[topic] = 5  # as if the topic had been recreated with fewer partitions
+    producer.produce(topic, b"v", None, 5)
+    with pytest.raises(TransactionAborted, match="no longer accepts"):
+        await blocking(producer.flush, FAR_S)
+    assert (await blocking(producer.abort_transaction, FAR_S)).outcome is TxnEndOutcome.ABORTED
+    producer.begin()
+    producer.produce(topic, b"v", None, 0)
+    with pytest.raises(TopologyError):
+        producer.produce(topic, b"v", None, 5)
+
+
 async def test_invariants_of_offsets_are_checked_before_anything_is_sent(make, unique):
     producer = await make()
     partition = Partition(unique("in"), 0)

@@ -4,6 +4,11 @@ Threads: ``begin``, ``produce`` and ``poll`` do not block, and run on the event 
 blocking methods run on a separate transaction thread. librdkafka's calls are safe from
 both threads.
 
+Buffering: librdkafka sends an AddPartitionsToTxn request as soon as it gets a record for a new
+partition. Small records therefore wait in a buffer until the commit, or until the buffer is full,
+and one request registers all their partitions. A record that librdkafka might reject is passed on
+at once, so that its own send raises the error.
+
 Timeouts: Every blocking call has a timeout, but librdkafka ignores the timeout of
 ``send_offsets`` (librdkafka #5456). That call therefore runs on a ``BlockingCallThread``.
 If the call hangs, the thread and the producer are abandoned.
@@ -31,8 +36,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import repeat, starmap
-from math import floor
+from math import floor, inf
 from operator import length_hint
+from types import NoneType
 from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
@@ -132,8 +138,11 @@ class TxnEndResult:
     error: OnceflowError | None = None
 
 
-_OFFSETS_POLL_S = 0.002
-"""How often a flush checks whether the concurrent ``send_offsets`` call has finished."""
+_OFFSETS_POLL_S = 0.02
+"""How often a flush checks whether the concurrent ``send_offsets`` call has finished.
+
+Each check wakes all broker threads. A complete flush returns at once, so this delays only an abort.
+"""
 
 
 class TransactionalProducer:
@@ -170,6 +179,16 @@ class TransactionalProducer:
 
         Each record is a tuple of arguments for ``Producer.produce``.
         """
+        self._barriers = 0
+        """Counts the calls that no rollback point can undo."""
+        self._is_open = False
+        self._known: dict[str, int] = {}
+        """The highest partition of each topic that a commit since the last abort has written to.
+
+        It is -1 if librdkafka chose the partitions.
+        """
+        self._tried: dict[str, int] = {}
+        """What the commit of the open transaction will add to ``_known``."""
 
     @property
     def queued(self) -> int:
@@ -191,6 +210,7 @@ class TransactionalProducer:
                 self._client.begin_transaction()
         except KafkaException as error:
             raise self._classify_exception(error, "begin") from error
+        self._is_open = True
 
     def produce(
         self,
@@ -204,8 +224,7 @@ class TransactionalProducer:
     ) -> None:
         """Add one record to the transaction. The record is sent in the background.
 
-        Small records are buffered and passed to librdkafka together, which takes a third of the
-        time.
+        Small records are buffered; see the module docstring.
 
         Args:
             topic: The topic, which must already exist.
@@ -226,42 +245,69 @@ class TransactionalProducer:
         if self._fatal is not None:
             raise classify_error(self._fatal, f"produce to {topic}")
         buffered = self._buffered
+        may_wait = len(buffered) < _BUFFERED_MAX * 2
+        if timestamp_ms is None:
+            timestamp_ms = floor(env.time() * 1000)  # twice as fast as int()
+        elif timestamp_ms.__class__ is not int or timestamp_ms.bit_length() > _TIMESTAMP_BITS:
+            may_wait = False
         if (
-            partition is headers is on_delivery is None
+            may_wait
+            and partition is headers is on_delivery is None
             and value.__class__ is bytes
             and (key is None or key.__class__ is bytes)
             and len(value or b"") + len(key or b"") < self._small_bytes
-            and len(buffered) < _BUFFERED_MAX * 2
         ):
-            if timestamp_ms is None:
-                timestamp_ms = floor(env.time() * 1000)  # twice as fast as int()
             buffered.append((topic, value, key, -1, None, None, timestamp_ms or 1))
-            if len(buffered) >= _BUFFERED_MAX:
-                self._enqueue_buffered(topic)
-            return
-        if not self._enqueue_buffered(topic):
+        elif (
+            may_wait
+            and self._is_known(topic, partition)
+            and _measure_record(value, key, headers) < self._small_bytes
+        ):
+            self._barriers += 1
+            number = -1 if partition is None else partition
+            record = topic, value, key, number, on_delivery, None, timestamp_ms or 1
+            buffered.append((*record, [*headers]) if headers else record)
+        elif self._enqueue_buffered(topic):
+            enqueue_record(
+                self._client, topic, value, key, partition, timestamp_ms, headers, on_delivery
+            )
+            self._note_tried(topic, partition)
+        else:
             raise ProducerFull(f"the producer's queue is full (queued records: {self.queued})")
-        enqueue_record(
-            self._client, topic, value, key, partition, timestamp_ms, headers, on_delivery
+        if len(buffered) >= _BUFFERED_MAX:
+            self._enqueue_buffered(topic)
+
+    def _is_known(self, topic: str, partition: int | None) -> bool:
+        """Return whether the open transaction can be expected to accept this destination."""
+        if not self._is_open or topic not in self._known:
+            return False
+        return partition is None or (
+            partition.__class__ is int and 0 <= partition <= self._known[topic]
         )
+
+    def _note_tried(self, topic: str, partition: int | None) -> None:
+        highest = self._tried.get(topic, self._known.get(topic, -1))
+        self._tried[topic] = highest if partition is None else max(highest, partition)
 
     def create_rollback_point(self) -> Callable[[], bool]:
         """Return a function that undoes the ``produce`` calls made after this point.
 
         That works only while the records are still buffered. Once any records have been passed to
-        librdkafka, the function undoes nothing and returns False.
+        librdkafka, the function undoes nothing and returns False. So it does after a batch, a
+        tombstone, or a record with a partition, headers or a callback: those may be the sends of
+        a timer or of the engine, which nobody would repeat.
 
         Raises:
             TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
         """
         if len(self._buffered) > _BUFFERED_MAX // 2:
             self._enqueue_buffered("its topics")
-        held, records = self._buffered, len(self._buffered)
+        barriers, records = self._barriers, len(self._buffered)
 
         def roll_back() -> bool:
-            if held is self._buffered:  # each record that goes to the client replaces the list
-                del held[records:]
-            return held is self._buffered
+            if barriers == self._barriers:
+                del self._buffered[records:]
+            return barriers == self._barriers
 
         return roll_back
 
@@ -280,17 +326,25 @@ class TransactionalProducer:
 
     def _try_enqueue_buffered(self) -> bool:
         """Pass the buffered records to librdkafka, and return whether it accepted them all."""
-        buffered = self._buffered
-        left, refused = iter(buffered), 1
+        self._barriers += 1
+        records = self._buffered.copy()
+        left, refused = iter(records), 1
         try:
             deque(starmap(self._client.produce, left), maxlen=0)
             refused = 0
         except BufferError:
             pass
+        except KafkaException as error:
+            topic, failure = records[-1 - length_hint(left)][0], error.args[0]
+            if topic not in self._known or failure.code() in _TRANSACTION_CODES:
+                raise
+            # The topic has changed. After an abort, the record's own send raises the error.
+            reason = f"{topic} no longer accepts a record ({failure.name()})"
+            raise KafkaException(KafkaError(KafkaError._STATE, reason)) from error
         finally:
             # Keep the rejected records, so that the transaction cannot commit without them even if
             # the caller ignores the failure.
-            self._buffered = buffered[len(buffered) - length_hint(left) - refused :]
+            del self._buffered[: len(records) - length_hint(left) - refused]
         return not self._buffered
 
     def produce_many(
@@ -322,6 +376,16 @@ class TransactionalProducer:
             SerializationError: A record is too large. The records before it are in the transaction.
             TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
         """
+        if len(values) <= _SHORT_BATCH_MAX and self._is_known(topic, partition):
+            self._barriers += 1
+            times_ms = repeat(-1) if timestamps_ms is None else timestamps_ms
+            rows = zip(values, keys, times_ms, headers or repeat(None), strict=False)
+            for done, (value, key, at_ms, own) in enumerate(rows):
+                try:
+                    self.produce(topic, value, key, partition, None if at_ms < 0 else at_ms, own)
+                except ProducerFull:
+                    return done
+            return len(values)
         if not self._enqueue_buffered(topic):
             return 0
         left = iter(values)
@@ -344,6 +408,8 @@ class TransactionalProducer:
             return len(values) - length_hint(left) - 1
         except KafkaException as error:
             raise self._classify_exception(error, f"produce to {topic}") from error
+        if len(values):
+            self._note_tried(topic, partition)
         return len(values)
 
     def poll(self, timeout_s: float = 0.0) -> int:
@@ -404,6 +470,7 @@ class TransactionalProducer:
         A failed delivery raises no error here. The commit reports it later.
 
         Raises:
+            TransactionAborted: The transaction did not accept the buffered records.
             Fenced, OutcomeUnknown: The producer is unusable.
         """
         deadline = env.monotonic() + timeout_s
@@ -414,7 +481,8 @@ class TransactionalProducer:
                 with unwrap_kafka_error_from_system_error():
                     left = self._client.flush(max(0.0, min(limits.FLUSH_STEP_S, left_s)))
             except KafkaException as error:
-                self._fatal = error.args[0]
+                if error.args[0].code() != KafkaError._STATE:  # That ends with the transaction.
+                    self._fatal = error.args[0]
                 raise self._classify_exception(error, "flush") from error
             # After a failure the client holds back the rest for ever; the commit reports why.
             if not (left or self._buffered) or self.get_abort_reason() is not None:
@@ -590,7 +658,7 @@ class TransactionalProducer:
     def _end_transaction(
         self, end: Callable[[float], None], timeout_s: float, success: TxnEndOutcome
     ) -> TxnEndResult:
-        started = env.monotonic()
+        started, self._is_open = env.monotonic(), False
         failure: KafkaError | None = None
         try:
             with unwrap_kafka_error_from_system_error():
@@ -598,6 +666,8 @@ class TransactionalProducer:
         except KafkaException as error:
             failure = error.args[0]
         elapsed_s = env.monotonic() - started
+        is_committed = failure is None and success is TxnEndOutcome.COMMITTED
+        self._known, self._tried = self._known | self._tried if is_committed else {}, {}
         # Serves the error callbacks of what happened meanwhile.
         self.poll()
         disturbed = (
@@ -663,10 +733,16 @@ _BUFFERED_MAX: Final = 256
 A flush passes any remaining records.
 """
 
+_SHORT_BATCH_MAX: Final = 8
+"""The size up to which a batch is buffered record by record. Longer ones are passed on at once."""
+
+_TRANSACTION_CODES: Final = (KafkaError._STATE, KafkaError._FATAL)
+"""The errors with which librdkafka rejects a record because its transaction has failed."""
+
 _SMALL_BYTES: Final = 16_000
 """The size limit for records that are buffered and passed to librdkafka together.
 
-The size counts the key and the value. Larger records are passed on immediately.
+The size counts the key, the value and the headers. Larger records are passed on immediately.
 """
 
 _OVERHEAD_BYTES: Final = 100
@@ -676,6 +752,31 @@ The producer buffers small records before it passes them to librdkafka. A record
 buffered if this overhead could make it too large. Any size error is then raised by the call
 that sent the record.
 """
+
+
+_TIMESTAMP_BITS: Final = 63
+
+_HEADER_BYTES: Final = 20
+"""The maximum overhead per header that librdkafka counts against ``message.max.bytes``."""
+
+
+def _measure_record(value: Any, key: Any, headers: Any) -> float:
+    """Return a record's size in bytes, or infinity if a part of it may be invalid or may change."""
+    if not (
+        (value is None or value.__class__ is bytes)
+        and (key is None or key.__class__ is bytes)
+        and (headers is None or headers.__class__ is list)
+    ):
+        return inf
+    size_bytes = len(value or b"") + len(key or b"")
+    for header in headers or ():
+        if header.__class__ is not tuple or len(header) != 2:  # noqa: PLR2004 - a pair
+            return inf
+        name, data = header
+        if not (name.__class__ is str and name.isascii() and data.__class__ in (bytes, NoneType)):
+            return inf
+        size_bytes += len(name) + len(data or b"") + _HEADER_BYTES
+    return size_bytes
 
 
 def fence_transactional_id(config: ClientConfig, transactional_id: str, timeout_s: float) -> None:
