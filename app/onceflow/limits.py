@@ -391,6 +391,14 @@ DEAD_LETTER_HEADER_BYTES_MAX = 8_000
 A longer traceback loses its beginning, because the error message is at the end.
 """
 
+WORKER_PARTITIONS_MAX = 1_200
+"""How many input and changelog partitions a worker can carry under live traffic. This is advice.
+
+Each costs requests, and librdkafka visits all partitions for each request. Output partitions are
+not counted, because more workers do not divide them. The value equals 150 tasks with four inputs
+and four changelogs.
+"""
+
 CLOSING_S_MAX = 0.25
 """Time budget per transaction for ``on_window_close`` callbacks.
 

@@ -145,6 +145,22 @@ def slow_dependency(run: Run) -> None:
     run.plan_live(40)
 
 
+def distant_brokers(run: Run) -> None:
+    """Each request to Kafka takes 0.15 s."""
+    run.set_up()
+    run.start_and_load()
+    run.deployment.set_round_trip(0.15)
+    run.plan_live(20)
+
+
+def slow_commits(run: Run) -> None:
+    """The group coordinator takes 2 s for a transaction's markers, for which commits wait."""
+    run.set_up()
+    run.start_and_load()
+    run.deployment.delay_offset_markers(2)
+    run.plan_live(20)
+
+
 def dependency_down(run: Run) -> None:
     """The dependency is unavailable for two minutes, while input continues."""
     dependency = run.application.DEPENDENCY
@@ -178,6 +194,8 @@ CONDITIONS = {
         grown_input,
         restored_savepoint,
         slow_dependency,
+        distant_brokers,
+        slow_commits,
         dependency_down,
     )
 }

@@ -16,7 +16,12 @@ class Fault(NamedTuple):
     """The symptoms in each cell."""
 
 
-KNOWN_FAULTS: tuple[Fault, ...] = ()
+KNOWN_FAULTS: tuple[Fault, ...] = (
+    Fault(
+        "While commits are slow, a timer behind a send() can fire more than 15 s late.",
+        {"devices-slow_commits": ("late alarms",)},
+    ),
+)
 
 
 def list_reasons(cell: str) -> list[str]:

@@ -144,6 +144,9 @@ class SimulatedDeployment:
     def delay_offset_markers(self, delay_s: float) -> None:
         self._kafka.set_marker_delays(topics_s=MARKER_S, offsets_s=delay_s)
 
+    def set_round_trip(self, round_trip_s: float) -> None:
+        self._kafka.network.latency_s = (round_trip_s / 2,)
+
     def slow_down_dependency(self) -> None:
         match self._application.DEPENDENCY:
             case "kafka":

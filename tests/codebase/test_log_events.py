@@ -64,7 +64,7 @@ LEVELS_KEPT = {
         state_reinterpreted grace_shortened field_renamed field_removed field_dropped
         calls_not_blocked cutover_cancelled deduplication_late
         callback_rows_deferred callback_rows_rerouted callback_rows_undelivered
-        concurrency_ignored key_order_ignored calls_conflict
+        concurrency_ignored key_order_ignored calls_conflict too_many_partitions commits_slow
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """

@@ -10,6 +10,7 @@ from reference.markdown import page, paragraphs, sections
 FIRSTS = {
     LogEvent.AGENT_REPLACED: "Declarations and topology",
     LogEvent.OUTAGE_NOT_AWAITED: "External services and web views",
+    LogEvent.TOO_MANY_PARTITIONS: "Capacity",
     LogEvent.SQLITE_ON_NETWORK_MOUNT: "Targets of sinks",
     LogEvent.VALUE_NOT_ASSIGNED: "Values, windows and lookups",
     LogEvent.TABLE_KEY_SPLIT: "Keys and partitions",

@@ -942,6 +942,19 @@ class LogEvent(StrEnum):
 
     Action: Use ``await (await topic.send(...))``, with a timeout."""
 
+    TOO_MANY_PARTITIONS = "too_many_partitions"
+    """warning: For a minute, the worker has had more input and changelog ``partitions`` than one
+    worker can keep up with under live traffic. Its commits get slow, and its results late.
+
+    Action: Run more workers or processes, or use fewer partitions. ``onceflow check`` says how many
+    workers are needed."""
+
+    COMMITS_SLOW = "commits_slow"
+    """warning: For a minute, the worker has been behind, and commits have taken most of its time.
+
+    Action: Run more workers or processes, use fewer partitions, or allow a longer commit interval
+    with the settings that ``action`` names. Check the latency of the brokers and sinks."""
+
     SQLITE_ON_NETWORK_MOUNT = "sqlite_on_network_mount"
     """warning: The file of a SQLite ``sink`` is on a network file system, such as NFS or SMB, which
     SQLite's write-ahead log does not support. The check needs Linux.

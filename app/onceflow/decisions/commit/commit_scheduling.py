@@ -18,6 +18,11 @@ These rules decide the length of an epoch:
   and sinks would take more than a tenth.
 - The work of an aborted epoch must be repeated. So epochs start short after each abort,
   and grow with the time since that abort.
+- However slow brokers and sinks are, a worker that has work does it for four times as long as
+  it waits for them. This *work allowance* does not depend on any of the conditions above,
+  and ends when the work does. It is below the interval if the wait is under a fifth of that.
+  Records and due windows share it. For its limits, see
+  `CommitPacer.compute_work_allowance_s`.
 - A worker with no work left commits early. A single record can then pass through several
   agents without waiting for the interval. Up to ten early commits can follow each other,
   but on average there is at most one per interval. Simply shortening the interval would
@@ -66,6 +71,12 @@ between commits. Reaching `ROWS_MAX` modified table entries does not shorten thi
 but the maximum commit interval and `LOST_SHARE_MAX` can.
 """
 
+_WORK_PER_WAIT: Final = 4
+"""The work allowance, as a multiple of the time that a commit waits for brokers and sinks.
+
+It is lower than `CLOSED_SHARE_MAX` implies, because all agents' results wait for a long epoch.
+"""
+
 _HISTORY_SIZE: Final = 7
 """The number of recent commits whose durations are used to schedule the next commit.
 
@@ -97,9 +108,21 @@ class CommitPacer:
     """Decides when the next commit is due.
 
     All times are in seconds, and must come from the same clock.
+
+    Args:
+        interval_s: the commit interval.
+        interval_s_max: the length up to which an epoch may always grow.
+        early_s: the shortest time from a commit to an early commit.
+        epoch_s_max: the time into which a longer epoch must fit, with its commit. 0 forbids those.
     """
 
-    def __init__(self, interval_s: float, interval_s_max: float, early_s: float) -> None:
+    def __init__(
+        self, interval_s: float, interval_s_max: float, early_s: float, epoch_s_max: float = 0.0
+    ) -> None:
+        self._epoch_s_max: Final = epoch_s_max
+        self._remote_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
+        self._work_share = 0.0
+        """The fraction of the last epoch that was not spent waiting for brokers and sinks."""
         self._interval_s: Final = interval_s
         self._interval_s_max: Final = interval_s_max
         self._early_s: Final = early_s
@@ -124,7 +147,12 @@ class CommitPacer:
         self._aborted_s = at_s
 
     def record_commit(
-        self, at_s: float, open_s: float, closed_s: float, written: TableWriteStats = _NO_WRITES
+        self,
+        at_s: float,
+        open_s: float,
+        closed_s: float,
+        written: TableWriteStats = _NO_WRITES,
+        remote_s: float = 0.0,
     ) -> None:
         """Record the timing of a finished commit.
 
@@ -133,7 +161,10 @@ class CommitPacer:
             open_s: how long records were processed before the commit.
             closed_s: how long processing was paused for the commit.
             written: how many table entries the commit wrote, and how long that took.
+            remote_s: the part of ``closed_s`` that was spent waiting for brokers and sinks.
         """
+        self._remote_s.append(remote_s)
+        self._work_share = 1 - remote_s / (open_s + closed_s) if remote_s else 1.0
         self._committed_s.append(at_s)
         self._open_s.append(open_s)
         self._closed_s.append(closed_s)
@@ -162,6 +193,17 @@ class CommitPacer:
             bearable_s = (opened_at_s - self._aborted_s) * LOST_SHARE_MAX
             open_s = max(open_s, min(worthwhile_s, bearable_s, self._interval_s_max))
         return max(closed_at_s + self._interval_s, opened_at_s + open_s)
+
+    def compute_work_allowance_s(self, opened_at_s: float) -> float:
+        """Return for how long the epoch that began at ``opened_at_s`` may work, if it has work.
+
+        Soon after an abort, an epoch risks only as much work as a commit costs. And it must
+        not time out even if its commit grows in proportion to its work, as with a slow sink.
+        """
+        remote_s = median(self._remote_s)
+        bearable_s = max(remote_s, (opened_at_s - self._aborted_s) * LOST_SHARE_MAX)
+        fitting_s = max(self._interval_s_max, self._epoch_s_max * self._work_share)
+        return min(remote_s * _WORK_PER_WAIT, bearable_s, fitting_s)
 
     @property
     def allows_early_commits(self) -> bool:

@@ -23,6 +23,7 @@ from onceflow.decisions.commit.epoch_states import UNDECIDED, EpochState
 from onceflow.decisions.commit.offset_tracking import TransactionPurpose
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.commit.capacity_advice import CapacityAdvisor
 from onceflow.engine.commit.group_membership import enforce_revocation_timeouts
 from onceflow.engine.commit.record_gathering import RecordGatherer
 from onceflow.engine.event_time.window_closing import get_wall_clock_timers
@@ -46,7 +47,7 @@ from onceflow.errors import (
 )
 from onceflow.ids import MIN_OFFSET, Offset, Partition
 from onceflow.kafka.errors import ProducerFull
-from onceflow.limits import RETRY_BACKOFF_S_MAX
+from onceflow.limits import PREPARE_S_MAX, RETRY_BACKOFF_S_MAX
 from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -134,12 +135,28 @@ class EpochDriver:
 
         `back_off_partition` uses this time to compute how long to pause a partition.
         """
-        settings = self.context.settings
-        longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
-        early_s = settings.commit_early_ms / 1000
-        self.pacer = CommitPacer(settings.commit_interval_ms / 1000, longest_s, early_s)
+        self._remote_s = 0.0
+        """How long the last commit waited for sinks and brokers."""
+        self._worked_until_s = 0.0
+        """When the agents and callbacks of the last epoch had finished."""
+        self._left_records = False
+        """Whether the last commit interrupted an agent that had further records."""
+        self.pacer = self._create_pacer()
+        self._advisor = CapacityAdvisor(self.work)
         self._gatherer = RecordGatherer(self.intake, self.sender, self._wait_for_reader_progress)
         self._loop_task: asyncio.Task[None] | None = None
+
+    def _create_pacer(self) -> CommitPacer:
+        settings = self.context.settings
+        longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
+        # This leaves half of the transaction timeout for a slow record or an unusual commit.
+        epoch_s_max = settings.record_bound_s
+        if settings.is_explicit("commit_interval_max_ms"):
+            epoch_s_max = 0.0
+        elif self.two_phase.participants.names:
+            epoch_s_max = min(epoch_s_max, PREPARE_S_MAX)
+        early_s = settings.commit_early_ms / 1000
+        return CommitPacer(settings.commit_interval_ms / 1000, longest_s, early_s, epoch_s_max)
 
     def start(self) -> None:
         """Start the asyncio task that feeds events to the commit state machine."""
@@ -197,6 +214,7 @@ class EpochDriver:
         took_s = env.monotonic() - self._sealed_s
         match event:
             case ev.TransactionEnded(outcome=ev.CommitOutcome.COMMITTED):
+                self._remote_s = took_s
                 limiter.on_committed(took_s, self.intake.inputs.values())
             case (
                 ev.SinkPrepareFailed(kind=ev.SinkPrepareFailureKind.UNAVAILABLE)
@@ -372,6 +390,9 @@ class EpochDriver:
             if wait_s > 0 and not (early_s <= 0 and self._is_ready_for_early_commit()):
                 await self._wait_for_reader_progress(wait_s)
                 continue
+            if inbox.is_open and (wait_s := self._get_end_of_record_allowance() - now_s) > 0:
+                await self._wait_for_reader_progress(wait_s)
+                continue
             can_prolong = self.work.tasks.watermarks.idle.can_prolong_empty_epoch
             if (now_s - self.closed_s < _IDLE_S or can_prolong()) and self.is_idle():
                 await self._wait_for_reader_progress(_IDLE_S)
@@ -385,6 +406,16 @@ class EpochDriver:
                     await self._gatherer.finish(now_s, self._get_earliest_commit_time())
             else:
                 await self._wait_for_reader_progress(interval_s)
+
+    def _get_end_of_record_allowance(self) -> float:
+        """Return until when no commit should interrupt the agents, if they are at work."""
+        if not self._are_agents_working():
+            return self.opened_s
+        allowance_s = self.pacer.compute_work_allowance_s(self.opened_s)
+        return self.opened_s + (allowance_s / 2 if self.work.has_due_work() else allowance_s)
+
+    def _are_agents_working(self) -> bool:
+        return any(each.is_working for each in self.gate.cursors)
 
     def _get_earliest_commit_time(self) -> float:
         if self._has_only_windows_or_timers_due():
@@ -504,6 +535,7 @@ class EpochDriver:
     async def _pause_delivery_for_commit(self) -> None:
         await self._cancel_wait_task()
         self._closed_at_s = self.closed_s = env.monotonic()
+        self._left_records = self._are_agents_working()
         self.intake.waits.on_commit_begun()
         read = [at.partition for at in self.intake.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
@@ -581,6 +613,7 @@ class EpochDriver:
                 abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)
                 return
+            self._worked_until_s = env.monotonic()
             await self.work.edges.check_epoch()
             self.txn_errors.changelogs = await self.work.seal()
             self.transactions.outbox_sinks.seal()
@@ -636,7 +669,14 @@ class EpochDriver:
             now_s = env.monotonic()
             open_s = self._closed_at_s - self.opened_s
             written = TableWriteStats(rows, phases.get("seal", 0.0) + phases["apply"])
-            self.pacer.record_commit(now_s, open_s, now_s - self._closed_at_s, written)
+            closed_s = now_s - self._closed_at_s
+            self.pacer.record_commit(
+                now_s, open_s, closed_s, written, min(self._remote_s, closed_s)
+            )
+            committing_s = now_s - max(self._worked_until_s, self._closed_at_s)
+            self._advisor.on_commit(
+                open_s + closed_s, committing_s, left_records=self._left_records
+            )
         self.work.notify_committed(self.transactions.record_epoch_end(TransactionOutcome.COMMITTED))
         self.inbox.post(ev.EpochWrittenToStores(effect.commit_epoch))
 

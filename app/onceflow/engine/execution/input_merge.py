@@ -73,7 +73,7 @@ class MergedInput:
                 return cursor, None, 0
             batch, index = cursor.batch, cursor.index
             if batch is None or batch.partition != self.partition:
-                batch = next((e for e in cursor.batches if e.partition == self.partition), None)
+                batch = cursor.batches.get_head(self.partition)
                 index = 0 if batch is None else cursor.begun.get(batch, 0)
             if batch is not None and batch.run.offsets[index] < lowest:
                 found, lowest = (cursor, batch, index), batch.run.offsets[index]
@@ -137,8 +137,7 @@ class MergedInput:
 
     def list_unfinished_runs(self) -> list[RecordRun]:
         """Return the fetched runs whose times are known and that have records to be processed."""
-        batches = self.cursors[-1].list_unfinished_batches()
-        runs = [each.run for each in batches if each.partition == self.partition]
+        runs = [each.run for each in self.cursors[-1].iter_unfinished_batches(self.partition)]
         return runs + [each.run for each in self.inputs[self.partition].queue if not each.lacking]
 
     @property
@@ -258,8 +257,7 @@ class MergeReader:
             return _NoWait()
         if rival.batch is not theirs:
             rival.set_batch_aside()
-            rival.batches.remove(theirs)
-            rival.batches.appendleft(theirs)
+            rival.batches.prepend(rival.batches.pop_head(theirs.partition))
         if rival is cursor:
             return _NoWait()
         self._handoff.pass_to(rival)

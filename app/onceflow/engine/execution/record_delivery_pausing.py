@@ -34,14 +34,16 @@ import asyncio
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.execution.batch_queue import BatchQueue
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.oversized_entries import OversizedEntries
 from onceflow.engine.execution.reader_pacing import ReaderPacer
@@ -87,6 +89,10 @@ class ReaderWaitQueue:
 
     def __init__(self) -> None:
         self._futures: deque[asyncio.Future[None]] = deque()
+
+    @property
+    def has_waiters(self) -> bool:
+        return not all(each.done() for each in self._futures)
 
     def wake_one(self) -> None:
         """Wake the reader that has waited longest."""
@@ -184,7 +190,7 @@ class SubscriptionCursor:
     """
 
     gate: RecordDeliveryGate
-    batches: deque[InFlightBatch] = field(default_factory=deque)
+    batches: BatchQueue = field(default_factory=BatchQueue)
     batch: InFlightBatch | None = None
     index: int = 0
     in_progress: int = 0
@@ -211,6 +217,13 @@ class SubscriptionCursor:
     unfinished_merges: dict[MergeParticipant, None] = field(default_factory=dict[Any, None])
     decode_key: Callable[[RecordRun, int], Any] = lambda run, index: run.keys[index]
     selection: RecordSelection | None = None
+
+    @property
+    def is_working(self) -> bool:
+        """Whether there are unread records, and their reader does not wait for its turn."""
+        if not ((self.batch or self.batches) and self.readers):
+            return False
+        return bool(self.in_progress) or not self.waiters.has_waiters
 
     def push(self, batch: InFlightBatch) -> None:
         """Append a batch and wake one reader."""
@@ -328,12 +341,8 @@ class SubscriptionCursor:
         only, closed = self.gate.only, self.gate.closed
         takes_turns = self.gate.has_merges or self.gate.pacer.paces
         if only is None and not closed and not self.paused and not takes_turns:
-            return self.batches.popleft()
-        waiting: set[Partition] = set()
-        for batch in self.batches:
-            if batch.partition in waiting:
-                continue
-            waiting.add(batch.partition)
+            return self.batches.pop_first()
+        for batch in self.batches.iter_heads():
             if batch.partition in self.paused and not self._must_read_before_commit(batch):
                 continue
             is_open = only is None or batch.partition in only
@@ -342,8 +351,7 @@ class SubscriptionCursor:
             ):
                 continue
             if (not closed or self._must_read_before_commit(batch)) and self._try_turn(batch):
-                self.batches.remove(batch)
-                return batch
+                return self.batches.pop_head(batch.partition)
         return None
 
     def find_merge(self, partition: Partition) -> MergeParticipant | None:
@@ -404,8 +412,8 @@ class SubscriptionCursor:
         self.waiters.wake_all()
 
     def _resume_waiting_readers(self) -> None:
-        unread = {each.partition for each in (*self.batches, *self.collected)}
-        for partition in self.followers.keys() - unread:
+        held = {each.partition for each in self.collected}
+        for partition in [p for p in self.followers if p not in self.batches and p not in held]:
             for each in self.followers.pop(partition):
                 each.paused.discard(partition)
                 each.waiters.wake_all()
@@ -420,14 +428,14 @@ class SubscriptionCursor:
         limit = self.gate.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[self.index] < limit:
             return False
-        if not any(self._must_read_before_commit(queued) for queued in self.batches):
+        if not any(map(self._must_read_before_commit, self.batches.iter_heads())):
             return False
         self._requeue_batch(batch)
         return True
 
     def _requeue_batch(self, batch: InFlightBatch) -> None:
         self.begun[batch] = self.index
-        self.batches.appendleft(batch)
+        self.batches.prepend(batch)
         self.batch = None
 
     def requeue_unprocessed(self, parts: list[InFlightBatch]) -> None:
@@ -438,7 +446,8 @@ class SubscriptionCursor:
         delivers ``parts`` first, and then continues with the batch that it was reading.
         """
         self.set_batch_aside()
-        self.batches.extendleft(reversed(parts))
+        for part in reversed(parts):
+            self.batches.prepend(part)
         self.begun.update(dict.fromkeys(parts, 0))
 
     def finish_batch(self, batch: InFlightBatch) -> None:
@@ -493,8 +502,9 @@ class SubscriptionCursor:
             return offsets[self.index] if self.index < len(offsets) else batch.next_offset
         if not self.begun:
             return None
-        begun = [b.run.offsets[i] for b, i in self.begun.items() if b.partition == partition]
-        return min(begun, default=None)
+        # Batches are only put back at the front.
+        begun = takewhile(self.begun.__contains__, self.batches.iter_partition(partition))
+        return min([each.run.offsets[self.begun[each]] for each in begun], default=None)
 
     def is_behind(self, partition: Partition, limit: int) -> bool:
         """Return whether this subscription has unread records before the offset ``limit``."""
@@ -506,7 +516,7 @@ class SubscriptionCursor:
             return False
         # Offsets have gaps: at position 10, a reader whose next batch starts at 12 is not behind
         # the limit 12.
-        queued = next((b for b in self.batches if b.partition == partition), None)
+        queued = self.batches.get_head(partition)
         return queued is None or queued.run.offsets[0] < limit
 
     def acknowledge(self, batch: InFlightBatch, index: int) -> None:
@@ -536,7 +546,7 @@ class SubscriptionCursor:
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
         """Forget the batches and positions of partitions."""
         dropped = [b for b in self.list_unfinished_batches() if b.partition in partitions]
-        self.batches = deque(b for b in self.batches if b.partition not in partitions)
+        self.batches.drop_partitions(partitions)
         if self.batch is not None and self.batch.partition in partitions:
             self.batch = None
         self.paused -= partitions
@@ -552,6 +562,12 @@ class SubscriptionCursor:
     def list_unfinished_batches(self) -> list[InFlightBatch]:
         """Return the batches with unread records."""
         return [*([self.batch] if self.batch is not None else []), *self.batches]
+
+    def iter_unfinished_batches(self, partition: Partition) -> Iterator[InFlightBatch]:
+        """Yield a partition's batches with unread records."""
+        if self.batch is not None and self.batch.partition == partition:
+            yield self.batch
+        yield from self.batches.iter_partition(partition)
 
 
 class CommitBlockingSubscription(NamedTuple):

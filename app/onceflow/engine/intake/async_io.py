@@ -633,10 +633,9 @@ class AgentAsyncCallRunner:
     def _has_unread(self, partition: Partition) -> bool:
         """Return whether the agent has unread batches of a partition."""
         return any(
-            left.partition == partition
+            any(each.iter_unfinished_batches(partition))
             for each in self._manager.get_cursors(partition)
             if each.owner == self.name
-            for left in each.list_unfinished_batches()
         )
 
     def on_reader_idle(self, cursor: SubscriptionCursor) -> None:

@@ -70,9 +70,8 @@ class EpochSizeLimiter:
         if limit is None or run.topic in self.gate.awaited_topics:
             return len(run)
         must_wait = self.gate.is_epoch_full or any(
-            batch.partition == at.partition
+            any(cursor.iter_unfinished_batches(at.partition))
             for cursor in self.get_cursors(at.partition)
-            for batch in cursor.list_unfinished_batches()
         )
         return 0 if must_wait else max(1, limit // _BATCHES_MIN)
 

@@ -219,7 +219,7 @@ class MergedInputs:
         queue = self._intake.inputs[partition].queue
         for cursor in [each for each in self._intake.get_cursors(partition) if each.owner == agent]:
             position = cursor.get_reached_offset(partition)
-            runs = [e.run for e in cursor.list_unfinished_batches() if e.partition == partition]
+            runs = [e.run for e in cursor.iter_unfinished_batches(partition)]
             runs += [queue[0].run] if queue and not queue[0].lacking else []
             for run in sorted(runs, key=lambda each: each.offsets[0]):
                 if (index := bisect_left(run.offsets, position)) < len(run):

@@ -135,12 +135,12 @@ class KeyOrderRunner:
         return len(run)
 
     def _has_turn(self, record: PendingRecord) -> bool:
-        unread = self.agent.channel.cursor.list_unfinished_batches()
+        unread = self.agent.channel.cursor.iter_unfinished_batches(record.work.at.partition)
         return (
             record.stage is RecordStage.BUFFERED
             and record.is_next_of_key
             and self.applier.must_wait_for_turn(record)
-            and all(each.partition != record.work.at.partition for each in unread)
+            and not any(unread)
             and not self.applier.awaits_early_records(record)
             and self.applier.check_reads(record)
         )

@@ -85,8 +85,9 @@ class TableContention:
 
     def _has_delivered_records(self, number: int) -> bool:
         """Return whether an agent that is held back has yet to finish what it has received."""
-        held = (e.batch for _, e in list_in_flight_records(self.intake.gate.cursors))
-        unread = (e for each in self.intake.gate.cursors for e in each.list_unfinished_batches())
+        cursors = self.intake.gate.cursors
+        held = (e.batch for _, e in list_in_flight_records(cursors))
+        unread = (e for each in cursors for e in (each.batch, *each.batches.iter_heads()) if e)
         return any(e.number == number and self.is_held_back(e.partition) for e in (*held, *unread))
 
     def count_conflict(self, work: RecordWork, table: str) -> None:

@@ -72,6 +72,7 @@ from onceflow.operate.check.rules import (
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
 from onceflow.operate.check.size_limits import check_size_limits
 from onceflow.operate.check.standby_replicas import check_standby_replicas
+from onceflow.operate.check.worker_count import check_worker_count
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.target_app import CommandTarget
@@ -450,6 +451,8 @@ class _PreflightCheckRunner:
         )
         self.findings += rules.check_app_kafka_resources(facts)
         self.findings += await check_committed_offsets(self.target.config, topology, self.timeout_s)
+        running = len(facts.group.members) if facts.group else 0
+        self.findings += check_worker_count(runtime, topology, running)
         if self.target.settings.standby_replicas:
             self.findings.append(check_standby_replicas(self.target.settings, facts))
         if topology.tables or topology.joins:

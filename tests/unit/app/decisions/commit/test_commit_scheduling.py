@@ -123,3 +123,39 @@ def test_epochs_that_all_change_the_same_many_rows_leave_agents_two_thirds_of_th
         pace.record_commit(10.0, open_s, closed_s=0.41, written=TableWriteStats(4 * ROWS_MAX, 0.4))
         open_s = due_s(pace) - 10.0
     assert open_s == pytest.approx(0.82)
+
+
+def allowance_s(wait_s, *, epoch_s_max=15.0, aborted_s=None):
+    """The allowance of a busy worker, whose commits wait for ``wait_s(open_s)``."""
+    pace, open_s = CommitPacer(0.1, 2.0, 0.02, epoch_s_max), 0.025
+    if aborted_s is not None:
+        pace.record_abort(aborted_s)
+    for _ in range(40):
+        pace.record_commit(10.0, open_s, wait_s(open_s), remote_s=wait_s(open_s))
+        open_s = pace.compute_work_allowance_s(opened_at_s=10.0)
+    return open_s
+
+
+@pytest.mark.parametrize("wait_s", [0.005, 0.02, 0.1, 0.5, 1.0, 3.0])
+def test_the_share_of_work_does_not_depend_on_the_duration_of_commits(wait_s):
+    open_s = allowance_s(lambda _: wait_s)
+    assert open_s / (open_s + wait_s) == pytest.approx(0.8)
+
+
+def test_the_allowance_of_quick_commits_ends_within_the_interval():
+    assert allowance_s(lambda _: 0.02) + 0.02 == pytest.approx(0.1)
+
+
+def test_an_epoch_and_its_commit_fit_into_their_timeout():
+    assert allowance_s(lambda _: 6.0) == pytest.approx(9.0)
+    assert allowance_s(lambda open_s: 2 * open_s) == pytest.approx(5.0)
+    assert allowance_s(lambda _: 20.0) == 2.0
+
+
+def test_an_explicit_maximum_interval_limits_the_allowance():
+    assert allowance_s(lambda _: 3.0, epoch_s_max=0.0) == 2.0
+
+
+def test_after_an_abort_an_epoch_risks_as_much_work_as_a_commit_costs():
+    assert allowance_s(lambda _: 1.0, aborted_s=10.0) == 1.0
+    assert allowance_s(lambda _: 1.0, aborted_s=-10.0) == 2.0

@@ -1,0 +1,39 @@
+"""However slow commits are, a worker with time to spare works off its backlog and then keeps up."""
+
+from __future__ import annotations
+
+import pytest
+
+from onceflow.simulation.runner import run_in_subprocesses
+
+TARGET = "simulation.catching_up:play"
+
+
+def play(case):
+    [(_, result)] = run_in_subprocesses(TARGET, [case])
+    assert result["problems"] == []
+    return result
+
+
+@pytest.mark.parametrize(
+    ("case", "delay_s_max"),
+    [
+        pytest.param({"round_trip_s": 0.05, "periods": 4}, 10, id="50ms"),
+        pytest.param({"round_trip_s": 0.2, "periods": 5}, 10, id="200ms"),
+        pytest.param({"round_trip_s": 0.5}, 15, id="500ms"),
+        pytest.param({"markers_s": 8, "periods": 5}, 15, id="slow-commits"),
+    ],
+)
+def test_the_delay_falls_and_then_stays_bounded(case, delay_s_max):
+    result = play(case)
+    for delays_s in result["delays_s"].values():
+        assert delays_s[0] > 60
+        assert max(delays_s[-2:]) <= delay_s_max, result
+    assert result["warnings"] == []
+
+
+def test_a_worker_that_an_explicit_maximum_interval_keeps_behind_says_so():
+    settings = {"commit_interval_max_ms": 100, "strict": True}
+    result = play({"markers_s": 4, "periods": 4, "settings": settings})
+    assert result["delays_s"]["totals"][-1] > 15
+    assert result["warnings"] == ["commits_slow"]
