@@ -22,6 +22,8 @@ def play(case):
         pytest.param({"round_trip_s": 0.2, "periods": 5}, 10, id="200ms"),
         pytest.param({"round_trip_s": 0.5}, 15, id="500ms"),
         pytest.param({"markers_s": 8, "periods": 5}, 15, id="slow-commits"),
+        pytest.param({"markers_s": 14, "busy_share": 0.35, "periods": 5}, 25, id="beyond-max"),
+        pytest.param({"markers_s": 4, "busy_share": 0.2, "closing_share": 0.25}, 15, id="windows"),
     ],
 )
 def test_the_delay_falls_and_then_stays_bounded(case, delay_s_max):

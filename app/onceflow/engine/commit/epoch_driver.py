@@ -536,6 +536,7 @@ class EpochDriver:
         await self._cancel_wait_task()
         self._closed_at_s = self.closed_s = env.monotonic()
         self._left_records = self._are_agents_working()
+        self.gate.work_until_s = self.opened_s + self.pacer.compute_work_allowance_s(self.opened_s)
         self.intake.waits.on_commit_begun()
         read = [at.partition for at in self.intake.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
