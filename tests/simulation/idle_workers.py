@@ -104,7 +104,7 @@ def window_then_timer(shop):
     shop.expect_quiet(59)
     shop.expect_results(1)
     shop.simulation.sleep(4)
-    shop.expect_quiet(5)
+    shop.expect_quiet(10)
     shop.sell(0, after_s=5)
     shop.expect_results(2)
 
