@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, cast
 
 from msgspec import structs
 
@@ -47,7 +47,8 @@ from onceflow.engine.event_time.stage_waits import (
     find_topics_ahead_of_results,
     wait_for_idle_writers,
 )
-from onceflow.engine.event_time.watermark_lag_warning import WaitingTable, WatermarkLagWarner
+from onceflow.engine.event_time.watermark_lag_warning import WatermarkLagWarner
+from onceflow.engine.event_time.watermark_status import iter_waiting_tables
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
@@ -88,14 +89,6 @@ _PROPAGATION_INTERVAL_MS = 1_000
 An internal topic, such as a repartition topic, derives its watermark from the committed
 watermarks of its source topics. So its watermark advances only after such a commit.
 """
-
-
-class WatermarkStatus(NamedTuple):
-    """A partition's watermark, and the partition or agent that holds it back, for display."""
-
-    partition: Partition
-    watermark_s: float | None
-    waits_for: str
 
 
 @dataclass(slots=True)
@@ -253,7 +246,7 @@ class TaskWatermarks(EpochListener):
     ) -> Iterator[int | None]:
         """Yield the watermarks of a task's ``topics``, or of their senders if they are idle."""
         now_ms = self.context.mode.clock.process_ms()
-        busy = watermarks.find_blocking_partitions(topics, now_ms, self._get_idle_timeout)
+        busy = watermarks.find_blocking_partitions(topics, now_ms, self.get_idle_timeout)
         for each, at in watermarks.inputs.items():
             if each in busy:
                 yield max_ignoring_none(at.watermark_ms, self._replayed_ms.get(each))
@@ -275,7 +268,7 @@ class TaskWatermarks(EpochListener):
         transaction began are left out.
         """
         return task.watermarks.find_blocking_partitions(
-            feeds, self.context.mode.clock.process_ms(), self._get_idle_timeout
+            feeds, self.context.mode.clock.process_ms(), self.get_idle_timeout
         )
 
     def is_watermark_record_driven(self, at: InputPartition) -> bool:
@@ -353,7 +346,7 @@ class TaskWatermarks(EpochListener):
                     cast("dict[int, int]", at.clocks_ms)[task.id.number] = reached_ms
         return closed
 
-    def _get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:
+    def get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:
         declared = self.context.topology.idle_timeouts.get(topic)
         return declared or get_inherited_idle_timeout(self.context, self._graph, topic)
 
@@ -474,7 +467,7 @@ class TaskWatermarks(EpochListener):
         self._late_warner.warn_if_late_due_to_idleness(now_ms)
         self._is_pending = True
         self._fed_tables.clear()
-        get_timeout, merges = cache(self._get_idle_timeout), self._graph.order.merges
+        get_timeout, merges = cache(self.get_idle_timeout), self._graph.order.merges
         for task, tables in self._map_fed_tables(timed).items():
             task.has_backlog, task.paused_due_topics, watermarks = False, None, task.watermarks
             if watermarks.inputs.keys() <= offsets.keys():
@@ -504,7 +497,7 @@ class TaskWatermarks(EpochListener):
         self._track_source_watermark_advance()
         self.idle.update(offsets)
         if self.scope.is_sweep:
-            self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
+            self._lag_warner.check(iter_waiting_tables(self, now_ms, limit_ms), now_ms)
         self._held = {}
         self._note_held_results()
         is_marked = any(
@@ -879,7 +872,7 @@ class TaskWatermarks(EpochListener):
             )
 
         def should_follow(topic: str, at: InputWatermark) -> bool:
-            timeout = self._get_idle_timeout(topic)
+            timeout = self.get_idle_timeout(topic)
             if not at.is_left_behind(now_ms, timeout, clock.age_ms):
                 return False
             if timeout.is_per_partition:
@@ -895,45 +888,3 @@ class TaskWatermarks(EpochListener):
             for task in self.tasks.values()
             for partition, at in task.watermarks.inputs.items()
         }
-
-    # -- status output --
-
-    def _iter_waiting_tables(self, now_ms: int, limit_ms: int) -> Iterator[WaitingTable]:
-        clock = self.context.mode.clock
-        for task in self.tasks_with_pending_watermarks():
-            known = cast("WatermarkState", task.pending)
-            for table, part in self.event_time_tables(task):
-                feeds = self.feeding_topics(table, task)
-                own = known.find_deciding_partition(feeds, now_ms, self._get_idle_timeout)
-                if own and table.closes_windows() and part.has_pending_rows(limit_ms):
-                    at_ms = known.table_watermark_ms(feeds)
-                    holder = self.upstream.trace_holder(own, known.inputs[own].watermark_ms)
-                    due = part.due_time_range(limit_ms) if at_ms is None else None
-                    overdue_ms = clock.age_ms(due.first_ms) if due else 0
-                    yield WaitingTable(
-                        table.name, at_ms and clock.age_ms(at_ms), holder, overdue_ms, own, known
-                    )
-
-    def iter_watermark_statuses(self) -> Iterator[WatermarkStatus]:
-        now_ms = self.context.mode.clock.process_ms()
-        for task in self.tasks_with_watermarks():
-            waits = {
-                feeds: self._describe_watermark_blocker(task.watermarks, feeds, now_ms)
-                for feeds in {
-                    self.feeding_topics(table, task) for table, _ in self.event_time_tables(task)
-                }
-            }
-            for partition, at in task.watermarks.inputs.items():
-                watermark_s = None if at.watermark_ms is None else at.watermark_ms / 1000
-                fed = [each for feeds, each in waits.items() if partition.topic in feeds and each]
-                yield WatermarkStatus(partition, watermark_s, min(fed, default=""))
-
-    def _describe_watermark_blocker(
-        self, watermarks: WatermarkState, feeds: FeedingTopics, now_ms: int
-    ) -> str:
-        if self.context.topology.pending_repartitions:
-            return f"agent {min(self.context.topology.pending_repartitions)}"
-        holder = watermarks.find_slowest_partition(feeds, now_ms, self._get_idle_timeout)
-        if holder is not None:
-            holder = self.upstream.find_blocking_source(holder.partition.topic, holder)
-        return "" if holder is None else f"{holder.partition.topic}[{holder.partition.number}]"

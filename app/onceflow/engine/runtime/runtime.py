@@ -25,6 +25,7 @@ from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
+from onceflow.engine.event_time.watermark_status import iter_watermark_statuses
 from onceflow.engine.execution.django_connections import install_django_connection_renewal
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
@@ -624,7 +625,7 @@ class EngineRuntime(EngineComponents):
         for state in TaskState:
             update(metric_definitions.TASKS, tasks[state], metric_definitions.ACTIVE_ROLE, state)
         self.tasks.update_metrics()
-        for watermark in self.tasks.watermarks.iter_watermark_statuses():
+        for watermark in iter_watermark_statuses(self.tasks.watermarks):
             if watermark.watermark_s is not None:
                 update(metric_definitions.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
         for topic, records in self.intake.count_waiting_records().items():

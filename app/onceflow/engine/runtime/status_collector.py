@@ -21,6 +21,7 @@ from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.optional_broker_requests import DENIED_BACKOFF_S
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.event_time.watermark_status import iter_watermark_statuses
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.consumer_lag_tracker import compute_lag
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
@@ -310,8 +311,7 @@ class StatusCollector(EpochListener):
         committed = runtime.inbox.machine.committed_offsets
         states = runtime.context.health.get_task_states()
         watermarks = {
-            status.partition: status
-            for status in runtime.tasks.watermarks.iter_watermark_statuses()
+            status.partition: status for status in iter_watermark_statuses(runtime.tasks.watermarks)
         }
         for known, waits in self._iter_partition_lags():
             partition = known.partition

@@ -1,0 +1,64 @@
+"""Describes the watermarks and what holds them back, for the status page and for warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from onceflow.decisions.event_time.watermarks import FeedingTopics, WatermarkState
+from onceflow.engine.event_time.watermark_lag_warning import WaitingTable
+from onceflow.ids import Partition
+
+if TYPE_CHECKING:
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+
+
+class WatermarkStatus(NamedTuple):
+    """A partition's watermark, and the partition or agent that holds it back, for display."""
+
+    partition: Partition
+    watermark_s: float | None
+    waits_for: str
+
+
+def iter_waiting_tables(view: TaskWatermarks, now_ms: int, limit_ms: int) -> Iterator[WaitingTable]:
+    clock = view.context.mode.clock
+    for task in view.tasks_with_pending_watermarks():
+        known = cast("WatermarkState", task.pending)
+        for table, part in view.event_time_tables(task):
+            feeds = view.feeding_topics(table, task)
+            own = known.find_deciding_partition(feeds, now_ms, view.get_idle_timeout)
+            if own and table.closes_windows() and part.has_pending_rows(limit_ms):
+                at_ms = known.table_watermark_ms(feeds)
+                holder = view.upstream.trace_holder(own, known.inputs[own].watermark_ms)
+                due = part.due_time_range(limit_ms) if at_ms is None else None
+                overdue_ms = clock.age_ms(due.first_ms) if due else 0
+                yield WaitingTable(
+                    table.name, at_ms and clock.age_ms(at_ms), holder, overdue_ms, own, known
+                )
+
+
+def iter_watermark_statuses(view: TaskWatermarks) -> Iterator[WatermarkStatus]:
+    now_ms = view.context.mode.clock.process_ms()
+    for task in view.tasks_with_watermarks():
+        waits = {
+            feeds: _describe_watermark_blocker(view, task.watermarks, feeds, now_ms)
+            for feeds in {
+                view.feeding_topics(table, task) for table, _ in view.event_time_tables(task)
+            }
+        }
+        for partition, at in task.watermarks.inputs.items():
+            watermark_s = None if at.watermark_ms is None else at.watermark_ms / 1000
+            fed = [each for feeds, each in waits.items() if partition.topic in feeds and each]
+            yield WatermarkStatus(partition, watermark_s, min(fed, default=""))
+
+
+def _describe_watermark_blocker(
+    view: TaskWatermarks, watermarks: WatermarkState, feeds: FeedingTopics, now_ms: int
+) -> str:
+    if view.context.topology.pending_repartitions:
+        return f"agent {min(view.context.topology.pending_repartitions)}"
+    holder = watermarks.find_slowest_partition(feeds, now_ms, view.get_idle_timeout)
+    if holder is not None:
+        holder = view.upstream.find_blocking_source(holder.partition.topic, holder)
+    return "" if holder is None else f"{holder.partition.topic}[{holder.partition.number}]"
