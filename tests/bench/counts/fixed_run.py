@@ -98,7 +98,9 @@ class CountingDriver(TopologyDriver):
         ]
         loop.time = repeat(0.0).__next__  # No timer of a background task fires.
         if meter:  # A worker polls by the clock, and not for each commit.
-            watermarks.poll_upstream = partial(_run_unmetered, meter, poll_upstream, is_due=has_poll)
+            watermarks.poll_upstream = partial(
+                _run_unmetered, meter, poll_upstream, is_due=has_poll
+            )
         gc.freeze()
         if meter:
             meter.start()
@@ -121,7 +123,9 @@ class CountingDriver(TopologyDriver):
                 sys.exit(f"{ledger.wrong} results of {stage} are wrong")
 
 
-async def _run_unmetered(meter: Meter, step: Callable[[], Awaitable[None]], *, is_due: bool) -> None:
+async def _run_unmetered(
+    meter: Meter, step: Callable[[], Awaitable[None]], *, is_due: bool
+) -> None:
     meter.stop()
     if is_due:
         await step()

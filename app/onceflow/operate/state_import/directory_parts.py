@@ -12,6 +12,7 @@ from urllib.parse import unquote
 
 from onceflow.errors import ConfigError
 from onceflow.operate.state_import.cells import AmbiguousCell, Row, UnreadableCell
+from onceflow.public_names import get_public_name
 
 _NULL: Final = "__HIVE_DEFAULT_PARTITION__"
 _HAS_LOG: Final = "whose files may include rows that are deleted or were never committed"
@@ -65,6 +66,6 @@ def _read_partition_value(text: str, null: str | None) -> object:
         with suppress(ValueError):
             value = parse(text)
             if isinstance(value, float | int | date) and (not text.isdigit() or parse is loads):
-                name = type(value).__name__
+                name = get_public_name(type(value))
                 return AmbiguousCell({"--type COLUMN=str": text, f"--type COLUMN={name}": value})
     return text
