@@ -1,7 +1,7 @@
 """Runs agents with ``transient=is_transient_error`` through outages, among bad records.
 
-The service answers a bad record with the same errors that all records get in an outage. Partitions 0
-and 1 have only healthy records, which keep arriving, so the agent always has other calls to make.
+The service answers a bad record with the same errors that all records get in an outage. Healthy
+records keep arriving in partitions 0 and 1, so the agent always has other calls to make.
 """
 
 from __future__ import annotations
