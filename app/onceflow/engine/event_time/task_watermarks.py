@@ -47,8 +47,7 @@ from onceflow.engine.event_time.stage_waits import (
     find_topics_ahead_of_results,
     wait_for_idle_writers,
 )
-from onceflow.engine.event_time.watermark_lag_warning import WatermarkLagWarner
-from onceflow.engine.event_time.watermark_status import iter_waiting_tables
+from onceflow.engine.event_time.watermark_lag_warning import WaitingTable, WatermarkLagWarner
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
@@ -497,7 +496,7 @@ class TaskWatermarks(EpochListener):
         self._track_source_watermark_advance()
         self.idle.update(offsets)
         if self.scope.is_sweep:
-            self._lag_warner.check(iter_waiting_tables(self, now_ms, limit_ms), now_ms)
+            self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
         self._held = {}
         self._note_held_results()
         is_marked = any(
@@ -888,3 +887,19 @@ class TaskWatermarks(EpochListener):
             for task in self.tasks.values()
             for partition, at in task.watermarks.inputs.items()
         }
+
+    def _iter_waiting_tables(self, now_ms: int, limit_ms: int) -> Iterator[WaitingTable]:
+        clock = self.context.mode.clock
+        for task in self.tasks_with_pending_watermarks():
+            known = cast("WatermarkState", task.pending)
+            for table, part in self.event_time_tables(task):
+                feeds = self.feeding_topics(table, task)
+                own = known.find_deciding_partition(feeds, now_ms, self.get_idle_timeout)
+                if own and table.closes_windows() and part.has_pending_rows(limit_ms):
+                    at_ms = known.table_watermark_ms(feeds)
+                    holder = self.upstream.trace_holder(own, known.inputs[own].watermark_ms)
+                    due = part.due_time_range(limit_ms) if at_ms is None else None
+                    overdue_ms = clock.age_ms(due.first_ms) if due else 0
+                    yield WaitingTable(
+                        table.name, at_ms and clock.age_ms(at_ms), holder, overdue_ms, own, known
+                    )

@@ -1,12 +1,11 @@
-"""Describes the watermarks and what holds them back, for the status page and for warnings."""
+"""Describes the watermarks and what holds them back, for the status page."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.event_time.watermarks import FeedingTopics, WatermarkState
-from onceflow.engine.event_time.watermark_lag_warning import WaitingTable
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
@@ -19,23 +18,6 @@ class WatermarkStatus(NamedTuple):
     partition: Partition
     watermark_s: float | None
     waits_for: str
-
-
-def iter_waiting_tables(view: TaskWatermarks, now_ms: int, limit_ms: int) -> Iterator[WaitingTable]:
-    clock = view.context.mode.clock
-    for task in view.tasks_with_pending_watermarks():
-        known = cast("WatermarkState", task.pending)
-        for table, part in view.event_time_tables(task):
-            feeds = view.feeding_topics(table, task)
-            own = known.find_deciding_partition(feeds, now_ms, view.get_idle_timeout)
-            if own and table.closes_windows() and part.has_pending_rows(limit_ms):
-                at_ms = known.table_watermark_ms(feeds)
-                holder = view.upstream.trace_holder(own, known.inputs[own].watermark_ms)
-                due = part.due_time_range(limit_ms) if at_ms is None else None
-                overdue_ms = clock.age_ms(due.first_ms) if due else 0
-                yield WaitingTable(
-                    table.name, at_ms and clock.age_ms(at_ms), holder, overdue_ms, own, known
-                )
 
 
 def iter_watermark_statuses(view: TaskWatermarks) -> Iterator[WatermarkStatus]:

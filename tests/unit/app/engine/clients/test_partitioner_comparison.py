@@ -91,11 +91,13 @@ async def test_only_topics_that_share_a_table_need_the_same_partitioner(
 
 
 async def test_a_few_keys_suffice_for_a_topic_that_writes_a_table(tmp_path):
-    app = create("stream_join")
+    app, crc32, murmur2 = create("stream_join"), PARTITIONERS["crc32"], PARTITIONERS["murmur2"]
+    # Only the first run that writes the table is checked, and any partition may be first.
+    keys = [each for each in KEYS if crc32(each.encode(), 4) != murmur2(each.encode(), 4)][:8]
     async with TopologyDriver(app, tmp_path) as driver:
-        await feed(driver, "prices", "crc32", KEYS[:8])
+        await feed(driver, "prices", "crc32", keys)
         assert not list_reports(app)
-        await feed(driver, "orders", "murmur2", KEYS[:8])
+        await feed(driver, "orders", "murmur2", keys)
     assert list_reports(app) == {"record_key_elsewhere:prices"}
 
 
