@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -70,7 +72,9 @@ class Seen:
     """A table that keeps what it is to begin with."""
 
     def __init__(self):
-        self.seen, self.parts = [], {0: None}
+        self.name, self.seen, self.parts = "seen", [], {0: None}
+        follower = SimpleNamespace(channel=SimpleNamespace(selection=None))
+        self.app = SimpleNamespace(agents=defaultdict(lambda: follower))
 
     def apply_changes(self, _, batch):
         """Take a batch."""

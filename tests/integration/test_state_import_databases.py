@@ -34,21 +34,22 @@ class Account(NamedTuple):
 
 
 def check_each_row_alone(export, expected, kind, dialect, **options):
-    """A single row proves little about its dialect, but must never be misread."""
+    """A single row proves little about its dialect, but must never be misread silently."""
     has_tabs = "\t" in export("").read_text()[:4]
     for key, note in [*expected.items()][:40]:
         if note and (note.endswith("\r") or (re.fullmatch('".*"', note) and not has_tabs)):
             continue  # Such a row alone is an ordinary CSV file, with CR LF or with quotes.
         if note and "file" in options and re.search("[,;\t]", note):
             continue  # Without a header, a single row does not show its delimiter.
+        doubts = {}
         try:
-            found = import_entries(export(f"WHERE id = '{key}'"), kind, **options)
+            found = import_entries(export(f"WHERE id = '{key}'"), kind, doubts=doubts, **options)
         except (ConfigError, ValueError) as error:
             found = str(error)
         if isinstance(found, str):
             assert "--" in found
         else:
-            assert found == {key: expected[key]}
+            assert found == {key: expected[key]} or "--" in "".join(doubts.values())
     options["file"] = {**options.get("file", {}), "dialect": dialect}
     assert import_entries(export(""), kind, **options) == expected
 

@@ -536,7 +536,6 @@ class EpochDriver:
         await self._cancel_wait_task()
         self._closed_at_s = self.closed_s = env.monotonic()
         self._left_records = self._are_agents_working()
-        self.gate.work_until_s = self.opened_s + self.pacer.compute_work_allowance_s(self.opened_s)
         self.intake.waits.on_commit_begun()
         read = [at.partition for at in self.intake.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
@@ -603,7 +602,8 @@ class EpochDriver:
 
     async def _produce_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
         started_s = env.monotonic()
-        self.transactions.phases["process"] = started_s - self.opened_s
+        worked_s = self.transactions.phases["process"] = started_s - self.opened_s
+        self.gate.spare_work_s = self.pacer.compute_work_allowance_s(self.opened_s) - worked_s
         self.context.crash_if_configured(CrashPoint.BEFORE_PRODUCE)
         try:
             if not (

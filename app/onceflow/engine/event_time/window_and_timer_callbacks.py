@@ -259,7 +259,7 @@ class WindowAndTimerCallbackRunner:
         self.attempt_id = gate.attempt_id
         begun_s, is_bounded = env.monotonic(), context.is_bounded
         budget_s = CLOSING_S_MAX * (CLOSING_TIMES_BOUNDED if is_bounded else 1)
-        budget_s = max(budget_s, gate.work_until_s - begun_s if gate.closed else 0.0)
+        budget_s += max(0.0, gate.spare_work_s) if gate.closed else 0.0
         self._until_s = begun_s + budget_s
         is_awaited = not is_bounded and any(each.batch or each.batches for each in gate.cursors)
         self._enough_s = begun_s + budget_s * (CLOSING_SHARE if is_awaited else 1)

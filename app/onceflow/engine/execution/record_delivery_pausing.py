@@ -597,7 +597,7 @@ class RecordDeliveryGate:
         first_delivery_s: when the epoch's first record was delivered, or None. An abort loses no
             work from before that time.
         is_epoch_full: whether the epoch has reached its record limit; see `epoch_size_limit`.
-        work_until_s: the end of the epoch's work allowance, of which callbacks get the rest.
+        spare_work_s: what the records have left of the epoch's work allowance, for callbacks.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
         is_read_only: whether only a callback may send and write; see `callback_requests`.
         answering_topics: the topics to which callbacks have sent requests.
@@ -639,7 +639,7 @@ class RecordDeliveryGate:
         self.excluded_records: set[Any] = set()
         self.is_committing = False
         self.is_epoch_full = False
-        self.work_until_s = 0.0
+        self.spare_work_s = 0.0
         self.first_delivery_s: float | None = None
         self.is_punctuating = False
         self.is_read_only = False
