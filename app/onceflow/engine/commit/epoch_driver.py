@@ -603,7 +603,8 @@ class EpochDriver:
     async def _produce_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
         started_s = env.monotonic()
         worked_s = self.transactions.phases["process"] = started_s - self.opened_s
-        self.gate.spare_work_s = self.pacer.compute_work_allowance_s(self.opened_s) - worked_s
+        used_s = max(worked_s, self.context.settings.commit_interval_ms / 1000)
+        self.gate.spare_work_s = self.pacer.compute_work_allowance_s(self.opened_s) - used_s
         self.context.crash_if_configured(CrashPoint.BEFORE_PRODUCE)
         try:
             if not (

@@ -597,7 +597,7 @@ class RecordDeliveryGate:
         first_delivery_s: when the epoch's first record was delivered, or None. An abort loses no
             work from before that time.
         is_epoch_full: whether the epoch has reached its record limit; see `epoch_size_limit`.
-        spare_work_s: what the records have left of the epoch's work allowance, for callbacks.
+        spare_work_s: the work allowance beyond the interval and the records' time, for callbacks.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
         is_read_only: whether only a callback may send and write; see `callback_requests`.
         answering_topics: the topics to which callbacks have sent requests.
