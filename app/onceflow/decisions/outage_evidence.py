@@ -10,8 +10,8 @@ A record is *at fault* if either of two rules holds:
   succeeded. If a service fails at random, a record gets a strike before its success with a
   probability of at most 0.2, whatever the failure rate. `STRIKES_MAX` strikes are therefore proof.
 - **No call succeeds**, and the record has waited long enough. An agent that processes its records
-  in order may have no other call to make until then. The wait grows fourfold with each record that
-  has begun to fail since the last success, because calls that fail together are an outage.
+  in order may have no other call to make until then. Calls that fail together are an outage, so
+  the wait grows fourfold with each further failing record that no later success has overtaken.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class OutageEvidence:
 
     def _weigh_success(self, call: ObservedCall, ended_s: float) -> None:
         recovered = self._failing.pop(call.record, None)
-        if recovered is None and ended_s - call.begun_s < self._call_s_min:
+        if ended_s - call.begun_s < self._call_s_min:
             return
         if recovered is not None:
             needed_s = _WAIT_GROWTH * (ended_s - recovered.since_s)
@@ -210,18 +210,24 @@ class OutageEvidence:
             wait_s = failure.retry_after_s + _RETRY_AFTER_WAIT_S
         failed_s = call.begun_s - failing.since_s
         quiet_s = min(failed_s, call.begun_s - self._last_success_s)
-        is_overtaken = self._successes - failing.successes >= _OVERTAKING_CALLS
         has_strikes = failing.strikes >= STRIKES_MAX and failed_s >= wait_s
         if self._is_failing_alone(call.record) and (
-            has_strikes or (is_overtaken and quiet_s >= wait_s)
+            has_strikes or (self._is_overtaken(failing) and quiet_s >= wait_s)
         ):
             failing.is_at_fault = True
-        elif failure.cause is FailureCause.UNKNOWN and quiet_s >= max(
-            self._get_quiet_wait_s(), failure.retry_after_s
+        elif (
+            failure.cause is FailureCause.UNKNOWN
+            and quiet_s >= max(self._lone_wait_s, failure.retry_after_s)
+            and quiet_s >= self._get_outage_wait_s()
         ):
             failing.is_at_fault = self._has_guessed = True
 
-    def _get_quiet_wait_s(self) -> float:
-        if self._first_failures <= 1:
-            return self._lone_wait_s
-        return LONE_WAIT_S * _WAIT_GROWTH ** min(self._first_failures - 1, 32)
+    def _is_overtaken(self, failing: _FailingRecord) -> bool:
+        return self._successes - failing.successes >= _OVERTAKING_CALLS
+
+    def _get_outage_wait_s(self) -> float:
+        """Return how long to wait because of the records that fail together, or 0."""
+        failing = filter(None, map(self._failing.get, self._failed_since))
+        unsuspected = sum(not (each.strikes or self._is_overtaken(each)) for each in failing)
+        together = max(self._first_failures, unsuspected)
+        return LONE_WAIT_S * _WAIT_GROWTH ** min(together - 1, 32) if together > 1 else 0

@@ -75,6 +75,15 @@ def test_without_other_calls_records_that_fail_together_wait_longer(records, fac
     assert Agent().fail_until_blamed(range(records), UNKNOWN) == about(factor * LONE_WAIT_S)
 
 
+@pytest.mark.parametrize("took_s", [0.0001, 0.1])
+def test_one_recovered_record_does_not_make_the_others_fail_alone(took_s):
+    agent = Agent()
+    for offset in range(4):
+        agent.call(offset, UNKNOWN)
+    agent.call(3, took_s=took_s)
+    assert agent.fail_until_blamed(range(3), UNKNOWN) > 15 * LONE_WAIT_S
+
+
 def test_without_other_calls_a_rate_limit_is_awaited_without_limit():
     assert Agent().fail_until_blamed([0], QUOTA) is None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread
+from types import SimpleNamespace
 
 import faust
 import pytest
@@ -70,9 +71,10 @@ async def test_a_sensor_is_notified_when_each_record_starts_and_ends(tmp_path):
 
 def test_an_application_without_a_custom_sensor_has_no_sensor_overhead():
     app, _ = an_app()
-    assert SensorHooks.for_stream(app, None) is None
+    stream = SimpleNamespace(reader=SimpleNamespace(agent=""))
+    assert SensorHooks.for_stream(app, stream) is None
     app.sensors.add(faust.Sensor())
-    assert SensorHooks.for_stream(app, None) is None
+    assert SensorHooks.for_stream(app, stream) is None
 
 
 @pytest.fixture
