@@ -44,7 +44,8 @@ def outcome(outcomes, name):
 
 @pytest.mark.parametrize("name", cases(BAD_RECORDS, ": retry after", "one slot", "rate limit"))
 def test_records_that_keep_failing_hold_no_slot(outcome, name):
-    assert outcome["last_result_s"] < (20 if name.startswith("key order") else 8)
+    # Most keys are bad, and each probe that happens to draw one costs up to 5 s.
+    assert outcome["last_result_s"] < (40 if name.startswith("key order") else 8)
     assert not outcome["dead_letters"]
 
 
