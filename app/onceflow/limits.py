@@ -395,7 +395,7 @@ WORKER_PARTITIONS_MAX = 1_200
 """How many input and changelog partitions a worker can carry under live traffic. This is advice.
 
 Each costs requests, and librdkafka visits all partitions for each request. Output partitions are
-not counted, because more workers do not divide them. docs/speed.md has the measurement.
+not counted, because more workers do not divide them. See 'onceflow docs speed'.
 """
 
 CLOSING_S_MAX = 0.25
