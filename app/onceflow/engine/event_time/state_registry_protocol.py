@@ -5,7 +5,7 @@ The modules that handle event time use this interface.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from onceflow.engine.stores.state_source import StateSource
@@ -32,6 +32,11 @@ class EventTimeStateView(Protocol):
     @property
     def aggregates(self) -> Sequence[StateSource]:
         """The application's windowed aggregates, as declared with ``app.windowed_aggregate()``."""
+        ...
+
+    @property
+    def table_joins(self) -> Collection[object]:
+        """The application's table-table joins."""
         ...
 
     def find_unsent_responses(self, partition: Partition) -> UnsentResponses | None:
