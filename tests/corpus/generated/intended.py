@@ -5,9 +5,10 @@ Each rule gets the design, the part in which the difference shows, and its name 
 
 from __future__ import annotations
 
+import math
 import re
 
-from corpus.generated.traffic import list_inputs
+from corpus.generated.traffic import RECOVERY_S, list_inputs
 
 IDLE_AFTER_S = 5
 DEAD_LETTERS = "shop-dead-letter"
@@ -81,6 +82,14 @@ def _has_fired_at_another_time_of_the_outage(design, part, name, text):
     return is_affected and _has_unrelated_writer(design) and name.endswith((":late", ":count"))
 
 
+def _has_fired_after_a_two_phase_outage(design, part, name, delay):
+    """Return whether such a watermark kept callbacks from their sink, so that no input paused."""
+    target = design.hold_up.target
+    is_down = part.outputs.get(target) == "two_phase" and not target.endswith("-results")
+    is_paused = name.endswith(":late") and delay.due_s < RECOVERY_S <= delay.at_s < math.inf
+    return is_down and is_paused and _has_unrelated_writer(design)
+
+
 def _has_given_up_rows_more_slowly(design, part, name, text):
     is_affected = design.hold_up.kind == "outage" and _has_failing_callback_sink(design, part)
     has_further = name.startswith(DEAD_LETTERS) and str(text).startswith("expected [], found")
@@ -130,7 +139,8 @@ def _waits_for_a_two_phase_sink(design, part, name, _):
 
 
 def _calls_ahead_of_a_two_phase_sink(design, part, name, delay):
-    is_call = part.is_ahead and name.startswith(f"{part.name}-service")
+    is_concurrent = part.is_ahead or (part.is_in_key_order and part.output == "two_phase")
+    is_call = is_concurrent and name.startswith(f"{part.name}-service")
     return is_call and _waits_for_a_two_phase_sink(design, part, name, delay)
 
 
@@ -175,6 +185,10 @@ CHANGES = {
     ),
     "That watermark let callbacks run at another time of their function's outage.": (
         _has_fired_at_another_time_of_the_outage,
+        ("0.4.0", "0.5.0"),
+    ),
+    "That watermark delayed callbacks until their two-phase sink was available again.": (
+        _has_fired_after_a_two_phase_outage,
         ("0.4.0", "0.5.0"),
     ),
     "Retries of a callback's rows aborted transactions, so an outage dead-lettered fewer.": (
