@@ -39,7 +39,8 @@ def _loads_changes_before_older_records(design, part, table):
     """Return whether a table without history gets its later changes before a record is read."""
     is_delayed = part.traffic == "burst" and (part.route is not None or part.call == "key order")
     lagging = design.hold_up.target if design.hold_up.kind == "lag" else None
-    is_delayed |= lagging == f"{part.name}-input"
+    if lagging == f"{part.name}-input":
+        return part.reference in {"plain", "rekeyed"}
     # The input is merged with the refunds, so a burst waits while its changes are applied.
     is_delayed |= part.traffic == "burst" and lagging == f"{part.name}-refunds"
     return part.reference == "plain" and (part.traffic == "backlog" or is_delayed)

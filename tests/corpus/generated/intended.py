@@ -34,6 +34,12 @@ def _has_seen_future_values(design, part, name, text):
     return part.traffic == "burst" and _compare_prices(name, text) < 0
 
 
+def _has_read_ahead_of_a_failing_lookup(design, part, name, _):
+    """Return whether a second agent of the table's topic got those future values too."""
+    is_failing = design.hold_up.target == f"{part.name}-service" and part.traffic == "burst"
+    return is_failing and part.neighbour == "reference" and name == f"{part.name}-neighbour:late"
+
+
 def _has_lost_a_due_timer(design, part, name, text):
     is_forwarded = part.route in {"send", "through", "join"} and part.traffic == "backlog"
     has_fired_more = str(text).startswith("expected [], found") or name.startswith(DEAD_LETTERS)
@@ -51,14 +57,18 @@ def _has_run_through_an_outage(design, part, name, text):
     return is_down and is_concurrent and gives_up and not has_further
 
 
-def _has_misjudged_the_delay(design, part, name, delay):
-    """Return whether only the idle timeout closes a window, after records of very unequal age."""
+def _is_closed_by_the_idle_timeout(design, part, name, delay):
     if not name.replace("-inbox", "").endswith(("-windows:late", "-timeouts:late", "-sums:late")):
         return False
     written_s = [each.written_s for each in list_inputs(design) if each.topic in part.inputs]
-    is_idle = delay.due_s > max(each for each in written_s if each < delay.due_s) + IDLE_AFTER_S
+    return delay.due_s > max(each for each in written_s if each < delay.due_s) + IDLE_AFTER_S
+
+
+def _has_misjudged_the_delay(design, part, name, delay):
+    """Return whether only the idle timeout closes a window, after records of very unequal age."""
     has_lagged = design.hold_up.kind == "lag" and design.hold_up.target in part.inputs
-    return is_idle and (part.traffic == "burst" or has_lagged)
+    is_uneven = part.traffic == "burst" or has_lagged
+    return is_uneven and _is_closed_by_the_idle_timeout(design, part, name, delay)
 
 
 def _has_overtaken_a_failing_predecessor(design, part, name, _):
@@ -103,7 +113,10 @@ def _has_followed_an_unrelated_topic(design, part, name, text):
         return False
     has_fired_more = part.timeout == "timer" and str(text).startswith("expected [], found")
     is_lost_timer = has_fired_more and part.traffic == "backlog" and "-timeouts" in name
-    return is_lost_timer or _has_misjudged_the_delay(design, part, name, text)
+    # The last records are old, so the other topic's short idle timeout ended first.
+    is_cut_off = part.traffic == "backlog" and design.hold_up.kind == "silence"
+    is_early = is_cut_off and _is_closed_by_the_idle_timeout(design, part, name, text)
+    return is_lost_timer or is_early or _has_misjudged_the_delay(design, part, name, text)
 
 
 def _has_timed_out_during_the_outage(design, part, name, text):
@@ -173,6 +186,10 @@ CHANGES = {
     ),
     "Lookups saw future values if the table's topic was empty at the first start.": (
         _has_seen_future_values,
+        ("0.3.0", "0.4.0", "0.5.0"),
+    ),
+    "That topic was not merged then, so its other agents did not wait for the lookups either.": (
+        _has_read_ahead_of_a_failing_lookup,
         ("0.3.0", "0.4.0", "0.5.0"),
     ),
     "A call looked up its table before the previous record of its key was processed.": (
