@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,8 @@ UNUSED_BY_ALL = """
     onceflow.sinks.mysql onceflow.sinks.postgresql onceflow.sinks.sqlite onceflow_consensus.client
     onceflow_consensus.server confluent_kafka.schema_registry fastavro google.protobuf jinja2
     jsonschema numpy psycopg pyarrow pyiceberg pymysql uvloop
+    onceflow.columns.bulk_load_encoding onceflow.columns.parquet_encoding
+    onceflow.engine.delivery.outbox_applier onceflow.sinks.kafka.sink onceflow.sinks.sql_outbox
 """
 
 DRIVER = """
@@ -81,3 +85,43 @@ def test_small_run_imports_no_unused_subsystem(run: str, tmp_path: Path):
     imported = set(done.stdout.splitlines()[-1].split())
     assert "onceflow" in imported
     assert imported & {*UNUSED_BY_ALL.split(), *unused.split()} == set()
+
+
+FORKED = """
+import asyncio, pathlib, sys
+from onceflow.supervisor.fork_server import _import_app
+from onceflow.testing import TopologyDriver
+
+_import_app("shop:app")
+before = {*sys.modules}
+from shop import app
+
+async def test():
+    async with TopologyDriver(app, pathlib.Path("data"), sinks="real") as driver:
+        await driver.feed("orders", {"cents": 3})
+        await driver.settle()
+
+asyncio.run(test())
+assert not (late := [name for name in {*sys.modules} - before if "onceflow" in name]), late
+"""
+
+OUTBOX_APP = """
+import onceflow
+from onceflow.sinks import SQLite
+
+app = onceflow.App("shop")
+
+@app.agent(app.topic("orders"), sink=[SQLite("shop.db", table="orders")])
+async def store(stream):
+    async for order in stream:
+        yield order
+"""
+
+
+def test_fork_server_imports_all_that_an_outbox_sink_needs(tmp_path: Path):
+    """A deployment may have replaced the files by the time that a worker is forked."""
+    (tmp_path / "shop.py").write_text(OUTBOX_APP)
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+        database.execute("CREATE TABLE orders (cents INTEGER)")
+        subprocess.run([sys.executable, "-c", FORKED], cwd=tmp_path, check=True)
+        assert database.execute("SELECT cents FROM orders").fetchall() == [(3,)]

@@ -28,7 +28,7 @@ import pyarrow as pa
 import pytest
 
 from harness.sinks.files_sink import visible_files
-from onceflow.columns.parquet_encoding import table_to_rows
+from onceflow.columns.table_rows import table_to_rows
 from onceflow.engine.serde.sink_row_codec import SinkRowCodec
 from onceflow.errors import RowsRefused, SerializationError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation

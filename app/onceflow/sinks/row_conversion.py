@@ -24,7 +24,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast
 import msgspec
 
 from onceflow.columns.lazy_pyarrow import is_columnar
-from onceflow.columns.parquet_encoding import table_to_rows
+from onceflow.columns.table_rows import table_to_rows
 from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.environment import env
 from onceflow.errors import ConfigError, SerializationError

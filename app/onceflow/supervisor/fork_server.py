@@ -243,7 +243,8 @@ def _import_app(app_path: str) -> ForkSafetyReport:
     gc.set_threshold(STARTING_OBJECTS_MAX)
     from onceflow.engine.adapter.worker import import_app  # noqa: PLC0415 - slow
 
-    # Otherwise each worker would import it, perhaps after a deployment has replaced the files.
+    # Otherwise each worker would import these, perhaps after a deployment has replaced the files.
+    import_module("onceflow.engine.delivery.outbox_applier")
     import_module("onceflow.http.server")
     with trace_import_for_fork_safety(app_path) as report:
         try:

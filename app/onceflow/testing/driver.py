@@ -24,6 +24,7 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
 
+from onceflow import sinks
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
@@ -40,7 +41,6 @@ from onceflow.engine.serde.sink_row_codec import DisplayRowCodec
 from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable
 from onceflow.ids import Partition
 from onceflow.observe.diagnostics import Diagnostic
-from onceflow.sinks.kafka.sink import Kafka
 from onceflow.testing.idle_partitions import backdate_idle_partitions
 from onceflow.testing.memory_clients import (
     MemoryConsumer,
@@ -626,17 +626,17 @@ def _replace_sinks_with_topics(app: Any) -> None:
     """Replace the agents' sinks with in-memory topics, which receive the yielded rows."""
     rows = DisplayRowCodec(get_compatibility(app))
     for agent in app.agents.values():
-        sinks = [*agent.participants, *agent.outbox_sinks]
+        replaced = [*agent.participants, *agent.outbox_sinks]
         agent.participants.clear()
         agent.outbox_sinks.clear()
-        for sink in sinks:
+        for sink in replaced:
             name = f"sink-{sink.label or sink.name}"
-            if isinstance(sink, Kafka):
+            if isinstance(sink, sinks.Kafka):
                 agent.add_sink(_create_record_forwarder(app, sink, name))
             else:
                 agent.add_sink(app.topic(name, value_serializer=rows))
-        if sinks:
-            _watch_keys(agent, sinks)
+        if replaced:
+            _watch_keys(agent, replaced)
 
 
 def _watch_keys(agent: Any, replaced: Sequence[Any]) -> None:
@@ -651,7 +651,7 @@ def _watch_keys(agent: Any, replaced: Sequence[Any]) -> None:
     agent.send_to_faust_sinks = send_and_watch
 
 
-def _create_record_forwarder(app: Any, sink: Kafka, name: str) -> Callable[[object], object]:
+def _create_record_forwarder(app: Any, sink: sinks.Kafka, name: str) -> Callable[[object], object]:
     """Return a function that sends the records of a Kafka sink to the in-memory topic ``name``."""
     serializer = OfflineRecordSerializer(app, sink)
     topic = app.topic(name, key_serializer="raw", value_serializer="raw", partitions=1)

@@ -21,7 +21,6 @@ from onceflow.engine.clients.topic_creation import (
 )
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.callback_routes import CallbackRouteStore
-from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore, encode_removals
 from onceflow.engine.delivery.outbox_merging import OutboxMessageMerger
 from onceflow.engine.delivery.target_creation import open_or_create_target
@@ -45,6 +44,7 @@ from onceflow.text_sanitizing import read_span_ms
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.output.sender import OutputRecordSender
 
@@ -97,6 +97,8 @@ class OutboxSinks(EpochListener):
         found, self._topics = collect_sinks(self.context.app, lambda agent: agent.outbox_sinks)
         if not found:
             return
+        from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter  # noqa: PLC0415 - only apps with such a sink load it
+
         app_id = self.context.app.conf.id
         scope = Scope.of(await self.clients.admin.fetch_cluster_id(), app_id)
         retention_ms = read_span_ms(self.context.settings.outbox_retention) or 0

@@ -5,7 +5,7 @@ These are `TopologyDriver`, and the commands ``try``, ``replay`` and ``simulate`
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from faust.types import AppT
 
@@ -15,7 +15,9 @@ from onceflow.engine.serde.topic_codecs import build_topic_codecs
 from onceflow.errors import SerializationError
 from onceflow.serialization.topics.json_codec import write_json
 from onceflow.sinks.kafka.messages import RecordEncoders, SerializedRecord, decode_message
-from onceflow.sinks.kafka.sink import Kafka
+
+if TYPE_CHECKING:
+    from onceflow.sinks.kafka.sink import Kafka
 
 
 class OfflineRecordSerializer:
