@@ -151,7 +151,9 @@ nav:
       - reference/kafka.md
       - reference/type-mappings.md
       - reference/operators.md
+      - reference/agents.md
       - reference/order-and-watermarks.md
+      - reference/test-tools.md
       - reference/sinks.md
       - reference/workers.md
       - reference/state-operations.md
