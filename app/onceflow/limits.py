@@ -424,7 +424,8 @@ EXPIRED_ROWS_PER_EPOCH = 2_000
 """The maximum number of expired windows that one transaction deletes per partition.
 
 Deleting that many takes about 4 ms. At the default commit interval, the limit allows 20,000
-deletions a second. An application cannot create windows that fast for long.
+deletions a second. An application cannot create windows that fast for long. If commits are slow,
+`engine.event_time.window_closing` raises the limit.
 """
 
 OFFSETS_S_MAX = 5.0

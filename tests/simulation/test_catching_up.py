@@ -39,3 +39,11 @@ def test_a_worker_that_an_explicit_maximum_interval_keeps_behind_says_so():
     result = play({"markers_s": 4, "periods": 4, "settings": settings})
     assert result["delays_s"]["totals"][-1] > 15
     assert result["warnings"] == ["commits_slow"]
+
+
+@pytest.mark.parametrize("kind", ["windows", "timers", "ttl"])
+def test_entries_close_as_fast_as_they_become_due(kind):
+    case = {"kind": kind, "limit": 20}
+    [(_, result)] = run_in_subprocesses("simulation.many_due_entries:play", [case])
+    assert result["problems"] == []
+    assert 0 <= result["delay_s"] <= 10

@@ -45,7 +45,7 @@ _COUNTS = {
     "engine.stores.lost_updates": "_READS_MAX",
     "engine.stores.lookup_timing": "WATCHED_KEYS_MAX _GLOBAL_CHECKS_MAX",
     "engine.stores.table_partition": "_PREFETCH_MIN _PREFETCH_MAX CACHED_CELLS_MAX",
-    "engine.stores.window_expiry": "_RANGE_ROWS_MIN EXPIRED_ROWS_PER_EPOCH",
+    "engine.stores.window_expiry": "_EXTRA_BYTES_MAX _RANGE_ROWS_MIN EXPIRED_ROWS_PER_EPOCH",
     "engine.tables.set_table": "_LARGE_SET_MEMBERS",
     "engine.tables.stream_join_table": "_RECORDS_PER_STEP _PAIRS_PER_STEP",
     "engine.tables.versioned_table": "_CACHE_BYTES_MAX",

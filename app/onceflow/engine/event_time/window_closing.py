@@ -21,8 +21,8 @@ which of its table accesses are late, so they are not set for a callback that on
 
 Each entry is deleted and passed to its callback in the same transaction, so an abort
 undoes both. A transaction closes a limited number of entries, and runs callbacks for a
-limited time. The remaining entries stay in the store, and come first in the next
-transactions.
+limited time. Both limits grow if commits are slow. The remaining entries stay in the store,
+and come first in the next transactions.
 
 A task is searched only if one of its tables has uncommitted changes or a stored entry that
 is due. Otherwise none of its callbacks runs, and those of other tasks cannot write to it.
@@ -69,6 +69,9 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.stores.task import Task
 
+_USUAL_EPOCH_S = 0.1
+"""The length of the epoch for which `EXPIRED_ROWS_PER_EPOCH` was chosen."""
+
 
 async def close_due_entries(
     callbacks: WindowAndTimerCallbackRunner, watermarks: TaskWatermarks
@@ -79,6 +82,7 @@ async def close_due_entries(
         ProcessingError: a callback failed; the epoch must be aborted.
         StaleAttempt: the epoch was aborted while a callback ran.
     """
+    _share_work_allowance(callbacks.state, callbacks.gate.spare_work_s)
     await callbacks.expire_overwritten_entries()
     expired = await _close_expired_windows(callbacks)
     timers = get_wall_clock_timers(callbacks.context, callbacks.state)
@@ -94,6 +98,20 @@ async def close_due_entries(
     for due in expired:  # rows that callbacks wrote into them since are left to the next epoch
         due.finish(callbacks)
     _purge_ttl_tables(callbacks, watermarks, timers)
+
+
+def _share_work_allowance(state: EventTimeStateView, spare_s: float) -> None:
+    """Raise the count limits of the partitions that the last epoch left with due entries.
+
+    Otherwise slow commits would lower the rate at which entries close. The partitions share
+    the increase, so that a transaction does not grow with their number.
+    """
+    if spare_s <= 0:
+        return
+    parts = [part for source in state.list_state_sources() for part in source.parts.values()]
+    behind = [part.expiry for part in parts if part.expiry.backlog]
+    for expiry in behind:
+        expiry.extra_rows = int(EXPIRED_ROWS_PER_EPOCH * spare_s / _USUAL_EPOCH_S / len(behind))
 
 
 def _purge_ttl_tables(
@@ -288,7 +306,8 @@ class _DueWindowAndTimerCloser:
 
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
         """Close the due windows and timers, within the limits of one transaction."""
-        await self.close_entries(callbacks, called_before, EXPIRED_ROWS_PER_EPOCH)
+        extra = sum([each.part.expiry.extra_rows for each in self._parts])
+        await self.close_entries(callbacks, called_before, EXPIRED_ROWS_PER_EPOCH + extra)
 
     async def close_entries(
         self, callbacks: WindowAndTimerCallbackRunner, called_before: int, count: int

@@ -137,6 +137,9 @@ class ExpiringPartition:
         self.expiry.skip_scans_to(self._get_horizon(watermark_ms))
 
 
+_EXTRA_BYTES_MAX = 2_000_000
+"""The most that one scan reads beyond `EXPIRED_ROWS_PER_EPOCH` entries, to limit its memory."""
+
 _RANGE_ROWS_MIN = 16
 """The minimum number of rows for a range delete. Fewer rows are deleted one by one.
 
@@ -188,16 +191,27 @@ class ExpiryScanner:
             advances it.
         backlog: whether the last scan stopped at its limit, so that the next transaction must
             continue it.
+        extra_rows: by how many entries the current transaction may exceed that limit.
         last_horizon: the watermark that the partition last converted to a store key, and that key.
     """
 
-    __slots__ = ("_empty", "_found_up_to", "backlog", "floor", "last_horizon", "store", "table")
+    __slots__ = (
+        "_empty",
+        "_found_up_to",
+        "backlog",
+        "extra_rows",
+        "floor",
+        "last_horizon",
+        "store",
+        "table",
+    )
 
     def __init__(self, store: TaskStore, table: str) -> None:
         self.store = store
         self.table = table
         self.floor = b""
         self.backlog = False
+        self.extra_rows = 0
         self.last_horizon: tuple[int | None, bytes] | None = None
         self._found_up_to = b""
         self._empty = -1, b"", b""
@@ -215,11 +229,18 @@ class ExpiryScanner:
         if horizon <= self.floor:
             self.backlog = False
             return []
-        rows_max = EXPIRED_ROWS_PER_EPOCH
         rows: list[tuple[bytes, bytes]] = []
+        bytes_left = _EXTRA_BYTES_MAX
         if not self.is_known_empty(horizon):
-            rows += islice(self.store.scan(self.table, self.floor or None, horizon), rows_max)
-        self.backlog = len(rows) == rows_max
+            stored = self.store.scan(self.table, self.floor or None, horizon)
+            rows += islice(stored, EXPIRED_ROWS_PER_EPOCH)
+            for row in islice(
+                stored, self.extra_rows if len(rows) == EXPIRED_ROWS_PER_EPOCH else 0
+            ):
+                rows.append(row)
+                if (bytes_left := bytes_left - len(row[0]) - len(row[1])) <= 0:
+                    break
+        self.backlog = len(rows) == EXPIRED_ROWS_PER_EPOCH + self.extra_rows or bytes_left <= 0
         self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
         return rows
 
@@ -228,7 +249,7 @@ class ExpiryScanner:
 
         The index has an *index key* for each table entry: the entry's write time and store
         key. To save writes, several index keys can be packed into one RocksDB key-value pair.
-        The scan stops once it has `EXPIRED_ROWS_PER_EPOCH` plus ``extra`` index keys.
+        The scan stops once it has ``extra`` index keys more than the transaction's limit.
 
         Returns:
             Two lists: the RocksDB keys of the scanned pairs, and the index keys that were
@@ -238,7 +259,7 @@ class ExpiryScanner:
         keys: list[bytes] = []
         self.backlog = False
         if horizon > self.floor:
-            keys_max = EXPIRED_ROWS_PER_EPOCH + extra
+            keys_max = EXPIRED_ROWS_PER_EPOCH + self.extra_rows + extra
             for key, value in self.store.scan(self.table, self.floor or None, horizon):
                 stored.append(key)
                 keys += unpack_index_entry(key, value)
@@ -310,10 +331,12 @@ class ExpiryScanner:
     def on_commit(self) -> None:
         """Make later scans skip the key range that the committed transaction has expired."""
         self.floor = max(self.floor, self._found_up_to)
+        self.extra_rows = 0
 
     def on_abort(self) -> None:
         """Repeat the last scan in the next transaction, because its deletions were aborted."""
         self.backlog = self.backlog or self._found_up_to > self.floor
+        self.extra_rows = 0
         self._found_up_to = b""
 
 

@@ -1,5 +1,9 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+import pytest
+
 from onceflow.engine.stores import window_expiry as by_clock
 from onceflow.engine.stores.window_expiry import ExpiryScanner
 
@@ -51,3 +55,20 @@ def test_a_rewound_scan_reads_the_keys_before_the_empty_range():
     assert not expiry.has_rows_before(b"z")
     expiry.rewind_scan_to(b"b")
     assert expiry.has_rows_before(b"z")
+
+
+@pytest.mark.parametrize(
+    ("extra", "bytes_max", "count", "is_left"),
+    [(0, 99, 2, True), (2, 99, 4, True), (9, 99, 6, False), (9, 10, 3, True)],
+)
+def test_extra_rows_are_limited_in_number_and_size_and_last_one_transaction(
+    extra, bytes_max, count, is_left, monkeypatch
+):
+    monkeypatch.setattr(by_clock, "EXPIRED_ROWS_PER_EPOCH", 2)
+    monkeypatch.setattr(by_clock, "_EXTRA_BYTES_MAX", bytes_max)
+    rows = [(b"%d" % number, bytes(9)) for number in range(6)]
+    expiry = ExpiryScanner(SimpleNamespace(version=0, scan=lambda *_: iter(rows)), "table")
+    expiry.extra_rows = extra
+    assert (expiry.scan_expired(b"z"), expiry.backlog) == (rows[:count], is_left)
+    expiry.on_abort()
+    assert expiry.scan_expired(b"z") == rows[:2]
