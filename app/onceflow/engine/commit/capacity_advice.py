@@ -36,6 +36,7 @@ class CapacityAdvisor:
     """Watches a worker's commits. An idle worker has none, and needs no advice."""
 
     work: OpenEpoch
+    has_two_phase_sinks: bool = False
 
     def __post_init__(self) -> None:
         self._diagnostics = self.work.context.diagnostics
@@ -80,19 +81,24 @@ class CapacityAdvisor:
         self._counted_s, self._had_too_many = env.monotonic(), has_too_many
 
     def _report_slow_commits(self) -> None:
-        settings, committing_s = self.work.context.settings, sum(self._interruptions_s)
-        is_capped = settings.is_explicit("commit_interval_max_ms")
+        committing_s = sum(self._interruptions_s)
         self._diagnostics.report(
             LogEvent.COMMITS_SLOW,
             meaning=f"the worker is behind, and has spent {committing_s / self._total_s:.0%} "
             f"of the last {self._total_s:.0f} s on commits, which took "
             f"{committing_s / len(self._interruptions_s):.2f} s on average",
             action="run more workers or processes (--processes), use fewer partitions, or allow a "
-            "longer commit interval: "
-            + (
-                "raise or remove commit_interval_max_ms"
-                if is_capped
-                else "raise record_timeout_s, commit_records and commit_bytes"
-            )
-            + ". Also check the latency of the brokers and sinks",
+            f"longer commit interval: {self._describe_longer_epochs()}. Also check the latency of "
+            "the brokers and sinks",
         )
+
+    def _describe_longer_epochs(self) -> str:
+        """Name the settings that limit the length of this worker's epochs."""
+        settings = self.work.context.settings
+        if settings.commit_interval_max_ms >= settings.record_bound_s * 1000:
+            return "raise record_timeout_s and commit_interval_max_ms"
+        if self.has_two_phase_sinks:  # Their fixed timeout limits the automatic growth.
+            return "raise commit_interval_max_ms, commit_records and commit_bytes"
+        if settings.is_explicit("commit_interval_max_ms"):
+            return "raise or remove commit_interval_max_ms"
+        return "raise record_timeout_s, commit_records and commit_bytes"

@@ -142,7 +142,7 @@ class EpochDriver:
         self._left_records = False
         """Whether the last commit interrupted an agent that had further records."""
         self.pacer = self._create_pacer()
-        self._advisor = CapacityAdvisor(self.work)
+        self._advisor = CapacityAdvisor(self.work, bool(self.two_phase.participants.names))
         self._gatherer = RecordGatherer(self.intake, self.sender, self._wait_for_reader_progress)
         self._loop_task: asyncio.Task[None] | None = None
 

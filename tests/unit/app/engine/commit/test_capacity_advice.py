@@ -1,5 +1,7 @@
 """Advice on too many partitions and on slow commits, from a worker and from ``onceflow check``."""
 
+from types import SimpleNamespace
+
 import pytest
 
 import onceflow
@@ -82,3 +84,20 @@ async def test_slow_commits_are_reported_only_if_they_keep_a_worker_behind(
         for epoch_s, committing_s, left_records in epochs:
             advisor.on_commit(epoch_s, committing_s, left_records=left_records)
     assert list_advice(app) == advice
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_sinks", "remedy"),
+    [
+        ({}, False, "raise record_timeout_s, commit_records"),
+        ({}, True, "raise commit_interval_max_ms"),
+        ({"commit_interval_max_ms": 500}, False, "raise or remove commit_interval_max_ms"),
+        ({"commit_interval_max_ms": 15_000}, True, "raise record_timeout_s and commit_interval"),
+    ],
+)
+def test_the_advice_names_the_setting_that_limits_epochs(settings, has_sinks, remedy, caplog):
+    work = SimpleNamespace(context=get_runtime(create_app(1, **settings)).context)
+    advisor = CapacityAdvisor(work, has_sinks)
+    for _ in range(6):
+        advisor.on_commit(10, 8, left_records=True)
+    assert remedy in caplog.text
