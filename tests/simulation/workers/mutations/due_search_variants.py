@@ -21,4 +21,13 @@ MUTATIONS = (
         "An entry is written into a key range that was found empty, and never becomes due.",
         Edit("engine.stores.window_expiry", " and version == self.store.version", ""),
     ),
+    Mutation(
+        "quiet-task-never-swept",
+        "No sweep visits a task without news, so its last windows never close.",
+        Edit(
+            "engine.event_time.commit_scope",
+            "is_due = now_s >= self._sweep_s or flow is not self._flow or not busy",
+            "is_due = flow is not self._flow",
+        ),
+    ),
 )
