@@ -6,6 +6,7 @@ import time
 
 from acceptance.model import Downtime
 from acceptance.run import DAY_S, KEYS, PARTITIONS, Run, now_s
+from acceptance.verdict import SLACK_S
 from onceflow.kafka.partitioner import partition_for
 
 QUIET_KEYS = [key for key in KEYS if partition_for(key.encode(), PARTITIONS) == 3]
@@ -157,7 +158,9 @@ def slow_commits(run: Run) -> None:
     """The group coordinator takes 2 s for a transaction's markers, for which commits wait."""
     run.set_up()
     run.start_and_load()
-    run.deployment.delay_offset_markers(2)
+    run.deployment.delay_offset_markers(commit_s := 2)
+    for output, commits in getattr(run.application, "COMMITS", {}).items():
+        run.postponed_s[output] = max(0, commits * commit_s - SLACK_S)
     run.plan_live(20)
 
 

@@ -16,12 +16,7 @@ class Fault(NamedTuple):
     """The symptoms in each cell."""
 
 
-KNOWN_FAULTS: tuple[Fault, ...] = (
-    Fault(
-        "While commits are slow, a timer behind a send() can fire more than 15 s late.",
-        {"devices-slow_commits": ("late alarms",)},
-    ),
-)
+KNOWN_FAULTS: tuple[Fault, ...] = ()
 
 
 def list_reasons(cell: str) -> list[str]:

@@ -40,6 +40,8 @@ class Run:
         self.deployment = deployment
         self.downtimes: list[Downtime] = []
         self.true_warnings: set[str] = set()
+        self.postponed_s: Counter[str] = Counter()
+        """How much longer than `SLACK_S` the results in an output may take."""
         self._written: list[Record] = []
         self._planned: list[Record] = []
         self._numbers = count()
@@ -215,6 +217,7 @@ class Run:
             self.wait(1)
         expected = self.application.expect(self._written)
         expected = schedule(expected, self.downtimes, self.deployment.call_s)
+        expected = [e._replace(due_s=e.due_s + self.postponed_s[e.output]) for e in expected]
         deadline_s = max(time.time(), *(each.due_s for each in expected)) + SLACK_S
         self.deployment.sleep_until(deadline_s)
         while True:

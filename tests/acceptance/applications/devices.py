@@ -16,6 +16,12 @@ INTERVAL_S = 1
 TIMEOUT_S = 10
 GRACE_S = 1
 
+COMMITS = {"alarms": 3 * 3 + 1}
+"""A door event is up to three commits old when `watch` counts it: the sender's commit in progress,
+the one that sends it, and the reader's in progress. A quiet partition's watermark trails the clock
+by three times that delay, because others may write to the topic too. One more commits the alarm.
+"""
+
 
 def declare(app, database):
     def topic(name):
