@@ -212,8 +212,8 @@ class Settings(BaseModel):
     """Upper limit of the adaptive commit interval, in milliseconds. A worker whose agents are
     constantly busy lengthens the interval if commits take more than a tenth of its time. Unless
     you set it, a worker that has records left exceeds it if commits wait over 0.5 s for brokers and
-    sinks. The interval never grows beyond record_timeout_s. For a fixed interval, use the same
-    value as for commit_interval_ms.
+    sinks. The interval never grows beyond record_timeout_s. With a value of commit_interval_ms or
+    less, the interval is fixed at commit_interval_ms.
     """
 
     commit_early_ms: Annotated[int, Field(ge=1, le=60_000)] = 20

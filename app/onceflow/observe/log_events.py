@@ -943,8 +943,8 @@ class LogEvent(StrEnum):
     Action: Use ``await (await topic.send(...))``, with a timeout."""
 
     TOO_MANY_PARTITIONS = "too_many_partitions"
-    """warning: For a minute, the worker has had more input and changelog ``partitions`` than one
-    worker can keep up with under live traffic. Its commits get slow, and its results late.
+    """warning: For a minute of traffic, the worker has had more input and changelog ``partitions``
+    than one worker can keep up with. Its commits get slow, and its results late.
 
     Action: Run more workers or processes, or use fewer partitions. ``onceflow check`` says how many
     workers are needed."""

@@ -25,6 +25,10 @@ def check_worker_count(
     report = CheckFindingFactory("workers")
     if running >= needed:
         return [report.ok(f"{running} are running, and the partitions need {needed}")]
+    if (processes := runtime.context.settings.processes) >= needed:
+        return [
+            report.ok(f"{processes} processes are configured, and the partitions need {needed}")
+        ]
     return [
         report.warning(
             f"the application has {describe_partition_excess(partitions)}",

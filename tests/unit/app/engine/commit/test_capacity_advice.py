@@ -44,6 +44,9 @@ def test_check_says_how_many_workers_are_needed():
     assert finding.level is FindingLevel.WARNING
     assert "at least 3 workers" in str(finding)
     assert [each.level for each in check(WORKER_PARTITIONS_MAX + 1, 3)] == [FindingLevel.OK]
+    assert [each.level for each in check(WORKER_PARTITIONS_MAX, 0, processes=2)] == [
+        FindingLevel.OK
+    ]
     assert check(WORKER_PARTITIONS_MAX, 0, ignore_diagnostics=["too_many_partitions"]) == []
 
 
