@@ -342,7 +342,7 @@ class _Run:
             found = [worker.call(oracle_state.read_stores, 5) for worker in workers]
             for worker in workers:
                 yield from worker.call(self._stores.check_idle_worker, 5)
-        except WorkerUnavailable as error:
+        except (WorkerUnavailable, TaskCorrupted) as error:  # A later check may find it rebuilt.
             yield GuaranteeViolation("stalled", str(error))
             return
         stores, problems = oracle_state.merge_stores(plan, found)
