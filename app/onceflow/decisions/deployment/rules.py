@@ -117,7 +117,8 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ChangeKind.TABLE_ADDED: Rule(
         Method.ROLLING_RESTART,
         "Add a table, an aggregate, timers or a join",
-        "It starts empty. A blue/green upgrade would compute it from the retained input.",
+        "It starts empty, unless it follows a topic. A blue/green upgrade would compute it from "
+        "the retained input.",
     ),
     ChangeKind.TABLE_REMOVED: Rule(
         Method.ROLLING_RESTART,
