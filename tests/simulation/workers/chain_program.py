@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import linecache
+import zlib
 from textwrap import indent
 
 import onceflow
@@ -109,7 +110,8 @@ class ProgramWriter:
 
     def make_app(self) -> onceflow.App:
         variables, source = {"__name__": "chain"}, self.write()
-        file = f"chain{self.deployment}.py"  # The engine finds reads in the source code.
+        # The engine finds reads in the source code, and caches by file name.
+        file = f"chain{self.deployment}-{zlib.crc32(source.encode()):08x}.py"
         linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
         exec(compile(source, file, "exec"), variables)
         return variables["app"]

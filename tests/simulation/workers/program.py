@@ -8,6 +8,7 @@ The source is also what a failure prints.
 from __future__ import annotations
 
 import linecache
+import zlib
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -99,7 +100,9 @@ class Program:
 
 
 def _compile(plan: Plan, version: Version) -> CodeType:
-    source, name = source_of(plan, version), f"<generated program, version {version.number}>"
+    source = source_of(plan, version)
+    # The engine caches by file name, and one process runs many seeds.
+    name = f"<generated program {zlib.crc32(source.encode()):08x}, version {version.number}>"
     # The engine reads the source of agents that call group_by(), and so do tracebacks.
     linecache.cache[name] = len(source), None, source.splitlines(keepends=True), name
     return compile(source, name, "exec", dont_inherit=True)

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution.detached_event import DetachedEvent
+from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import SourceLine, find_calling_line, list_function_nodes
@@ -49,13 +50,13 @@ class ChangedCopyWatcher:
         watched: The copies, by the weak reference of their record and by their table key.
     """
 
-    __slots__ = ("_context", "_reads", "_reads_to_skip", "_table", "is_enabled", "watched")
+    __slots__ = ("_context", "_gate", "_reads", "_reads_to_skip", "_table", "is_enabled", "watched")
 
-    def __init__(self, table: str, context: WorkerContext) -> None:
+    def __init__(self, table: str, context: WorkerContext, gate: RecordDeliveryGate) -> None:
         self.watched: dict[Callable[[], Any], dict[object, list[_Copy]]] = {}
         self.is_enabled = True
         self._table = table
-        self._context = context
+        self._context, self._gate = context, gate
         self._reads = self._reads_to_skip = 0
 
     def watch(self, key: object, value: T) -> T:
@@ -75,6 +76,9 @@ class ChangedCopyWatcher:
             return
         if reference is None or not _is_in_progress(reference):
             return
+        record = reference()
+        if record.__class__ is RecordEvent and record.batch.attempt_id is not self._gate.attempt_id:
+            return  # Its transaction was aborted, so it will not get to its assignment.
         self._reads += 1
         if self._context.mode.samples_checks and self._reads >= FIRST_READS:
             self._reads_to_skip = SAMPLING_INTERVAL - 1

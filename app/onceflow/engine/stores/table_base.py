@@ -273,7 +273,7 @@ class StoredTable(TableMapping[K, V]):
         self.key_index_table: StoredTable | None = None
         diagnostics = self.context.diagnostics
         diagnostics.record_declaration(self.name)
-        self.copies = ChangedCopyWatcher(self.name, self.context)
+        self.copies = ChangedCopyWatcher(self.name, self.context, self.gate)
         self.updates = LostUpdateDetector(self.name, self.context, self.gate)
         self.unknown_fields = UnknownFieldKeeper(
             self.name, diagnostics, partial(get_current_ref, None)

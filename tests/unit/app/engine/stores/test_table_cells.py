@@ -137,6 +137,20 @@ def test_a_write_of_an_aborted_attempt_is_dropped(app, tmp_path):
             table["k"] = 1
 
 
+@pytest.mark.parametrize(("is_aborted", "advice"), [(False, ["value_not_assigned"]), (True, [])])
+def test_a_copy_that_an_aborted_attempt_cannot_assign_is_no_mistake(
+    app, tmp_path, is_aborted, advice
+):
+    table = app.Table("t", default=list)
+    driver = TableDriver(app, tmp_path).open()
+    with driver.record():
+        if is_aborted:
+            driver.abort()
+        table["k"].append(1)
+    driver.commit_now()
+    assert [each.name for each in get_runtime(app).context.diagnostics.found] == advice
+
+
 def test_a_source_with_another_partition_count_is_rejected(app, tmp_path):
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
