@@ -76,7 +76,7 @@ class ChangedCopyWatcher:
             return
         if reference is None or not _is_in_progress(reference):
             return
-        record = reference()
+        record: Any = reference()
         if record.__class__ is RecordEvent and record.batch.attempt_id is not self._gate.attempt_id:
             return  # Its transaction was aborted, so it will not get to its assignment.
         self._reads += 1
