@@ -140,6 +140,8 @@ class ProtocolChecker:
                 runtime is None
                 or runtime.context.incarnation != marker.incarnation
                 or runtime.gate.closed
+                # The marker also has the flag while results wait for an upstream watermark.
+                or not any(task.has_marked_due for task in runtime.tasks.open.values())
             ):
                 continue
             is_next = runtime.inbox.machine.commit_epoch == marker.commit_epoch + 1

@@ -105,7 +105,7 @@ class MarkerWatermark(NamedTuple):
     Fields:
         clock_ms: the watermark, in milliseconds since 1970.
         has_due_left: whether some windows or timers were due at this watermark, but had not fired
-            yet.
+            yet, or were held back by the watermark of an earlier stage.
     """
 
     clock_ms: int
