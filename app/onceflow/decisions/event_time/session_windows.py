@@ -19,7 +19,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -170,6 +170,14 @@ class PagedSessionRows:
             if end < len(spans):
                 break
         return found
+
+    def find_sessions_until(self, until_ms: int) -> list[tuple[int, TimerOrSession]]:
+        """Return the sessions whose last record is at or before a time, each with its page's id."""
+        return [
+            (end_ms, span)
+            for end_ms in (*self.ends_ms, HEAD_PAGE)[: bisect_left(self.ends_ms, until_ms) + 1]
+            for span in takewhile(lambda each: each.last_ms <= until_ms, self._read_page(end_ms))
+        ]
 
     def plan_session_replacement(
         self,

@@ -289,6 +289,7 @@ class Stream(faust.Stream[V_co]):
         event: RecordEvent | None = None
         started_here = await self._start_reading(is_ordered=self.enable_acks, is_single=True)
         hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
+        closers = gate.closed_sessions.closers
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
@@ -304,6 +305,7 @@ class Stream(faust.Stream[V_co]):
                     if merge and index >= merge.free_until and (turn := merge.wait(batch, index)):
                         await turn
                         continue
+                    punctuator = get_punctuator(app) if closers else punctuator
                     if punctuator is not None and punctuator.must_pause(cursor, batch, index):
                         await punctuator.fire_callbacks_or_wait(batch.partition)
                         continue

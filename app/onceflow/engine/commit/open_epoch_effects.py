@@ -165,6 +165,10 @@ class OpenEpoch:
         This is the last output before the commit. Return the changelog topics that were written to.
         """
         update, unfrozen = self.context.metrics.update, self.context.exclude_read_only_tables
+        invariant(
+            not self.gate.closed_sessions.waiting,
+            "INV-DUE-2: on_window_close must run in the epoch that closes the session",
+        )
         record_upstream_close_times(self.context, self.edges.graph.flow, self.tasks.watermarks)
         for source in unfrozen([*self.state_registry.table_joins, *self.state_registry.aggregates]):
             produced = await source.emit(self.clients.transaction, self.tasks.watermarks)
@@ -253,6 +257,7 @@ class OpenEpoch:
         self.gate.attempt_id, self.gate.rejected = attempt_id, None
         self.gate.is_punctuating = self.gate.is_read_only = False
         self.gate.oversized.clear()
+        self.gate.closed_sessions.clear()
         self.sealed = None
         for source in self.state_registry.list_state_sources():
             source.on_abort()

@@ -144,7 +144,7 @@ class CallbackRowWriter(EpochListener):
         partition = Partition(topic.get_topic_name(), callback.number)
         times_ms = callback.run.kafka_timestamps
         is_wall = callback.table.kind.time_source is ExpiryTimeSource.WALL
-        call = partition, callback.run.keys[0], None if is_wall else times_ms[0]
+        call = partition, callback.entry_id, None if is_wall else times_ms[0]
         if self._has_current_time(partition.topic):
             times_ms = [int(env.time() * 1000)]
         until_s = begun_s + self.failures.context.settings.record_bound_s * _FUNCTION_SHARE

@@ -11,6 +11,9 @@ The results are the same as if the worker committed after every record.
 The check costs time, so it runs only for partitions where the order of callbacks and records
 matters. That is the case with event-time timers, and with a window callback that uses another
 table. Otherwise a window's result does not depend on when the window closes.
+
+The callbacks of sessions that a record has closed with ``close()`` run in such a pause too, before
+any that are due.
 """
 
 from __future__ import annotations
@@ -289,7 +292,7 @@ class DueCallbackPunctuator:
 
         If it has none, streams can skip their calls to `must_pause`.
         """
-        return bool(self.order_sensitive_tables)
+        return bool(self.order_sensitive_tables) or self.gate.closed_sessions.is_used
 
     def must_pause(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> bool:
         """Return whether a stream must pause so that window or timer callbacks can run first.
@@ -305,12 +308,27 @@ class DueCallbackPunctuator:
             return not (is_catching_up or batch.partition.topic in gate.awaited_topics)
         if gate.is_punctuating or (self._awaits_end and not gate.closed):
             return True
+        if gate.closed_sessions.closers and self._due is None:
+            self._schedule_closed_sessions(batch.partition)
         is_due = (
             self._due is not None
             or (self._priority is not None and self._should_yield_to_priority_readers(cursor))
             or self._is_callback_due_before_record(cursor, batch.run, index)
         )
         return is_due and not self._must_skip_pause(batch)
+
+    def _schedule_closed_sessions(self, partition: Partition) -> None:
+        """Make the callbacks of closed sessions due, once their records have finished.
+
+        Concurrent records have no defined order, so their sessions can gather and share a pause.
+        """
+        closed = self.gate.closed_sessions
+        for cursor, task_id in closed.closers:
+            if not cursor.in_progress or len(closed.waiting) >= _CONCURRENT_EVERY:
+                self._due = _TaskCallbackSchedule(self.watermarks.tasks[task_id], (), (), 0)
+                read = (each for each in sorted(self._due.task.partitions) if each in cursor.done)
+                self._paused = next(read, partition), env.monotonic()
+                return
 
     def _is_callback_due_before_record(
         self, cursor: SubscriptionCursor, run: RecordRun, index: int
@@ -330,6 +348,10 @@ class DueCallbackPunctuator:
         schedule = self._get_task_schedule(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
+        closers = self.gate.closed_sessions.closers
+        if closers and any(task_id == schedule.task.id for _, task_id in closers):
+            self._due = schedule  # A higher watermark could make their callbacks late.
+            return True
         if self.skipped.paused or schedule.all_tables:
             schedule.exclude_paused(self.skipped.paused)
         record_ms = run.event_times[index]
@@ -514,6 +536,9 @@ class DueCallbackPunctuator:
         gate.is_punctuating, self._paused = True, None
         env.reach("punctuation")
         try:
+            if gate.closed_sessions.closers:
+                await self._get_callback_runner().run_waiting_callbacks()
+                self._end_epoch_if_callback_skipped()
             await self._fire_overdue_entry(schedule)
             while (
                 first := schedule.find_first_due_entry()
@@ -580,7 +605,7 @@ class DueCallbackPunctuator:
             if isinstance(other.part, TimerOrSessionPartition):
                 other.part.closing_ms = other.watermark_ms
         if replaced:
-            await self._get_callback_runner().expire_overwritten_entries()
+            await self._get_callback_runner().run_waiting_callbacks()
         elif due.queue is not None:
             arguments = due.queue.pop()
             due.part.record_closed(own_ms)

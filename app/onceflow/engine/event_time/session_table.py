@@ -7,6 +7,8 @@ a session, merges two neighbouring sessions, or begins a new session.
 The store holds one value per open session, not the session's records. So a long session costs no
 more than a short session. All open sessions of a key share one store entry. If they do not fit, the
 key gets additional entries, called *pages*.
+
+``table[key].close()`` deletes a session like ``del``, and queues its callback in `ClosedSessions`.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
+from msgspec.structs import replace
 
 from onceflow.decisions.event_time.session_windows import (
     HEAD_PAGE,
@@ -29,6 +32,9 @@ from onceflow.decisions.event_time.timer_index import (
     TimerOrSessionRow,
     total_value_bytes,
 )
+from onceflow.decisions.order.order_gaps import OrderGap
+from onceflow.decisions.order.order_plan import DisorderCause
+from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
     check_write_has_single_record,
@@ -39,7 +45,7 @@ from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionPartition,
     timed_table_kind,
 )
-from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.window_and_timer_callbacks import DueCall, WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import WindowWrapper, admit_assignment
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.engine_faults import report_engine_fault
@@ -54,7 +60,12 @@ from onceflow.engine.stores.table_base import (
 from onceflow.engine.stores.table_lookup import WindowWrapperLookupMixin
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.engine.stores.window_type import LatenessPolicy, WindowRowFormat, WindowType
+from onceflow.engine.topology.dataflow_graph import DataflowGraph
+from onceflow.environment import env
 from onceflow.errors import ConfigError
+from onceflow.ids import TaskId
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
 from onceflow.state.timer_codec import (
     session_page_key,
     timer_index_key,
@@ -263,6 +274,11 @@ class SessionTablePartition(TimerOrSessionPartition):
         read = partial(self._read_committed_page, self.find_committed_key(key))
         return self._build_session_pages(read(HEAD_PAGE), read).read_all_sessions()
 
+    def find_sessions_until(self, cell: TableCacheEntry, until_ms: int) -> TouchedSessions:
+        """Return the sessions of a key whose last record is at or before ``until_ms``."""
+        read = partial(self._read_page, cell)
+        return self._build_session_pages(read(HEAD_PAGE), read).find_sessions_until(until_ms)
+
     def replace_sessions(
         self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
@@ -398,14 +414,116 @@ class SessionTablePartition(TimerOrSessionPartition):
         return index_time_ms is not None and index_time_ms <= timestamp_ms + self.close_delay_ms
 
 
+class SessionWindowSet(MergedWindowSet):
+    """The result of ``table[key]`` for a table with session windows."""
+
+    @callable_from_any_thread
+    def close(self) -> bool:
+        table, record = self.table, current_record()
+        part = cast("SessionTablePartition", table.part_for_write())
+        if record is not None:
+            check_write_has_single_record(table, record)
+            _warn_if_unsorted(table, record)
+        at_ms = round(self.wrapper.get_timestamp(self.event) * 1000)
+        cell = part.get_timer_or_session_cell(self.key)
+        if not (touched := part.find_touched_sessions(cell, at_ms)):
+            return False
+        session = touched[0][1]
+        if len(touched) > 1:
+            row = part.codec.row_of(part.merge_sessions(touched))
+            session = TimerOrSession(session.first_ms, touched[-1][1].last_ms, row)
+        calls: list[DueCall] = []
+        is_copied = table.name in table.context.upgrade_policy.frozen_tables
+        if record is not None and table.closes_windows() and not is_copied:
+            calls.append(_build_closing_call(part, cell, session, record, at_ms))
+        part.replace_sessions(cell, touched, None)
+        if record is not None and calls:
+            calls[:0] = _remove_overdue_sessions(table, part, cell, max(at_ms, session.last_ms))
+            _queue_callbacks(table, part, record, calls)
+        table.context.metrics.update(metric_definitions.WINDOWS_CLOSED, len(calls) or 1, table.name)
+        return True
+
+
+def _warn_if_unsorted(table: StoredTable, record: RecordEvent) -> None:
+    """Report an input whose order, which decides where sessions end, a backlog can change."""
+    order, topic = get_component_registry(table.app)[DataflowGraph].order, record.batch.run.topic
+    agent, diagnostics = record.channel.get_owner(), table.context.diagnostics
+    has_default_order = agent in order.agents and order.agents[agent] is None
+    if (
+        has_default_order
+        and diagnostics.is_wanted(LogEvent.ORDER_NOT_GUARANTEED, topic)
+        and (found := order.find_disorder(topic))
+        and found[0] is DisorderCause.UNSORTED
+    ):
+        gap = OrderGap(topic, agent, *found, order.may_await_senders(found[1]))
+        diagnostics.report(
+            LogEvent.ORDER_NOT_GUARANTEED,
+            topic=topic,
+            cause=gap.cause.value,
+            meaning=gap.meaning,
+            action=gap.action,
+        )
+
+
+def _build_closing_call(
+    part: SessionTablePartition,
+    cell: TableCacheEntry,
+    session: TimerOrSession,
+    record: RecordEvent,
+    at_ms: int,
+) -> DueCall:
+    """Return the call for a session that ``record`` closes at the event time ``at_ms``."""
+    floor_ms = None if part.floors is None else part.floors.find_for_event(record)
+    closed_ms = max(part.closed_until_ms, part.windows.closed_until_ms(floor_ms))
+    # Later stages wait only for the results from the end of the oldest possible session on.
+    at_ms = max(at_ms, session.last_ms, closed_ms + 1 + part.windows.gap_ms)
+    key = part.codec.decode_key(cell.store_key, cell.mark)
+    arguments = part.build_callback_arguments(key, session)
+    arguments = replace(arguments, timestamp_ms=at_ms, closing_id=record.take_closing_id())
+    return arguments, at_ms, max(at_ms, part.watermark_ms or 0)
+
+
+def _remove_overdue_sessions(
+    table: StoredTable, part: SessionTablePartition, cell: TableCacheEntry, at_ms: int
+) -> list[DueCall]:
+    """Delete the sessions of a key that have timed out by ``at_ms``, and return their calls.
+
+    The watermark may take effect only at the commit, and their results must not follow a newer one.
+    """
+    context = table.context
+    until_ms = part.closed_until_ms
+    if at_ms <= context.mode.clock.wall_ms() + context.settings.clock_ahead_ms:
+        until_ms = max(until_ms, part.windows.closed_until_ms(at_ms))
+    if not (overdue := part.find_sessions_until(cell, until_ms)):
+        return []
+    flow = get_component_registry(table.app)[DataflowGraph].flow
+    if overdue[0][1].last_ms <= part.closed_until_ms and table.name in flow.tables_using_others:
+        return []  # Its writes would be late, except in its own turn.
+    key = part.codec.decode_key(cell.store_key, cell.mark)
+    calls = [part.build_callback_arguments(key, span) for _, span in overdue]
+    part.replace_sessions(cell, overdue, None)
+    return [(e, e.timestamp_ms, e.timestamp_ms + part.windows.grace_ms + 1) for e in calls]
+
+
+def _queue_callbacks(
+    table: StoredTable, part: SessionTablePartition, record: RecordEvent, calls: list[DueCall]
+) -> None:
+    env.reach("session_closed_on_request")
+    closed = table.gate.closed_sessions
+    closed.waiting += [(table, part, each) for each in calls]
+    if record.channel.is_read:  # Otherwise it is a callback, whose runner continues with these.
+        closed.closers[record.channel.cursor, TaskId(table.partition_count, part.number)] = None
+        closed.is_used = True
+
+
 class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
     """A table with session windows."""
 
-    ValueType = MergedWindowSet
+    ValueType = SessionWindowSet
 
-    def __getitem__(self, key: Any) -> MergedWindowSet:
+    def __getitem__(self, key: Any) -> SessionWindowSet:
         reference = get_current_ref(None)
-        made = _new(MergedWindowSet)  # without its constructor, as in `WindowWrapper`
+        made = _new(SessionWindowSet)  # without its constructor, as in `WindowWrapper`
         made.key, made.wrapper, made.event = key, self, reference and reference()
         return made
 
@@ -524,7 +642,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
-        if value.__class__ is MergedWindowSet and value.wrapper is self and value.key is key:
+        if value.__class__ is SessionWindowSet and value.wrapper is self and value.key is key:
             return
         if admit_assignment(self, key, value, overlaps=False):
             self.change(key, current_record(), None, value)

@@ -20,7 +20,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from hashlib import sha256
 from types import coroutine
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgspec import Struct
 
@@ -71,6 +71,9 @@ NO_TIMESTAMP = -1
 
 _FINISHED = object()
 
+_CHAINED_CLOSINGS_MAX: Final = 1_000
+"""How often in a row a closed session's callback may close another. A longer chain is a loop."""
+
 
 class WindowOrTimerId(Struct, frozen=True, gc=False):
     """Identifies the window or timer for which a callback runs."""
@@ -79,12 +82,15 @@ class WindowOrTimerId(Struct, frozen=True, gc=False):
     number: int
     key: bytes
     timestamp_ms: int = 0
+    closing_id: bytes = b""
 
 
 class WindowOrTimerCallbackArgs(Struct, frozen=True):
     """The arguments of a window or timer callback, in decoded and in encoded form.
 
-    The encoded form is used to build the callback's synthetic input record.
+    The encoded form is used to build the callback's synthetic input record. ``closing_id``
+    identifies the call of ``close()`` that ended a session, because such sessions can have the same
+    key and bounds.
     """
 
     key: Any
@@ -93,6 +99,10 @@ class WindowOrTimerCallbackArgs(Struct, frozen=True):
     text: bytes
     row: bytes | None
     set_ms: int = 0
+    closing_id: bytes = b""
+
+    def identify(self, table: str, number: int) -> WindowOrTimerId:
+        return WindowOrTimerId(table, number, self.text, self.set_ms, self.closing_id)
 
 
 DueCall: TypeAlias = tuple[WindowOrTimerCallbackArgs, int, int]
@@ -127,6 +137,11 @@ class CallbackBatch(InFlightBatch):
         self.table = table
         self._arguments = arguments
 
+    @property
+    def entry_id(self) -> bytes:
+        """What tells the window or timer from others of its table partition with the same time."""
+        return self._arguments.text + self._arguments.closing_id
+
     def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         """Return an id for the synthetic input record with which the callback runs.
 
@@ -134,10 +149,11 @@ class CallbackBatch(InFlightBatch):
         table, partition, key and due time instead.
         """
         del origin, prefixes
-        key = sha256(self._arguments.text).hexdigest()[:32]
-        return (
-            f"{self.table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"
-        )
+        arguments = self._arguments
+        key = sha256(self.entry_id).hexdigest()[:32]
+        # The timestamp of a session that was closed on request can depend on the watermark.
+        at_ms = arguments.set_ms if arguments.closing_id else arguments.timestamp_ms
+        return f"{self.table.changelog_topic_name}-{self.number}-{key}-{at_ms}"
 
 
 def get_record_time_ms(record: RecordEvent) -> int:
@@ -319,7 +335,7 @@ class WindowAndTimerCallbackRunner:
         calls: Iterable[DueCall],
         prepare_tables: Callable[[], None] = _do_nothing,
         *,
-        expires_overwritten: bool = True,
+        runs_waiting: bool = True,
     ) -> None:
         """Run a table's window, timer or expiry callback once for each item of ``calls``.
 
@@ -332,7 +348,7 @@ class WindowAndTimerCallbackRunner:
             calls: an item is taken only after the previous call has ended.
             prepare_tables: runs, possibly more than once, before a call uses a table or lets other
                 code run. It does not run for a callback that only sends.
-            expires_overwritten: whether `expire_overwritten_entries` follows each call.
+            runs_waiting: whether `run_waiting_callbacks` follows each call.
         """
         source = None
         for arguments, timestamp_ms, due_ms in calls:
@@ -358,10 +374,31 @@ class WindowAndTimerCallbackRunner:
                     current_event_ref.reset(token)
                 if failure is not None or self.gate.oversized:
                     await self._check_outcome(table, arguments, event, failure)
-            if self._ttl_tables and expires_overwritten:
-                await self.expire_overwritten_entries()
+            if runs_waiting and (self._ttl_tables or self.gate.closed_sessions.waiting):
+                await self.run_waiting_callbacks()
 
-    async def expire_overwritten_entries(self) -> None:
+    async def run_waiting_callbacks(self) -> None:
+        """Run the callbacks of the entries that records or callbacks have removed from a table.
+
+        These are overwritten entries with a TTL, and then the sessions that were closed on request.
+        """
+        closed = self.gate.closed_sessions
+        await self._expire_overwritten_entries()
+        rounds = 0
+        while closed.waiting:
+            sessions, closed.waiting, rounds = closed.waiting, [], rounds + 1
+            if rounds > _CHAINED_CLOSINGS_MAX:
+                raise ProcessingError(
+                    f"on_window_close of table {sessions[0][0].name} keeps starting sessions and "
+                    "closing them, so it would never end. The current transaction was not "
+                    "committed. Call close() in the callback only under a condition."
+                )
+            for table, part, call in sessions:
+                await self.run_callbacks(table, part, [call], runs_waiting=False)
+                await self._expire_overwritten_entries()
+        closed.closers.clear()
+
+    async def _expire_overwritten_entries(self) -> None:
         """Run ``on_expire`` for expired entries that were overwritten in this transaction.
 
         An agent may write a key whose entry has expired, before ``on_expire`` has run for that
@@ -380,13 +417,13 @@ class WindowAndTimerCallbackRunner:
                 call = arguments, arguments.timestamp_ms, arguments.timestamp_ms
                 tables = self.state.list_tables()
                 with check_delayed_expiry(table, part.number, arguments.text, tables):
-                    await self.run_callbacks(table, part, [call], expires_overwritten=False)
+                    await self.run_callbacks(table, part, [call], runs_waiting=False)
 
     async def _skip_if_failed(
         self, table: StoredTable, part: TablePartition, arguments: WindowOrTimerCallbackArgs
     ) -> bool:
         """Return whether a call is skipped, because it failed in an earlier attempt."""
-        target = WindowOrTimerId(table.name, part.number, arguments.text, arguments.set_ms)
+        target = arguments.identify(table.name, part.number)
         is_skipped = self.skipped.skip_if_failed_before(target)
         if is_skipped and (error := self.skipped.size_errors.get(target)):
             await self._divert_oversized(table, arguments, error)
@@ -400,7 +437,7 @@ class WindowAndTimerCallbackRunner:
         failure: BaseException | None,
     ) -> None:
         """Apply the error policy if a call has failed, or has left an oversized entry."""
-        target = WindowOrTimerId(table.name, event.batch.number, arguments.text, arguments.set_ms)
+        target = arguments.identify(table.name, event.batch.number)
         if self.gate.oversized and (oversized := self.gate.oversized.pop_failure()):
             if failure is None or isinstance(failure, RecordTooLarge):
                 failure = oversized[1]

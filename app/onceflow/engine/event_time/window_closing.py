@@ -83,7 +83,7 @@ async def close_due_entries(
         StaleAttempt: the epoch was aborted while a callback ran.
     """
     _share_work_allowance(callbacks.state, callbacks.gate.spare_work_s)
-    await callbacks.expire_overwritten_entries()
+    await callbacks.run_waiting_callbacks()
     expired = await _close_expired_windows(callbacks)
     timers = get_wall_clock_timers(callbacks.context, callbacks.state)
     by_wall = _DueWindowAndTimerCloser(

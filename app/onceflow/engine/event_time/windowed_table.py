@@ -34,6 +34,7 @@ from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
 from onceflow.engine.event_time import window_diagnostics
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
+from onceflow.engine.event_time.grid_windows import GridWindow
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
@@ -44,7 +45,7 @@ from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.stores.window_type import WindowRowFormat
-from onceflow.errors import DeserializationError
+from onceflow.errors import ConfigError, DeserializationError
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.restore import StoreKeyLayout
@@ -58,7 +59,7 @@ from onceflow.state.window_key_codec import (
 )
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.fixed_windows import HoppingWindows
+    from onceflow.decisions.event_time.fixed_windows import TableWindows
 
 
 _new: Final = cast("Callable[[type[Any]], WindowSet]", object.__new__)
@@ -160,7 +161,7 @@ Such a table's windows close permanently. `TableKindBehavior.grace` decides when
 """
 
 
-def with_window_expiry(kind: TableKindBehavior, windows: HoppingWindows) -> TableKindBehavior:
+def with_window_expiry(kind: TableKindBehavior, windows: TableWindows) -> TableKindBehavior:
     """Return a copy of a `TableKindBehavior` that deletes old windows (``expires=``).
 
     The timestamp of the partition's newest record decides which windows have expired. A late record
@@ -224,9 +225,7 @@ class DueExpiredWindows(ClosedWindowCollector):
         index, part = self.table.key_index_table, self.part
         if index is None:
             return
-        retained = list(
-            cast("HoppingWindows", self.table.windows).iter_retained_windows(part.stream_time)
-        )
+        retained = list(part.grace.windows.iter_retained_windows(part.stream_time))
         codec, of_index = part.codec, index.parts[part.number]
         for key in {
             codec.decode_key(each)[0] for each in (*part.expired.keys, *self.iter_written_keys())
@@ -407,6 +406,25 @@ class WindowSet(FaustWindowSet[Any, V]):
                 window_diagnostics.report_closed_window_read(table)
         return self._get_value_at_time(wrapper.get_timestamp(event or self.event) - back_s)
 
+    def close(self) -> bool:
+        """Close the record's session without waiting for its gap. The table must have sessions.
+
+        The session is deleted immediately, so the next write starts a new one. The table's
+        `on_window_close` is called when the record has finished, in the same transaction.
+
+        Returns:
+            False if the record belongs to no open session, otherwise True.
+
+        Raises:
+            ConfigError: The table has other windows than sessions.
+            OutsideRecord: The method was called outside an agent or callback.
+        """
+        raise ConfigError(
+            f"Table {self.table.name}: close() applies only to session windows. The current "
+            "transaction was not committed. Declare the table with session(), or use a timer. See "
+            "'onceflow docs event-time#close-a-session-early'."
+        )
+
     def _read(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         wrapper.last_reader = self.event
@@ -428,7 +446,7 @@ class WindowSet(FaustWindowSet[Any, V]):
             value = cell.value if cell.fresh else part.decode_cell(cell)
             if value is not ABSENT:
                 return value
-        place = (key, wrapper.find_latest_window(timestamp))
+        place = (key, wrapper.find_window_of_key(key, timestamp))
         value = table.found(place)
         return table.__missing__(place) if value is ABSENT else value
 
@@ -489,8 +507,8 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     Internal:
         is_by_record: whether records are assigned to windows by their timestamp.
         is_tumbling: whether the windows are tumbling, so that each record falls into one window.
-        pane_s: the length of a pane, in seconds. A pane is a slice of time in which all records
-            fall into the same windows.
+        pane_s: the length of a pane, in seconds. A pane is a slice of time. Its cache entries are
+            found by its number, if all its records fall into the same windows.
         last_reader: the last record that has read a window's value.
         checked_batch: the last batch for which `check_batch` was called.
     """
@@ -531,7 +549,8 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         if index is not None:
             # A key may have windows in several partitions, none of them twice.
             index.split_keys = None
-        self._windows = cast("HoppingWindows", table.windows)
+        self._windows = cast("TableWindows", table.windows)
+        self._shifted = table.window if isinstance(table.window, GridWindow) else None
         # As a float, because dividing floats by it is faster.
         self.pane_s = float(self._windows.pane_s)
         self.is_tumbling = self._windows.size_s == self._windows.step_s
@@ -553,13 +572,16 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
 
     def find_windows(self, timestamp: float) -> list[tuple[float, float]]:
         """Return the windows that ``timestamp`` falls into, oldest first."""
+        if self._shifted is not None and self._shifted.kept:
+            return self._shifted.ranges(timestamp)
         pane = int(timestamp // self.pane_s)
         ranges = self._ranges.get(pane)
         if ranges is None:
             if len(self._ranges) > _CACHED_PANES_MAX:
                 self._ranges.clear()
             ranges = self._windows.find_windows(timestamp)
-            self._ranges[pane] = ranges
+            if self._shifted is None or self._windows.find_first_pane(pane) is not None:
+                self._ranges[pane] = ranges
         return ranges
 
     def cell_to_read(self, part: TablePartition, key: Any, timestamp: float) -> TableCacheEntry:
@@ -581,7 +603,10 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         number = int(timestamp // self.pane_s)
         pane = part.panes.get(number)
         if pane is None:
-            pane = part.panes[number] = {}
+            if self._shifted is None:
+                pane = part.panes[number] = {}
+            else:
+                pane = _share_pane(part, number, self._shifted.get_windows())
         cells = pane.get(key)
         if cells is None:
             cells = [part.cell_to_write((key, each)) for each in self.find_windows(timestamp)]
@@ -598,6 +623,15 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         """
         ranges = self.find_windows(timestamp)
         return ranges[-1] if ranges else self._windows.find_latest_window(timestamp)
+
+    def find_window_of_key(self, key: Any, timestamp: float) -> tuple[float, float]:
+        """Return `find_latest_window`. Outside an agent, try the bounds of every partition."""
+        ranges = self.find_windows(timestamp)
+        window = ranges[-1] if ranges else self._windows.find_latest_window(timestamp)
+        if self._shifted is None or not self._shifted.kept or current_record() is not None:
+            return window
+        others = [each.find_latest_window(timestamp) for each in [*self._shifted.kept.values()]]
+        return next((each for each in others if (key, each) in self.table), window)
 
     def get_timestamp(self, event: Any = None) -> float:
         """Return the timestamp that decides which windows the record ``event`` falls into.
@@ -668,7 +702,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             )
 
     def __contains__(self, key: Any) -> bool:
-        return (key, self.find_latest_window(self.get_timestamp())) in self.table
+        return (key, self.find_window_of_key(key, self.get_timestamp())) in self.table
 
     def __setitem__(self, key: K, value: V | WindowSet[V]) -> None:
         if type(value) is WindowSet and value.wrapper is self and value.key is key:
@@ -692,7 +726,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     def check_batch(self, record: RecordEvent) -> None:
         self.checked_batch = record.batch
         if record.channel.is_read:
-            window_diagnostics.check_batch_in_one_pane(self.table, record, self.pane_s)
+            window_diagnostics.check_batch_in_one_pane(self.table, record, self._windows.grid)
 
     def on_del_key(self, key: Any) -> None:
         self.table.copies.on_write(key)
@@ -718,10 +752,23 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         The keys come from the table's key index (``key_index=True``).
         """
         table = self.table
-        window = self.find_latest_window(timestamp)
         for key in self._keys():
+            window = self.find_window_of_key(key, timestamp)
             if table.default is not None or (key, window) in table:
                 yield key, table[(key, window)]
+
+
+def _share_pane(
+    part: TablePartition, number: int, windows: TableWindows
+) -> dict[str, list[TableCacheEntry]]:
+    """Return the cache of a pane that is much shorter than a window, and so shares it."""
+    if (first := windows.find_first_pane(number)) is None:
+        return {}
+    shared = part.panes.get(first, {})
+    if len(part.panes) > _CACHED_PANES_MAX:
+        part.panes = {}
+    part.panes[number] = part.panes[first] = shared
+    return shared
 
 
 def to_unix_seconds(value: Any, zone: tzinfo | None = UTC) -> float:

@@ -44,6 +44,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.batch_queue import BatchQueue
+from onceflow.engine.execution.closed_sessions import ClosedSessions
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.oversized_entries import OversizedEntries
 from onceflow.engine.execution.reader_pacing import ReaderPacer
@@ -624,6 +625,7 @@ class RecordDeliveryGate:
         excluded_records: the records that were skipped or dead-lettered, or are being
             retried. Their sink rows are dropped.
         oversized: the table entries that their records must shrink before they end.
+        closed_sessions: the sessions that records have closed, and whose callbacks have yet to run.
         undo: the rollback points for undoing the current record's writes and sends. It is None
             unless the running agent has failed recently.
         loop: the worker's event loop, on which calls from other threads run.
@@ -654,6 +656,7 @@ class RecordDeliveryGate:
         self.rejected: BaseException | None = None
         self.pacer = ReaderPacer(self, timeout_s)
         self.oversized = OversizedEntries()
+        self.closed_sessions = ClosedSessions()
         self.has_merges = False
         self.hooks: GateHooks
         self.undo: RecordUndoLog | None = None

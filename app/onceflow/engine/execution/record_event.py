@@ -104,6 +104,7 @@ class RecordEvent(Event, Generic[V_co]):
         ``has_effects`` is set by `admit_send_or_write`; see `has_no_sends_or_writes` and
         `RecordUndoLog`. ``missed_lookups`` is kept only if the application has merged inputs.
         ``table_reads`` has what the `LostUpdateDetector` of each table remembers of the record.
+        ``closed_count`` is the number of sessions that the record has closed.
     """
 
     __slots__ = (
@@ -119,6 +120,7 @@ class RecordEvent(Event, Generic[V_co]):
 
     batch: InFlightBatch
     channel: SubscribedTopic
+    closed_count = 0
     has_effects: bool | RecordUndoLog
     index: int
     live: bool | None
@@ -280,6 +282,12 @@ class RecordEvent(Event, Generic[V_co]):
             self.sequence = 0
         origin = find_origin(self.batch.run, self.index)
         return f"{self._format_record_id(origin)}-{self.sequence}"
+
+    def take_closing_id(self) -> bytes:
+        """Return an id for the next session that the record closes. A retry gets the same id."""
+        self.closed_count += 1
+        record_id = self._format_record_id(find_origin(self.batch.run, self.index))
+        return f" {self.channel.get_owner()} {record_id} {self.closed_count}".encode()
 
     def _issue_key(self, key: str, agent: str, *, per_agent: bool) -> str:
         if per_agent:

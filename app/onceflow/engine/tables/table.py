@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Literal, NoReturn, Self, cast, overload
+from zoneinfo import ZoneInfo
 
 from faust.types import AppT, TopicT
 from faust.types.windows import WindowT
 from faust.windows import HoppingWindow, TumblingWindow
+from mode.utils.times import want_seconds
 
-from onceflow.decisions.event_time.fixed_windows import HoppingWindows
-from onceflow.engine.api_types import Clock, Duration, JoinType, K, Right, V
+from onceflow.decisions.event_time.fixed_windows import HoppingWindows, TableWindows
+from onceflow.engine.api_types import CalendarUnit, Clock, Duration, JoinType, K, Right, V
 from onceflow.engine.event_time import windowed_table
 from onceflow.engine.event_time.grace_window_table import configure_grace_period
+from onceflow.engine.event_time.grid_windows import GridWindow, parse_calendar, parse_offset_ms
 from onceflow.engine.event_time.session_table import SessionWindowType, configure_sessions
 from onceflow.engine.event_time.sliding_table import SlidingWindowType, configure_sliding_windows
 from onceflow.engine.event_time.ttl_option_validation import TtlOptions, configure_ttl
@@ -29,6 +32,7 @@ from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
 from onceflow.engine.stores.lookup_timing import LookupTimingDetector
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_lookup import LookupMixin
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.topic_materialization import materialize_topic, write_latest_values
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.errors import ConfigError
@@ -81,13 +85,45 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
     def _set_window(self, window: Any) -> None:
         """Make this a windowed table with one of Faust's window objects."""
         try:
-            windows = HoppingWindows(window.size, window.step, window.expires or 0.0)
+            windows = (
+                window.declared
+                if isinstance(window, GridWindow)
+                else HoppingWindows(window.size, window.step, window.expires or 0.0)
+            )
         except ConfigError as error:
             raise ConfigError(f"Table {self.name}: {error}") from error
-        self.window, self.windows = window, windows
+        self.window = GridWindow(windows) if isinstance(window, GridWindow) else window
+        self.windows = windows
         self.set_kind(
             with_window_expiry(self.windowed, windows) if windows.expires_s else self.windowed
         )
+
+    def _declare_window(self, size: Any, step: Any, expires: Any, zone: Any, offset: Any) -> Any:
+        """Return the window object for the arguments of `tumbling`, without a step, or `hopping`."""
+        try:
+            offset_ms, expires_s = parse_offset_ms(offset), want_seconds(expires or 0.0)
+            if (calendar := parse_calendar(size, step, zone, offset_ms)) is not None:
+                return GridWindow(TableWindows(calendar, expires_s))
+            plain = (
+                TumblingWindow(size, expires)
+                if step is None
+                else HoppingWindow(size, step, expires)
+            )
+            windows = HoppingWindows(plain.size, plain.step, expires_s, offset_ms)
+        except ConfigError as error:
+            raise ConfigError(f"Table {self.name}: {error}") from error
+        return plain if windows.grid.is_regular else GridWindow(windows)
+
+    def open_part(self, number: int, store: Any) -> TablePartition:
+        part = super().open_part(number, store)
+        if isinstance(self.window, GridWindow):
+            self.window.open_part(part)
+        return part
+
+    def close_part(self, number: int) -> None:
+        super().close_part(number)
+        if isinstance(self.window, GridWindow):
+            self.window.kept.pop(number, None)
 
     def using_window(
         self, window: WindowT, *, key_index: bool = False
@@ -102,7 +138,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         Returns:
             A `WindowWrapper`.
         """
-        if not isinstance(window, HoppingWindow):
+        if not isinstance(window, HoppingWindow | GridWindow):
             raise ConfigError(
                 f"Table {self.name}: the window type {type(window).__name__} is not supported. No "
                 "records were processed. Use tumbling(), hopping() or sliding()."
@@ -112,24 +148,31 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         wrapper = self.WindowWrapper(self, key_index=key_index)
         return cast("windowed_table.WindowWrapper[K, V]", wrapper)
 
-    def tumbling(  # pyright: ignore[reportIncompatibleMethodOverride] - one argument more
+    def tumbling(  # pyright: ignore[reportIncompatibleMethodOverride] - more arguments
         self,
-        size: Duration,
+        size: Duration | CalendarUnit,
         expires: Duration | None = None,
         key_index: bool = False,  # noqa: FBT001, FBT002 - Faust's argument
         *,
         grace: Duration | None = None,
+        zone: str | ZoneInfo | None = None,
+        offset: Duration = 0,
     ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with tumbling windows, which do not overlap.
 
         Without `grace` and `expires`, windows are kept forever.
 
         Args:
-            size: The length of a window, in whole seconds or as a `timedelta`.
+            size: The length of a window, in whole seconds or as a `timedelta`. For calendar
+                windows, `"day"`, `"week"`, `"month"` or `"year"`. Weeks begin on Monday.
             expires: Faust's retention of a window after its end, as for `hopping`.
             key_index: Whether to maintain an index of keys, as for `hopping`.
             grace: The grace period, in seconds or as a `timedelta`. A window closes permanently
                 when stream time reaches its end plus `grace`; see `hopping`.
+            zone: The time zone of calendar windows, as an IANA name or a `ZoneInfo`. None is UTC.
+            offset: Shifts the window boundaries, by whole seconds or a `timedelta`, which may be
+                negative. For calendar windows, this is local time: with 6 hours, a day always
+                begins at 06:00.
 
         Returns:
             A `WindowWrapper`.
@@ -158,10 +201,10 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             ```
         """
         return self._create_window_wrapper(
-            TumblingWindow(size, expires), grace, key_index=key_index
+            self._declare_window(size, None, expires, zone, offset), grace, key_index=key_index
         )
 
-    def hopping(  # pyright: ignore[reportIncompatibleMethodOverride] - one argument more
+    def hopping(  # pyright: ignore[reportIncompatibleMethodOverride] - more arguments
         self,
         size: Duration,
         step: Duration,
@@ -169,6 +212,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         key_index: bool = False,  # noqa: FBT001, FBT002 - Faust's argument
         *,
         grace: Duration | None = None,
+        offset: Duration = 0,
     ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with hopping windows, which may overlap.
 
@@ -186,12 +230,14 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
                 called once, and late records go to the table's `late` topic. `grace` cannot be
                 combined with `expires`, `key_index`, set tables, global tables, or updates from
                 `Stream.take` or `Stream.batches`.
+            offset: Shifts the window boundaries, by whole seconds or a `timedelta`. Windows end at
+                multiples of `step` plus `offset`.
 
         Returns:
             A `WindowWrapper`.
         """
         return self._create_window_wrapper(
-            HoppingWindow(size, step, expires), grace, key_index=key_index
+            self._declare_window(size, step, expires, None, offset), grace, key_index=key_index
         )
 
     def sliding(
@@ -234,7 +280,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         """Return a view of the table with session windows.
 
         A session consists of the records of one key that are at most `gap` apart. It ends `gap`
-        after its last record.
+        after its last record. `table[key].close()` closes it earlier.
 
         Args:
             gap: The inactivity gap, in seconds or as a `timedelta`.
