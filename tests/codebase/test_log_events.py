@@ -35,6 +35,7 @@ LEVELS_KEPT = {
         dead_letters_not_counted partitioners_differ partitioner_changed
         partition_counts_differ lookup_saw_future global_lookup_stale
         data_file_damaged ambiguous_key implausible_window_time
+        window_bounds_kept window_bounds_conflict
         records_reordered retry_overtaken retry_blocks_table ttl_time_ahead
         order_not_guaranteed partition_waiting
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few

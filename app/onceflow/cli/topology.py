@@ -265,7 +265,10 @@ def _format_windows(table: TableNode) -> str:
     shape = table.windows
     step = "" if shape.step_s == shape.size_s else f" every {shape.step_s:g} s"
     retention = "forever" if shape.expires_s is None else f"{shape.expires_s:g} s"
-    return f"{shape.size_s:g} s{step}, kept {retention}"
+    unit, zone, offset_s = (getattr(shape, each, None) for each in ("unit", "zone", "offset_s"))
+    size = f"1 {unit} in {zone}" if unit else f"{shape.size_s:g} s"
+    offset = f", offset {offset_s:.15g} s" if offset_s else ""
+    return f"{size}{step}{offset}, kept {retention}"
 
 
 def _format_node_names(nodes: Iterable[str]) -> str:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain, repeat
 from typing import Any, TypeAlias
 
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa
 from onceflow.columns.window_state_codec import encode_json_numbers
-from onceflow.decisions.event_time.window_closing_rules import (
-    ClosedWindowBounds,
-    compute_closed_window_bounds,
-)
+from onceflow.decisions.event_time.calendar_grid import CalendarGrid
+from onceflow.decisions.event_time.window_grid import ClosedWindowBounds, FixedGrid, WindowGrid
 from onceflow.errors import ConfigError
 
 WindowSlice: TypeAlias = tuple[int, int, int]
@@ -60,7 +58,7 @@ class AggregateSpec:
         size_ms: the length of a window, which is at least ``step_ms``. It is 0 for session windows.
         step_ms: the time from one window's start to the next window's start. It equals ``size_ms``
             for tumbling windows. As in windowed tables, a window ends at a Unix time that is a
-            multiple of this step.
+            multiple of this step, plus ``offset_ms``.
         timestamp: the name of the JSON field that holds the event time in integer milliseconds. The
             special value ``record`` selects the record's timestamp.
         expires_ms: how long a window is kept after its end, in event time. None keeps windows
@@ -68,6 +66,8 @@ class AggregateSpec:
         grace_ms: how long a window still accepts records after its end. The window then closes.
             None means that windows never close.
         gap_ms: the inactivity gap of session windows. It is None for fixed-size windows.
+        calendar: the periods of calendar windows. The size and the step are then nominal.
+        grid: the bounds of the windows, unless they are sessions.
     """
 
     name: str
@@ -80,8 +80,13 @@ class AggregateSpec:
     expires_ms: int | None = None
     grace_ms: int | None = None
     gap_ms: int | None = None
+    offset_ms: int = 0
+    calendar: CalendarGrid | None = None
+    grid: WindowGrid = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        grid = self.calendar or FixedGrid(self.size_ms, self.step_ms, self.offset_ms)
+        object.__setattr__(self, "grid", grid)
         unknown = [name for name in self.aggregates if name not in _REQUIRED_NUMBERS]
         if unknown or not self.aggregates or len(set(self.aggregates)) < len(self.aggregates):
             raise ConfigError(
@@ -121,13 +126,11 @@ class AggregateSpec:
         """
         if watermark_ms is None or self.grace_ms is None:
             return None
-        return compute_closed_window_bounds(
-            watermark_ms - self.grace_ms, self.size_ms, self.step_ms
-        )
+        return self.grid.find_closed_bounds(watermark_ms - self.grace_ms)
 
     def compute_window_close_time_ms(self, start_ms: int) -> int:
         """Return the watermark at which a window closes, given the window's start time."""
-        return start_ms + self.size_ms + (self.grace_ms or 0)
+        return self.grid.get_end_ms(start_ms) + (self.grace_ms or 0)
 
     def find_closed_windows_containing(
         self, at_ms: int, closed: ClosedWindowBounds
@@ -136,10 +139,8 @@ class AggregateSpec:
 
         Each window is a (start, end) pair in seconds. Both ends are inclusive.
         """
-        first_end_ms = (at_ms // self.step_ms + 1) * self.step_ms
-        stop_ms = min(at_ms + 1, closed.first_open_ms)
-        starts = range(first_end_ms - self.size_ms, stop_ms, self.step_ms)
-        return [(start / 1000, (start + self.size_ms - 1) / 1000) for start in starts]
+        starts = [each for each in self.grid.find_starts_ms(at_ms) if each < closed.first_open_ms]
+        return [(start / 1000, (self.grid.get_end_ms(start) - 1) / 1000) for start in starts]
 
     @property
     def numbers(self) -> tuple[str, ...]:
@@ -161,7 +162,7 @@ class ChangedWindows:
     Attributes:
         keys: The grouping key of each window, as bytes.
         starts_ms: The start of each window, as an Arrow int64 column.
-        ends_ms: The end of each session window. It is None for windows of a fixed size.
+        ends_ms: The end of each session window. It is None for other windows.
         numbers: Maps each aggregate's name, such as `sum`, to a list with one result per window.
         aggregates: Maps each aggregate's name to an Arrow column (int64 or float64) with one result
             per window.

@@ -170,15 +170,15 @@ def local_time_to_utc(local: datetime, zone: tzinfo, sent_ms: int | None = None)
     return found.replace(microsecond=local.microsecond)
 
 
-def load_time_zone(name: str) -> tzinfo:
-    """Load a time zone by its IANA name."""
+def load_time_zone(name: str, option: str = "time_zone") -> tzinfo:
+    """Load a time zone by its IANA name, which the argument ``option`` gave."""
     if name == "UTC":
         return UTC
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
         raise ConfigError(
-            f"Unknown time_zone={name!r}. No records were processed. Use an IANA name such as "
+            f"Unknown {option}={name!r}. No records were processed. Use an IANA name such as "
             '"Europe/Berlin". If the name is correct, install the tzdata package.'
         ) from error
 

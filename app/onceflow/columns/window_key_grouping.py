@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, ArrowType, pa, pc
 from onceflow.columns.window_aggregate_merge import Windows, build_store_keys, find_window_slices
 from onceflow.columns.window_state_codec import NumberKind
+from onceflow.decisions.event_time.calendar_grid import CalendarGrid
 from onceflow.limits import EVENT_TIME_MS_MAX
 
 if TYPE_CHECKING:
@@ -52,16 +53,22 @@ class WindowTimeSlicer:
     Attributes:
         size_ms: the length of a window. It is at least ``step_ms``.
         step_ms: the time between the ends of consecutive windows. Windows end at multiples of this
-            step since 1970.
+            step since 1970, plus ``offset_ms``.
     """
 
     size_ms: int
     step_ms: int
+    offset_ms: int = 0
 
     @property
     def length_ms(self) -> int:
-        """The length of one time slice (pane). All windows begin and end at multiples of it."""
+        """The length of one time slice (pane)."""
         return gcd(self.size_ms, self.step_ms)
+
+    def list_pane_starts(self, timestamps_ms: Sequence[int]) -> list[int]:
+        """Return what `compute_pane_starts` does, without Arrow."""
+        length_ms, offset_ms = self.length_ms, self.offset_ms
+        return [at_ms - (at_ms - offset_ms) % length_ms for at_ms in timestamps_ms]
 
     def compute_pane_starts(self, timestamps_ms: ArrowArray) -> ArrowArray:
         """Round each timestamp down to the start of its time slice (pane).
@@ -71,7 +78,7 @@ class WindowTimeSlicer:
         # Arrow divides towards zero, but pane starts are rounded down, so time is shifted by a
         # whole number of panes to where all of it is positive.
         length_ms = self.length_ms
-        shift_ms = -(-EVENT_TIME_MS_MAX // length_ms) * length_ms
+        shift_ms = -(-EVENT_TIME_MS_MAX // length_ms) * length_ms + -self.offset_ms % length_ms
         panes = pc.divide(pc.add(timestamps_ms, shift_ms), length_ms)
         return pc.subtract(pc.multiply(panes, length_ms), shift_ms)
 
@@ -91,9 +98,39 @@ class WindowTimeSlicer:
         return merge_groups(copies, numbers)
 
     def _is_window_start(self, starts: ArrowArray) -> ArrowArray:
-        ends = pc.add(starts, self.size_ms)
+        ends = pc.add(starts, self.size_ms - self.offset_ms)
         steps = pc.divide(ends, self.step_ms)
         return pc.equal(pc.multiply(steps, self.step_ms), ends)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CalendarSlicer(WindowTimeSlicer):
+    """Cuts event time into calendar windows, each of which is one pane."""
+
+    calendar: CalendarGrid
+
+    def list_pane_starts(self, timestamps_ms: Sequence[int]) -> list[int]:
+        starts_ms, start_ms, end_ms = list[int](), 0, 0
+        for at_ms in timestamps_ms:
+            if not start_ms <= at_ms < end_ms:
+                start_ms, end_ms = self.calendar.find_slice_ms(at_ms)
+            starts_ms += (start_ms,)
+        return starts_ms
+
+    def compute_pane_starts(self, timestamps_ms: ArrowArray) -> ArrowArray:
+        """Look up one window per quarter of an hour, and single records only near a boundary."""
+        length_ms = self.calendar.pane_ms
+        quarters = WindowTimeSlicer(length_ms, length_ms).compute_pane_starts(timestamps_ms)
+        distinct = pc.unique(quarters)
+        firsts_ms = distinct.to_pylist()
+        found = zip(firsts_ms, map(self.calendar.find_slice_ms, firsts_ms), strict=True)
+        known = [start if at_ms + length_ms <= end else None for at_ms, (start, end) in found]
+        starts = pc.take(pa.array(known, pa.int64()), pc.index_in(quarters, distinct))
+        if not starts.null_count:
+            return starts
+        is_cut = pc.is_null(starts)
+        others = self.list_pane_starts(pc.filter(timestamps_ms, is_cut).to_pylist())
+        return pc.replace_with_mask(starts, is_cut, pa.array(others, pa.int64()))
 
 
 def find_records_before(timestamps_ms: list[int], before_ms: int) -> list[int]:
@@ -180,12 +217,8 @@ def group_without_arrow(
     panes: WindowTimeSlicer,
     numbers: tuple[str, ...],
 ) -> Windows[list[Any]]:
-    length_ms = panes.length_ms
-    group_keys = [
-        (at_ms - at_ms % length_ms, key)
-        for chunk in chunks
-        for at_ms, key in zip(chunk.timestamps_ms, chunk.keys, strict=True)
-    ]
+    starts_ms = panes.list_pane_starts([at_ms for each in chunks for at_ms in each.timestamps_ms])
+    group_keys = [*zip(starts_ms, [key for each in chunks for key in each.keys], strict=True)]
     values = [value for chunk in chunks if chunk.values is not None for value in chunk.values]
     # If only the count is needed, any list of the right length will do.
     groups = _group_entries(group_keys, values or group_keys)
@@ -195,7 +228,7 @@ def group_without_arrow(
         **{name: list(map(_REDUCE[name], members)) for name in numbers},
     }
     windows = list(groups)
-    if panes.size_ms != length_ms:
+    if panes.size_ms != panes.length_ms:
         windows, columns = _combine_panes_into_windows(windows, columns, panes)
     if any(start_ms != windows[0][0] for start_ms, _ in windows):
         order = sorted(range(len(windows)), key=lambda index: windows[index][0])
@@ -219,7 +252,8 @@ def _combine_panes_into_windows(
     group_keys = [(start_ms - back_ms, key) for back_ms in backs_ms for start_ms, key in groups]
     entries = {name: column * len(backs_ms) for name, column in columns.items()}
     if panes.length_ms != panes.step_ms:
-        are_windows = [(at_ms + panes.size_ms) % panes.step_ms == 0 for at_ms, _ in group_keys]
+        shift_ms = panes.size_ms - panes.offset_ms
+        are_windows = [(at_ms + shift_ms) % panes.step_ms == 0 for at_ms, _ in group_keys]
         group_keys = list(compress(group_keys, are_windows))
         entries = {name: list(compress(column, are_windows)) for name, column in entries.items()}
     spread = {

@@ -53,6 +53,7 @@ from onceflow.columns.window_aggregate_merge import (
     to_list_columns,
 )
 from onceflow.columns.window_key_grouping import (
+    CalendarSlicer,
     WindowTimeSlicer,
     group_records,
     group_without_arrow,
@@ -65,7 +66,7 @@ from onceflow.columns.window_state_codec import (
     arrow_type_for_kind,
     encode_window_key_prefix,
 )
-from onceflow.decisions.event_time.window_closing_rules import ClosedWindowBounds
+from onceflow.decisions.event_time.window_grid import ClosedWindowBounds
 from onceflow.errors import invariant
 from onceflow.limits import CACHED_WINDOW_ROWS_MAX, FEW_RECORDS_MAX, UNFOLDED_RECORDS_MAX
 
@@ -174,7 +175,11 @@ class ColumnarWindowAggregator:
         self._output_keys = output_keys
         self._output_values = output_values
         self._extractor = AggregateInputExtractor(spec)
-        self._panes = WindowTimeSlicer(spec.size_ms, spec.step_ms)
+        self._panes = (
+            WindowTimeSlicer(spec.size_ms, spec.step_ms, spec.offset_ms % spec.step_ms)
+            if spec.calendar is None
+            else CalendarSlicer(spec.size_ms, spec.step_ms, calendar=spec.calendar)
+        )
         self._few_records_max = FEW_RECORDS_MAX * spec.step_ms // spec.size_ms
         self._codec = WindowRowCodec(spec.numbers)
         self._cache = WindowCache(
@@ -346,7 +351,7 @@ class ColumnarWindowAggregator:
         if self.spec.expires_ms is None:
             return None
         return self.evict_windows_before(
-            partition, stream_time_ms - self.spec.expires_ms - self.spec.size_ms + 1
+            partition, self.spec.grid.find_expiry_cutoff_ms(stream_time_ms - self.spec.expires_ms)
         )
 
     def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
@@ -376,7 +381,7 @@ class ColumnarWindowAggregator:
                 results[0].extend(keys(outputs))
                 results[1].extend(values(outputs))
                 for start_ms, first, end in outputs.runs:
-                    results[2].extend([start_ms + self.spec.size_ms - 1] * (end - first))
+                    results[2].extend([self.spec.grid.get_end_ms(start_ms) - 1] * (end - first))
         return results
 
     def _aggregate_buffered_records(self, pending: _UncommittedPartitionRecords) -> None:

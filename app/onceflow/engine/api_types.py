@@ -49,6 +49,7 @@ WindowCloseCallback: TypeAlias = Callable[[tuple[K, tuple[float, float]], V], ob
 ErrorTest: TypeAlias = type[BaseException] | Callable[[Any], object]
 """An exception class, or a function that takes an exception and says whether it matches."""
 
+CalendarUnit: TypeAlias = Literal["day", "week", "month", "year"]
 Clock: TypeAlias = Literal["event", "wall"]
 ConsistencyLevel: TypeAlias = Literal["weak", "strong", "eventual"]
 Delivery: TypeAlias = Literal["exactly_once", "at_least_once"]

@@ -397,6 +397,20 @@ class LogEvent(StrEnum):
 
     Action: None if the window size is scaled alike. Otherwise use ``time=`` of the topic."""
 
+    WINDOW_BOUNDS_KEPT = "window_bounds_kept"
+    """warning: The calendar windows in a partition of ``table`` were computed with another time
+    zone database. They keep the ``stored`` boundary instead of the ``computed`` one. No record is
+    lost or counted twice, and later windows follow this worker's database.
+
+    Action: None, if all workers have the same database or are getting it."""
+
+    WINDOW_BOUNDS_CONFLICT = "window_bounds_conflict"
+    """warning: A partition of ``table`` has calendar windows with different bounds for one period,
+    because a rescale has mixed the state of workers with different time zone databases. A key that
+    gets further records for that period can have two results, each with a part of its records.
+
+    Action: Add up each key's results for the periods that begin or end near ``stored``."""
+
     CHANGELOG_CONFIG = "changelog_config"
     """warning: The retention or cleanup policy of a changelog topic deletes records that its table
     still needs, so the next restore would lose state.

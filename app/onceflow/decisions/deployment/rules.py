@@ -217,8 +217,9 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ),
     ChangeKind.DEFINITION_CHANGED: Rule(
         Method.REBUILD,
-        "Change the kind of a table, the size, step or gap of its windows, its serializers or "
-        "followed topics, the JSON type of its keys, values or fields, or an aggregate's fields",
+        "Change the kind of a table, the size, step, zone, offset or gap of its windows, its "
+        "serializers or followed topics, the JSON type of its keys, values or fields, or an "
+        "aggregate's fields",
         "Results would be partial, or mix old and new values.",
         "state_reinterpreted",
     ),

@@ -24,6 +24,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from onceflow.decisions.event_time.watermarks import FeedingTopics
+from onceflow.decisions.event_time.window_grid import FixedGrid, WindowGrid
 from onceflow.ids import Partition
 
 
@@ -94,10 +95,10 @@ def round_up_to_second(due_ms: int) -> int:
 
 
 class WindowClosingSchedule(NamedTuple):
-    """The times at which windows may close: ``origin_ms`` plus any multiple of ``step_ms``."""
+    """The times at which windows may close: ``grace_ms`` after each end in ``grid``."""
 
-    origin_ms: int
-    step_ms: int
+    grace_ms: int
+    grid: WindowGrid
 
     def get_time_before_next_close_ms(self, due_ms: int) -> int:
         """Return how far the watermark can advance from ``due_ms`` without closing a window.
@@ -105,10 +106,11 @@ class WindowClosingSchedule(NamedTuple):
         The result is one millisecond before the next closing time. For example, if windows close
         at 0, 1000 and 2000, the result is 1999 for a ``due_ms`` of 1000 or 1500.
         """
-        return due_ms + self.step_ms - (due_ms - self.origin_ms) % self.step_ms - 1
+        first_open_ms = self.grid.find_closed_bounds(due_ms - self.grace_ms).first_open_ms
+        return self.grid.get_end_ms(first_open_ms) + self.grace_ms - 1
 
 
-EACH_SECOND = WindowClosingSchedule(1, _SECOND_MS)
+EACH_SECOND = WindowClosingSchedule(1, FixedGrid(_SECOND_MS, _SECOND_MS))
 """A schedule that closes windows once per second of event time.
 
 It is used for sessions, timers and joins, which can end at any time.

@@ -1,9 +1,10 @@
-"""Computes which tumbling or hopping windows contain a timestamp, and when they expire.
+"""Computes which windows of a table contain a timestamp, and when they expire.
 
 The window ranges are exactly the same as in Faust, because they are part of changelog keys
 that Faust also reads and writes. A window of ``size`` seconds is the pair of floats
 ``(start, start + size - 0.1)``. The *step* is the time between the starts of two consecutive
-windows. Windows are aligned so that ``start + size`` is a multiple of the step. Source:
+windows. Windows are aligned so that ``start + size`` is a multiple of the step, unless they have
+an offset. `window_grid` has the arithmetic. Source:
 https://github.com/faust-streaming/faust/blob/v0.15.3/faust/_cython/windows.pyx
 
 Sizes and steps must be whole seconds, because Faust would otherwise lose windows or raise an
@@ -20,10 +21,10 @@ Times are seconds since 1970, and are always passed in. This module never reads 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
-from math import floor, gcd
+from math import floor
 from typing import Final
 
+from onceflow.decisions.event_time.window_grid import FixedGrid, WindowGrid
 from onceflow.errors import ConfigError
 
 WindowRange = tuple[float, float]
@@ -33,57 +34,42 @@ _END_GAP_S: Final = 0.1
 """The gap that Faust leaves between a window's last timestamp and the next window's start."""
 
 
-@dataclass(frozen=True, slots=True)
-class HoppingWindows:
-    """Windows that last ``size_s`` seconds and begin every ``step_s`` seconds.
+class TableWindows:
+    """The windows of a grid whose bounds are whole seconds, in the form of a table's keys.
 
-    If the size equals the step, the windows are tumbling windows. ``expires_s`` is how long a
-    window is kept after its end. The value 0 means forever, which is Faust's default.
+    ``expires_s`` is how long a window is kept after its end. The value 0 means forever, which is
+    Faust's default. A *pane* is a time slice that begins at a multiple of ``pane_s``.
     """
 
-    size_s: float
-    step_s: float
-    expires_s: float = 0.0
-
-    def __post_init__(self) -> None:
-        for name, value in (("size", self.size_s), ("step", self.step_s)):
-            if value < 1 or value != int(value):
-                raise ConfigError(
-                    f"a window's {name} of {value} s is not supported. Changelog keys use Faust's "
-                    "window ranges, which are in whole seconds; with a fraction, records would "
-                    "fall into no window or into one that is never read. Use a whole number of "
-                    "seconds, at least 1."
-                )
-        if self.expires_s < 0:
+    def __init__(self, grid: WindowGrid, expires_s: float = 0.0) -> None:
+        if expires_s < 0:
             raise ConfigError(
-                f"windows cannot expire after {self.expires_s} s. Use a positive duration, or 0 to "
+                f"windows cannot expire after {expires_s} s. Use a positive duration, or 0 to "
                 "keep them forever."
             )
-
-    @property
-    def pane_s(self) -> int:
-        """The length of a pane in seconds.
-
-        A pane is a time slice that no window boundary cuts. All timestamps in a pane fall into the
-        same windows.
-        """
-        return gcd(int(self.size_s), int(self.step_s))
+        self.grid, self.expires_s = grid, expires_s
+        self.size_s, self.step_s = grid.size_ms / 1000, grid.step_ms / 1000
+        self.pane_s = grid.pane_ms // 1000
 
     def find_windows(self, timestamp_s: float) -> list[WindowRange]:
         """Return all windows that contain ``timestamp_s``, oldest first.
 
         If the step is longer than the windows, there may be none.
         """
-        second, step_s = floor(timestamp_s), int(self.step_s)
-        first_end = (second // step_s + 1) * step_s
-        return list(
-            map(self._build_window_range, range(first_end - int(self.size_s), second + 1, step_s))
-        )
+        return [*map(self._build_window_range, self.grid.find_starts_ms(floor(timestamp_s) * 1000))]
 
     def find_latest_window(self, timestamp_s: float) -> WindowRange:
         """Return the newest window that starts at or before ``timestamp_s``."""
-        second = floor(timestamp_s)
-        return self._build_window_range(second - (second + int(self.size_s)) % int(self.step_s))
+        grid, at_ms = self.grid, floor(timestamp_s) * 1000
+        if starts_ms := grid.find_starts_ms(at_ms):
+            return self._build_window_range(starts_ms[-1])
+        return self._build_window_range(grid.find_closed_bounds(at_ms).until_ms - grid.size_ms)
+
+    def find_first_pane(self, number: int) -> int | None:
+        """Return the first pane with the same windows as a pane; None if a boundary cuts that."""
+        pane_ms = self.pane_s * 1000
+        start_ms, end_ms = self.grid.find_slice_ms(number * pane_ms)
+        return None if end_ms < (number + 1) * pane_ms else -(-start_ms // pane_ms)
 
     def compute_expiry_cutoff_s(self, stream_time_s: float) -> int:
         """Return the expiry cutoff: windows that start before this second have expired.
@@ -91,14 +77,45 @@ class HoppingWindows:
         ``stream_time_s`` is the highest timestamp that the task has processed. Expiry uses event
         time, so that reprocessing expires the same windows as the first run.
         """
-        return floor(stream_time_s - self.expires_s) - int(self.size_s) + 1
+        over_ms = floor(stream_time_s - self.expires_s) * 1000
+        return -(-self.grid.find_expiry_cutoff_ms(over_ms) // 1000)
 
     def iter_retained_windows(self, stream_time_s: float) -> Iterator[WindowRange]:
         """Iterate over the windows that have started and not yet expired, newest first."""
-        newest = int(self.find_latest_window(stream_time_s)[0])
-        stop = self.compute_expiry_cutoff_s(stream_time_s) - 1
-        return map(self._build_window_range, range(newest, stop, -int(self.step_s)))
+        cutoff_s = self.compute_expiry_cutoff_s(stream_time_s)
+        window = self.find_latest_window(stream_time_s)
+        while window[0] >= cutoff_s:
+            yield window
+            last, window = window, self.find_latest_window(int(window[0]) - 1)
+            if window == last:
+                return  # The time is too large for a float to tell windows apart.
 
-    def _build_window_range(self, start: int) -> WindowRange:
+    def _build_window_range(self, start_ms: int) -> WindowRange:
+        start, size_s = start_ms // 1000, (self.grid.get_end_ms(start_ms) - start_ms) / 1000
         # Added in Faust's order: the sum of floats depends on it.
-        return (float(start), start + self.size_s - _END_GAP_S)
+        return (float(start), start + size_s - _END_GAP_S)
+
+
+class HoppingWindows(TableWindows):
+    """Windows that last ``size_s`` seconds and begin every ``step_s`` seconds.
+
+    If the size equals the step, the windows are tumbling windows.
+    """
+
+    def __init__(
+        self, size_s: float, step_s: float, expires_s: float = 0.0, offset_ms: int = 0
+    ) -> None:
+        for name, value in (("size", size_s), ("step", step_s)):
+            if value < 1 or value != int(value):
+                raise ConfigError(
+                    f"a window's {name} of {value} s is not supported. Changelog keys use Faust's "
+                    "window ranges, which are in whole seconds; with a fraction, records would "
+                    "fall into no window or into one that is never read. Use a whole number of "
+                    "seconds, at least 1."
+                )
+        if offset_ms % 1000:
+            raise ConfigError(
+                f"an offset of {offset_ms / 1000} s is not supported, because windows begin on "
+                "whole seconds. Use a whole number of seconds."
+            )
+        super().__init__(FixedGrid(int(size_s) * 1000, int(step_s) * 1000, offset_ms), expires_s)

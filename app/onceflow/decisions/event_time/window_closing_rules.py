@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.fixed_windows import HoppingWindows, WindowRange
+    from onceflow.decisions.event_time.fixed_windows import TableWindows, WindowRange
 
 
 class LatenessCutoffs(NamedTuple):
@@ -51,28 +51,6 @@ def check_grace_not_negative(grace_ms: int) -> None:
         )
 
 
-class ClosedWindowBounds(NamedTuple):
-    """The boundary between closed and open windows, in milliseconds.
-
-    Fields:
-        until_ms: the end of the last closed window. A record before this time is late for at least
-            one window.
-        first_open_ms: the start of the first open window.
-    """
-
-    until_ms: int
-    first_open_ms: int
-
-
-def compute_closed_window_bounds(late_ms: int, size_ms: int, step_ms: int) -> ClosedWindowBounds:
-    """Return the end of the last closed window and the start of the first open window.
-
-    A window is closed if it ends at or before ``late_ms``.
-    """
-    until_ms = late_ms // step_ms * step_ms  # they end at multiples of the step
-    return ClosedWindowBounds(until_ms, until_ms - size_ms + step_ms)
-
-
 class OpenAndMissedWindows(NamedTuple):
     """The windows of one record, split into open windows and windows that it missed.
 
@@ -87,7 +65,7 @@ class OpenAndMissedWindows(NamedTuple):
 class WindowsWithGracePeriod:
     """Windows that close permanently when their grace period ends."""
 
-    windows: HoppingWindows
+    windows: TableWindows
     grace_ms: int = 0
 
     def __post_init__(self) -> None:
@@ -95,10 +73,11 @@ class WindowsWithGracePeriod:
 
     def due_ms(self, start_s: float) -> int:
         """Return the watermark at which the window that starts at ``start_s`` closes."""
-        end_s, step_s = int(start_s) + int(self.windows.size_s), int(self.windows.step_s)
+        grid = self.windows.grid
         # Round down, because an earlier application version may have stored windows with another
         # step.
-        return end_s // step_s * step_s * 1000 + self.grace_ms
+        end_ms = grid.find_closed_bounds(grid.get_end_ms(int(start_s) * 1000)).until_ms
+        return end_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
         """Return the cutoff times for late records and closed windows, at this watermark.
@@ -107,10 +86,7 @@ class WindowsWithGracePeriod:
         """
         if watermark_ms is None:
             return NOTHING_LATE
-        size_ms, step_ms = int(self.windows.size_s) * 1000, int(self.windows.step_s) * 1000
-        until_ms, first_open_ms = compute_closed_window_bounds(
-            watermark_ms - self.grace_ms, size_ms, step_ms
-        )
+        until_ms, first_open_ms = self.windows.grid.find_closed_bounds(watermark_ms - self.grace_ms)
         return LatenessCutoffs(until_ms / 1000, first_open_ms / 1000)
 
 
@@ -122,7 +98,7 @@ class ExpiringWindows:
     window that was already deleted, the window is created again.
     """
 
-    windows: HoppingWindows
+    windows: TableWindows
 
     @property
     def grace_ms(self) -> int:
@@ -131,7 +107,7 @@ class ExpiringWindows:
 
     def due_ms(self, start_s: float) -> int:
         """Return the watermark at which the window with this start is deleted."""
-        return (int(start_s) + int(self.windows.size_s)) * 1000 + self.grace_ms
+        return self.windows.grid.get_end_ms(int(start_s) * 1000) + self.grace_ms
 
     def bounds(self, watermark_ms: int) -> LatenessCutoffs:
         """Return which windows have expired at this watermark.
@@ -139,8 +115,8 @@ class ExpiringWindows:
         A window has expired if it starts before the result's ``first_open_s``. No record
         counts as late, because a record for an expired window creates that window again.
         """
-        over_s = (watermark_ms - self.grace_ms) // 1000
-        return LatenessCutoffs(first_open_s=over_s - int(self.windows.size_s) + 1)
+        cutoff_ms = self.windows.grid.find_expiry_cutoff_ms(watermark_ms - self.grace_ms)
+        return LatenessCutoffs(first_open_s=-(-cutoff_ms // 1000))
 
 
 def split_open_and_missed_windows(

@@ -28,6 +28,8 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from onceflow.decisions.event_time.window_grid import FixedGrid, WindowGrid
+
 
 class UpgradeStage(StrEnum):
     """The stage of one application version in a blue/green upgrade."""
@@ -72,10 +74,12 @@ class Windows(NamedTuple):
     Fields:
         lag_ms: A window closes when event time is this far past the window's end.
         step_ms: Windows end at multiples of this value. 0 means that they can end at any time.
+        grid: The `WindowGrid.definition` of windows that end only at some of these multiples.
     """
 
     lag_ms: int
     step_ms: int = 0
+    grid: tuple[int | str, ...] = ()
 
 
 class WindowClosingProgress(NamedTuple):
@@ -89,18 +93,21 @@ class WindowClosingProgress(NamedTuple):
         partitions: The table's partition count.
         clocks_ms: Maps each partition to a watermark. All windows that are due at this watermark
             are closed.
+        grid_ends_ms: With `Windows.grid`, maps each partition to the end of its last closed window.
+            Only the partition's owner knows that, as time zone databases may differ.
     """
 
     windows: Windows
     partitions: int
     clocks_ms: Mapping[int, int]
+    grid_ends_ms: Mapping[int, int] = {}
 
     def merge(self, other: WindowClosingProgress) -> WindowClosingProgress:
         """Combine the progress of two workers, keeping the later watermark of each partition."""
-        watermarks_ms = dict(self.clocks_ms)
-        for number, watermark_ms in other.clocks_ms.items():
-            watermarks_ms[number] = max(watermark_ms, watermarks_ms.get(number, watermark_ms))
-        return self._replace(clocks_ms=watermarks_ms)
+        return self._replace(
+            clocks_ms=_merge_latest(self.clocks_ms, other.clocks_ms),
+            grid_ends_ms=_merge_latest(self.grid_ends_ms, other.grid_ends_ms),
+        )
 
     @property
     def end_ms(self) -> int | None:
@@ -110,11 +117,12 @@ class WindowClosingProgress(NamedTuple):
         """
         if len(self.clocks_ms) < self.partitions:
             return None
-        return self.last_closed_window_end_ms(min(self.clocks_ms.values()))
+        return min(map(self.get_last_closed_end_ms, self.clocks_ms))
 
-    def last_closed_window_end_ms(self, watermark_ms: int) -> int:
-        end_ms, step_ms = watermark_ms - self.windows.lag_ms, self.windows.step_ms
-        return end_ms // step_ms * step_ms if step_ms else end_ms
+    def get_last_closed_end_ms(self, number: int) -> int:
+        """Return the end of the last closed window of a partition that has a watermark."""
+        end_ms, step_ms = self.clocks_ms[number] - self.windows.lag_ms, self.windows.step_ms
+        return self.grid_ends_ms.get(number, end_ms // step_ms * step_ms if step_ms else end_ms)
 
     def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
         """Return the highest watermark that the other version of a blue/green upgrade may reach.
@@ -129,15 +137,21 @@ class WindowClosingProgress(NamedTuple):
         """
         end_ms = self.end_ms
         if partitions == self.partitions:
-            watermark_ms = self.clocks_ms.get(number)
-            end_ms = None if watermark_ms is None else self.last_closed_window_end_ms(watermark_ms)
+            end_ms = self.get_last_closed_end_ms(number) if number in self.clocks_ms else None
         # A window of the other version that ends after `end_ms` stays open, and is closed later as
         # a whole.
         return None if end_ms is None else end_ms + windows.lag_ms
 
 
+def _merge_latest(one: Mapping[int, int], other: Mapping[int, int]) -> dict[int, int]:
+    return {**one, **{n: max(at_ms, one.get(n, at_ms)) for n, at_ms in other.items()}}
+
+
 def window_overlap_ms(
-    active: WindowClosingProgress, windows: Windows, partitions: int | None = None
+    active: WindowClosingProgress,
+    windows: Windows,
+    partitions: int | None = None,
+    grid: WindowGrid | None = None,
 ) -> int:
     """Return how far the new version's first window overlaps the old version's closed windows.
 
@@ -149,12 +163,14 @@ def window_overlap_ms(
         active: How far the old version has closed the table's windows.
         windows: The table's window settings in the new version.
         partitions: Its partition count in the new version; None if that is unchanged.
+        grid: The grid that ``windows.grid`` defines, if any.
     """
     if active.end_ms is None or not windows.step_ms:
         return 0
-    ends_ms = map(active.last_closed_window_end_ms, active.clocks_ms.values())
+    grid = grid or FixedGrid(windows.step_ms, windows.step_ms)
+    ends_ms = map(active.get_last_closed_end_ms, active.clocks_ms)
     if partitions not in (None, active.partitions):
         # All new partitions continue from the slowest old one.
-        return max(ends_ms) - active.end_ms // windows.step_ms * windows.step_ms
+        return max(ends_ms) - grid.find_closed_bounds(active.end_ms).until_ms
     # Each partition continues from its own last window, so all of them must be at a boundary.
-    return max(end_ms % windows.step_ms for end_ms in ends_ms)
+    return max(end_ms - grid.find_closed_bounds(end_ms).until_ms for end_ms in ends_ms)

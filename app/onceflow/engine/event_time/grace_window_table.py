@@ -48,7 +48,7 @@ from onceflow.errors import ConfigError
 from onceflow.state.window_key_codec import GRACE_KEY
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.fixed_windows import HoppingWindows, WindowRange
+    from onceflow.decisions.event_time.fixed_windows import TableWindows, WindowRange
     from onceflow.decisions.event_time.sliding_windows import SlidingWindows
 
 
@@ -68,7 +68,7 @@ def configure_grace_period(
             "option. See 'onceflow docs event-time'."
         )
     windows, grace_ms = (
-        cast("HoppingWindows", table.windows),
+        cast("TableWindows", table.windows),
         parse_duration_ms(table.name, grace=grace),
     )
     try:

@@ -73,7 +73,7 @@ from onceflow.serialization.tables.type_preserving_json import (
 from onceflow.serialization.topics.json_codec import is_json_serializer
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.fixed_windows import HoppingWindows
+    from onceflow.decisions.event_time.fixed_windows import TableWindows
     from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 
 
@@ -91,7 +91,7 @@ def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> Sli
             "records were processed. Remove the conflicting option."
         )
     check_merge_is_callable(table.name, merge)
-    size_ms = int(cast("HoppingWindows", table.windows).size_s) * 1000
+    size_ms = int(cast("TableWindows", table.windows).size_s) * 1000
     grace_ms = parse_duration_ms(table.name, grace=grace)
     try:
         windows = SlidingWindows(size_ms, merge, grace_ms)

@@ -48,7 +48,7 @@ from onceflow.engine.event_time.stage_waits import (
     wait_for_idle_writers,
 )
 from onceflow.engine.event_time.watermark_lag_warning import WaitingTable, WatermarkLagWarner
-from onceflow.engine.event_time.window_timing_settings import get_window_timing
+from onceflow.engine.event_time.window_timing_settings import get_closing_grid, get_window_timing
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.stores.state_source import StateSource
@@ -339,10 +339,13 @@ class TaskWatermarks(EpochListener):
                 reached_ms = self.compute_table_watermark_ms(table, task, known)
                 at = closed.setdefault(
                     table.name,
-                    WindowClosingProgress(get_window_timing(table), table.partition_count, {}),
+                    WindowClosingProgress(get_window_timing(table), table.partition_count, {}, {}),
                 )
                 if reached_ms is not None and not task.has_due_left:
                     cast("dict[int, int]", at.clocks_ms)[task.id.number] = reached_ms
+                    if at.windows.grid and (grid := get_closing_grid(table, task.id.number)):
+                        end_ms = grid.find_closed_bounds(reached_ms - at.windows.lag_ms).until_ms
+                        cast("dict[int, int]", at.grid_ends_ms)[task.id.number] = end_ms
         return closed
 
     def get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:

@@ -168,9 +168,13 @@ class WindowQueue(DueTimeQueue):
 
         The value is an index into ``part.dirty``, the table partition's list of changed entries.
         """
+        self._due_ms_by_start: dict[bytes, int] = {}
 
     def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
-        return self.part.grace.due_ms(decode_sortable_seconds(store_key[:8])), store_key
+        start, known = store_key[:8], self._due_ms_by_start
+        if start not in known:
+            known[start] = self.part.grace.due_ms(decode_sortable_seconds(start))
+        return known[start], store_key
 
     def _push_written_entries(self) -> None:
         dirty = self.part.dirty

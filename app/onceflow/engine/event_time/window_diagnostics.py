@@ -10,6 +10,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import find_calling_line
 
 if TYPE_CHECKING:
+    from onceflow.decisions.event_time.window_grid import WindowGrid
     from onceflow.engine.stores.table_base import StoredTable
 
 
@@ -54,12 +55,12 @@ def report_closed_window_read(table: StoredTable) -> None:
     )
 
 
-def check_batch_in_one_pane(table: StoredTable, record: RecordEvent, pane_s: float) -> None:
+def check_batch_in_one_pane(table: StoredTable, record: RecordEvent, grid: WindowGrid) -> None:
     """Report a write for a list or batch whose records belong to different windows."""
     delivered, run = identify_failure_suspects(record)[2], record.batch.run
     first = bisect_left(run.offsets, delivered.offset)
     times_ms = run.event_times[first : first + delivered.records]
-    if times_ms and min(times_ms) / 1000 // pane_s != max(times_ms) / 1000 // pane_s:
+    if times_ms and max(times_ms) >= grid.find_slice_ms(min(times_ms))[1]:
         _report(
             table,
             LogEvent.WINDOW_WRITTEN_FOR_BATCH,

@@ -752,8 +752,10 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         The keys come from the table's key index (``key_index=True``).
         """
         table = self.table
+        window = self.find_latest_window(timestamp)
         for key in self._keys():
-            window = self.find_window_of_key(key, timestamp)
+            if self._shifted is not None:
+                window = self.find_window_of_key(key, timestamp)
             if table.default is not None or (key, window) in table:
                 yield key, table[(key, window)]
 

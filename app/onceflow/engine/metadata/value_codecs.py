@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import orjson
@@ -52,21 +52,27 @@ def _decode_version_info(at: OffsetBackupRecord) -> AppVersionInfo:
     return AppVersionInfo(at.topic_id, frozenset(sends), renamed)
 
 
+def _encode_progress(closed: WindowClosingProgress) -> list[object]:
+    (*windows, grid), count, clocks_ms, ends_ms = closed
+    return [windows, count, [*clocks_ms.items()], *([grid, [*ends_ms.items()]] if grid else [])]
+
+
+def _decode_progress(stored: list[Any]) -> WindowClosingProgress:
+    (lag_ms, step_ms), count, clocks_ms, *rest = stored
+    grid, ends_ms = rest or ((), ())
+    windows = Windows(lag_ms, step_ms, tuple(grid))
+    return WindowClosingProgress(windows, count, dict(clocks_ms), dict(ends_ms))
+
+
 def _encode_report(report: WorkerUpgradeReport) -> OffsetBackupRecord:
-    closed = {
-        table: [[*each.windows], each.partitions, [*each.clocks_ms.items()]]
-        for table, each in report.closed.items()
-    }
+    closed = {table: _encode_progress(each) for table, each in report.closed.items()}
     text = orjson.dumps([report.is_done, report.between, closed]).decode()
     return _pack(report.incarnation, report.number, text)
 
 
 def _decode_report(at: OffsetBackupRecord) -> WorkerUpgradeReport:
     is_done, between, tables = orjson.loads(at.metadata)
-    closed = {
-        name: WindowClosingProgress(Windows(*windows), count, dict(clocks_ms))
-        for name, (windows, count, clocks_ms) in tables.items()
-    }
+    closed = {name: _decode_progress(each) for name, each in tables.items()}
     return WorkerUpgradeReport(at.topic_id, at.offset, is_done, tuple(between), closed)
 
 

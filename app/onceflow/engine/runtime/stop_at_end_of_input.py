@@ -34,9 +34,9 @@ from onceflow.decisions.event_time.end_of_input import (
     WorkerExitCondition,
 )
 from onceflow.decisions.event_time.watermarks import FeedingTopics
-from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.event_time.session_table import SessionTablePartition
+from onceflow.engine.event_time.window_timing_settings import get_closing_grid
 from onceflow.engine.runtime.final_lists import FinalListReleaser
 from onceflow.engine.runtime.final_window_close_order import DownstreamWatermarkLimiter
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
@@ -135,7 +135,7 @@ class DownstreamWindowFinder:
                 for table in [tables[e] for e in flow.get_targets(AGENT + owner, Access.USES)]:
                     waiting += _get_output_topics(table)
                     if not self._is_used_by_single_agent(table, owner):
-                        found.add(_get_closing_schedule(table))
+                        found.update(_list_closing_schedules(table))
         return frozenset(found)
 
     def _is_used_by_single_agent(self, table: StoredTable | WindowedAggregate, owner: str) -> bool:
@@ -165,23 +165,14 @@ def _get_output_topics(table: StoredTable | WindowedAggregate) -> list[str]:
     return [*[each.topic_name for each in outputs], *filter(None, [table.late])]
 
 
-def _get_closing_schedule(table: StoredTable | WindowedAggregate) -> WindowClosingSchedule:
+def _list_closing_schedules(table: StoredTable | WindowedAggregate) -> list[WindowClosingSchedule]:
     """Return the event times at which a table's windows can close.
 
-    Fixed-size windows with a grace period close at regular intervals, one window step apart.
+    Tumbling, hopping and calendar windows with a grace period close at the ends of their grid.
     All other tables, such as those with session windows, get the schedule `EACH_SECOND`.
     """
-    if isinstance(table, WindowedAggregate):
-        spec = table.spec
-        is_fixed = spec.gap_ms is None and table.follows_clock
-        return (
-            WindowClosingSchedule(spec.compute_window_close_time_ms(0), spec.step_ms)
-            if is_fixed
-            else EACH_SECOND
-        )
-    if not isinstance(table.grace, WindowsWithGracePeriod):
-        return EACH_SECOND
-    return WindowClosingSchedule(table.grace.due_ms(0.0), int(table.grace.windows.step_s) * 1000)
+    grids = [get_closing_grid(table, number) for number in (None, *table.parts)]
+    return [WindowClosingSchedule(table.callback_delay_ms, e) if e else EACH_SECOND for e in grids]
 
 
 @dataclass(eq=False, kw_only=True)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.app_topology import DeclaredJoin
 from onceflow.decisions.dataflow import STREAM, Access, Edge, EdgeOrigin
+from onceflow.decisions.event_time.calendar_grid import CalendarGrid
 from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
@@ -45,6 +46,7 @@ from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
     from onceflow.columns.aggregate_spec import AggregateSpec
+    from onceflow.decisions.event_time.window_grid import WindowGrid
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -160,6 +162,15 @@ class WindowDimensions:
 
 
 @dataclass(frozen=True, slots=True)
+class ShiftedWindowDimensions(WindowDimensions):
+    """The dimensions of windows with an offset, or with a calendar unit and a time zone."""
+
+    offset_s: float
+    unit: str | None = None
+    zone: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class TableNode:
     """A table or a columnar aggregate in the topology.
 
@@ -180,7 +191,7 @@ class TableNode:
     changelog: str
     partitions: int
     is_log_of_operations: bool
-    windows: WindowDimensions | None
+    windows: WindowDimensions | ShiftedWindowDimensions | None
     follows: tuple[str, ...] = ()
     history_s: float | None = None
     ttl_s: float | None = None
@@ -502,16 +513,24 @@ def _get_aggregate_windows(spec: AggregateSpec) -> WindowDimensions | None:
         return None  # as for a table with session windows
     retention_ms = spec.expires_ms if spec.grace_ms is None else spec.grace_ms
     expires_s = None if retention_ms is None else retention_ms / 1000
-    return WindowDimensions(spec.size_ms / 1000, spec.step_ms / 1000, expires_s)
+    return _get_dimensions(spec.grid, expires_s)
 
 
 def _get_table_windows(table: StoredTable) -> WindowDimensions | None:
     window: Any = table.window
-    if window is None:
+    if table.windows is None:
         return None
     retention_s = window.expires if table.grace is None else table.grace.grace_ms / 1000
     expires_s = None if retention_s is None else float(retention_s)
-    return WindowDimensions(float(window.size), float(window.step), expires_s)
+    return _get_dimensions(table.windows.grid, expires_s)
+
+
+def _get_dimensions(grid: WindowGrid, expires_s: float | None) -> WindowDimensions:
+    sizes = grid.size_ms / 1000, grid.step_ms / 1000, expires_s
+    if grid.is_regular:
+        return WindowDimensions(*sizes)
+    calendar = (grid.unit, str(grid.zone)) if isinstance(grid, CalendarGrid) else ()
+    return ShiftedWindowDimensions(*sizes, int(grid.definition[-1]) / 1000, *calendar)
 
 
 async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients) -> None:

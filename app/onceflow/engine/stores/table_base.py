@@ -82,7 +82,7 @@ from onceflow.state.window_key_codec import BOUNDS_BYTES
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
-    from onceflow.decisions.event_time.fixed_windows import HoppingWindows
+    from onceflow.decisions.event_time.fixed_windows import TableWindows
 
 
 def parse_duration_ms(table: str, **argument: Any) -> int:
@@ -194,7 +194,7 @@ class StoredTable(TableMapping[K, V]):
 
     Attributes:
         kind: the kind of table. It defines what is stored, and when entries expire or fire.
-        windows: the table's tumbling or hopping windows; None if the table has no windows.
+        windows: the table's tumbling, hopping or calendar windows; None if it has none.
         key_index_table: the key index of a windowed table with ``key_index=True``.
         test_partition: the partition that is used under `agent.test_context`, where records have no
             offset.
@@ -269,7 +269,7 @@ class StoredTable(TableMapping[K, V]):
         self._verified_topics: set[str] = set()
         self._unchecked_partitions: set[int] = set()
         """The partitions that have not yet been checked for a change of key type."""
-        self.windows: HoppingWindows | None = None
+        self.windows: TableWindows | None = None
         self.key_index_table: StoredTable | None = None
         diagnostics = self.context.diagnostics
         diagnostics.record_declaration(self.name)

@@ -16,7 +16,7 @@ version, so no writer has to report a new entry.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from functools import cached_property
 from itertools import islice
@@ -30,6 +30,7 @@ from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.state.ttl_index import unpack_index_entry
 
 if TYPE_CHECKING:
+    from onceflow.decisions.event_time.calendar_grid import CalendarGrid
     from onceflow.decisions.event_time.end_of_input import DueTimeRange
     from onceflow.engine.stores.changelog_flush import PartitionRowChanges
     from onceflow.engine.stores.watermark_floors import WatermarkFloors
@@ -351,17 +352,37 @@ class _ClosedWindowsRow(NamedTuple):
     Fields:
         grace_ms: the grace period when the row was written.
         closed_ms: all windows that end by this time are closed. None if no window is closed.
+        boundaries_ms: for calendar windows, the boundaries that the store keys do not show: the end
+            of the last closed window, and the ends of an aggregate's latest windows.
     """
 
     grace_ms: int
     closed_ms: int | None = None
+    boundaries_ms: Sequence[int] = ()
+
+    def encode(self) -> bytes:
+        return orjson.dumps([*self] if self.boundaries_ms else self[:2])
+
+
+_STORED_ENDS_MAX = 64
+"""How many ends a `_ClosedWindowsRow` has. An older one is usually the start of a stored window."""
+
+
+def merge_close_time_rows(lowest: bytes | None, rows: Iterable[bytes | None]) -> bytes | None:
+    """Return the `WindowCloseTimeStore` row ``lowest``, with the boundaries of all ``rows``."""
+    decoded = [_ClosedWindowsRow(*orjson.loads(each)) for each in rows if each]
+    if not (boundaries_ms := sorted({at_ms for each in decoded for at_ms in each.boundaries_ms})):
+        return lowest
+    row = _ClosedWindowsRow(*orjson.loads(lowest) if lowest else [decoded[0].grace_ms])
+    return row._replace(boundaries_ms=boundaries_ms).encode()
 
 
 class WindowCloseTimeStore:
     """Stores the event time up to which a table partition has closed its windows.
 
     Without this time, restarting the application with a longer grace period would reopen
-    windows that have already closed.
+    windows that have already closed. So would a time zone database in which they end later, which
+    is why the boundaries of a partition's ``calendar`` are stored too.
     """
 
     def __init__(self, store: TaskStore, table: str, store_key: bytes, grace_ms: int) -> None:
@@ -372,10 +393,29 @@ class WindowCloseTimeStore:
         self._closed_ms: int | None = None
         """The event time up to which the current transaction closes windows."""
         self._is_stored = False
+        self.calendar: CalendarGrid | None = None
+        self._ends_ms: list[int] = []
 
     def _read_row(self) -> _ClosedWindowsRow | None:
         row = self._store.get(self._table, self._key)
         return None if row is None else _ClosedWindowsRow(*orjson.loads(row))
+
+    def read_boundaries_ms(self) -> Sequence[int]:
+        stored = self._read_row()
+        return () if stored is None else stored.boundaries_ms
+
+    def record_window_ends(self, ends_ms: Iterable[int]) -> None:
+        """Record the ends of calendar windows that the current transaction writes."""
+        if added_ms := sorted({*ends_ms}.difference(self._ends_ms)):
+            self._ends_ms = [*self._ends_ms, *added_ms][-_STORED_ENDS_MAX:]
+            self._is_stored = False
+
+    def _list_boundaries_ms(self, calendar: CalendarGrid, closed_ms: int | None) -> list[int]:
+        ends_ms = [*dict.fromkeys([*self.read_boundaries_ms(), *self._ends_ms])]
+        if closed_ms is None:
+            return ends_ms[-_STORED_ENDS_MAX:]
+        last_ms = calendar.find_closed_bounds(closed_ms).until_ms
+        return [last_ms, *[each for each in ends_ms if each > last_ms][-_STORED_ENDS_MAX:]]
 
     def get_removed_grace_ms(self) -> int:
         stored = self._read_row()
@@ -429,6 +469,8 @@ class WindowCloseTimeStore:
         stored = self._read_row()
         known_ms = None if stored is None else stored.closed_ms
         row = _ClosedWindowsRow(self.grace_ms, max_ignoring_none(known_ms, self._closed_ms))
+        if self.calendar is not None:
+            row = row._replace(boundaries_ms=self._list_boundaries_ms(self.calendar, row.closed_ms))
         self._is_stored = stored == row
         if not self._is_stored:
-            rows.add(self._key, changelog_key, orjson.dumps([*row]))
+            rows.add(self._key, changelog_key, row.encode())

@@ -25,18 +25,17 @@ from onceflow.columns.session_aggregation import (
     extract_key_from_timer_index,
     sessions_to_columns,
 )
-from onceflow.columns.window_key_grouping import WindowTimeSlicer, find_records_before
+from onceflow.columns.window_key_grouping import find_records_before
 from onceflow.columns.window_state_codec import (
     GRACE_KEY,
+    START_BYTES,
     WINDOW_KEYS_END,
     decode_window_start_ms,
     encode_window_key_prefix,
 )
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
-from onceflow.decisions.event_time.window_closing_rules import (
-    ClosedWindowBounds,
-    build_late_headers,
-)
+from onceflow.decisions.event_time.window_closing_rules import build_late_headers
+from onceflow.decisions.event_time.window_grid import ClosedWindowBounds
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.window_expiry import (
     ExpiredRows,
@@ -147,7 +146,7 @@ class AggregatePartition(ExpiringPartition):
 
 
 class FixedWindowPartition(AggregatePartition):
-    """One partition of an aggregate with tumbling or hopping windows.
+    """One partition of an aggregate with tumbling, hopping or calendar windows.
 
     Fields:
         stream_time_ms: the largest event time so far; None before the first record.
@@ -169,7 +168,7 @@ class FixedWindowPartition(AggregatePartition):
         newest = store.last_key(self.name, WINDOW_KEYS_END)
         self.settled_ms = None if newest is None else decode_window_start_ms(newest)
         self.stream_time_ms = self.settled_ms
-        self._pane_ms = WindowTimeSlicer(fold.spec.size_ms, fold.spec.step_ms).length_ms
+        self.grace.calendar = fold.spec.calendar
         self._late_headers: dict[object, list[tuple[str, bytes]]] = {}
 
     @property
@@ -213,7 +212,7 @@ class FixedWindowPartition(AggregatePartition):
         The headers name the aggregate and the closed windows that the record missed.
         """
         at_ms, closed = batch.timestamps[index], self._find_closed_windows(batch, index)
-        pane = at_ms // self._pane_ms, closed
+        pane = self.fold.spec.grid.find_slice_ms(at_ms), closed
         found = self._late_headers.get(pane)
         if found is None:
             missed = (
@@ -236,6 +235,10 @@ class FixedWindowPartition(AggregatePartition):
         rows = PartitionRowChanges()
         rows.store_keys = rows.changelog_keys = folded.store_keys
         rows.values = cast("list[bytes | None]", folded.rows)
+        if (calendar := self.grace.calendar) is not None:
+            starts = {key[:START_BYTES] for key in folded.store_keys}
+            starts_ms = map(decode_window_start_ms, starts)
+            self.grace.record_window_ends(map(calendar.get_end_ms, starts_ms))
         closed = self._close_windows(rows, latest_ms, watermark_ms)
         emitted = AggregateEpochResults(rows, len(closed), {})
         emitted.records[Emit.CHANGES] = folded.output_keys, folded.output_values, None

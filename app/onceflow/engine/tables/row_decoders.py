@@ -359,7 +359,9 @@ class AggregateRowDecoder:
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
         start_ms = decode_window_start_ms(store_key)
-        window = WindowBounds(start_ms, start_ms + self.spec.size_ms)
+        # The partition may have another time zone database's bounds.
+        grid = self.spec.calendar.keep([start_ms]) if self.spec.calendar else self.spec.grid
+        window = WindowBounds(start_ms, grid.get_end_ms(start_ms))
         return RowKeyParts(store_key[START_BYTES:], window)
 
     def format_key(self, inner: bytes) -> Any:

@@ -459,7 +459,7 @@ class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[
     def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         table = self.table
-        return table[(self.key, wrapper.find_latest_window(timestamp))]
+        return table[(self.key, wrapper.find_window_of_key(self.key, timestamp))]
 
     @callable_from_any_thread
     def _apply_set_operation(self, op: str, element: Any, event: Any = None) -> None:

@@ -99,7 +99,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         )
 
     def _declare_window(self, size: Any, step: Any, expires: Any, zone: Any, offset: Any) -> Any:
-        """Return the window object for the arguments of `tumbling`, without a step, or `hopping`."""
+        """Return the window object for the arguments of `hopping`, or of `tumbling` (no step)."""
         try:
             offset_ms, expires_s = parse_offset_ms(offset), want_seconds(expires or 0.0)
             if (calendar := parse_calendar(size, step, zone, offset_ms)) is not None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
+from zoneinfo import ZoneInfo
 
 from mode.utils.times import want_seconds
 
@@ -28,16 +29,19 @@ from onceflow.columns.window_state_codec import (
     GRACE_KEY,
     NUMBERS_KEY,
     SIZE_KEY,
+    START_BYTES,
     WINDOW_KEYS_END,
+    decode_window_start_ms,
     encode_window_key_prefix,
     has_time_prefix,
 )
 from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
 from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
 from onceflow.decisions.event_time.session_windows import SessionWindows
-from onceflow.engine.api_types import Duration
+from onceflow.engine.api_types import CalendarUnit, Duration
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.event_time import grid_windows
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
@@ -50,6 +54,7 @@ from onceflow.engine.stores.key_mismatch_warnings import MultiPartitionKeyDetect
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import check_topic_subscribed_at_start, resolve_late_topic
 from onceflow.engine.stores.table_lookup import LookupMixin
+from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.engine.tables.aggregate_partition import (
     Emit,
     FixedWindowPartition,
@@ -75,12 +80,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Windows:
-    """Tumbling or hopping windows for a `WindowedAggregate`.
+    """Tumbling, hopping or calendar windows for a `WindowedAggregate`.
 
     Durations are seconds or `timedelta`s. Without `grace` and `expires`, windows are kept forever.
 
     Args:
-        size: The length of a window.
+        size: The length of a window, or `"day"`, `"week"`, `"month"` or `"year"`.
         step: The distance between the starts of two hopping windows, at most `size`. None gives
             tumbling windows.
         expires: How long a window is kept after its end, in event time.
@@ -91,14 +96,18 @@ class Windows:
             to extract the event time.
         late: The topic for records that arrive after the grace period. With None, late records are
             counted and dropped.
+        zone: The time zone of calendar windows, as for `Table.tumbling`.
+        offset: Shifts the window boundaries, as for `Table.tumbling`.
     """
 
-    size: Duration
+    size: Duration | CalendarUnit
     step: Duration | None = None
     expires: Duration | None = None
     timestamp: str = RECORD_TIMESTAMP
     grace: Duration | None = None
     late: Any = None
+    zone: str | ZoneInfo | None = None
+    offset: Duration = 0
 
 
 @dataclass(frozen=True)
@@ -123,7 +132,7 @@ class WindowedAggregate(LookupMixin):
 
     Declare it with `App.windowed_aggregate`, or call this constructor for a `faust.App`. Then,
     in an agent, pass each batch from `stream.batches()` to `update`. Give the aggregate a new
-    name when you change its window size, `key`, `value` or `aggregates`, because the stored
+    name when you change its windows, `key`, `value` or `aggregates`, because the stored
     state depends on them.
 
     Args:
@@ -177,7 +186,7 @@ class WindowedAggregate(LookupMixin):
         self,
         app: Any,
         name: str,
-        windows: Windows | Sessions | Duration,
+        windows: Windows | Sessions | Duration | CalendarUnit,
         *,
         key: str | None = None,
         value: str | None = None,
@@ -366,12 +375,28 @@ class WindowedAggregate(LookupMixin):
             )
         if metadata == self._metadata_rows:
             self._has_metadata.add(number)
-        part = self.parts[number] = self._new_part(number, store)
+        part = self.parts[number] = self._select_partition_factory(number, store)(number, store)
         if isinstance(part, FixedWindowPartition):
             part.stream_time_ms = part.settled_ms = infer_stream_time_ms(
                 self._context.old_partition_times, self.name, part.settled_ms
             )
         part.keeps_expired = self._context.is_rescale_settling
+
+    def _select_partition_factory(
+        self, number: int, store: TaskStore
+    ) -> Callable[[int, TaskStore], Any]:
+        """Return the factory for a partition, which continues with its stored calendar bounds."""
+        name, declared = self.name, self.spec.calendar
+        if declared is None:
+            return self._new_part
+        prefixes = grid_windows.iter_key_prefixes(store, name, START_BYTES, WINDOW_KEYS_END)
+        starts_ms = [*map(decode_window_start_ms, prefixes)]
+        ends_ms = WindowCloseTimeStore(store, name, GRACE_KEY, 0).read_boundaries_ms()
+        grid = grid_windows.keep_stored_boundaries(declared, [*starts_ms, *ends_ms], name, number)
+        grid_windows.report_conflicts(grid, starts_ms, name, number)
+        if grid is declared:
+            return self._new_part
+        return self._partition_factory(replace(self.spec, calendar=grid))
 
     @cached_property
     def _metadata_rows(self) -> dict[bytes, bytes]:
@@ -382,7 +407,9 @@ class WindowedAggregate(LookupMixin):
         with an incompatible definition.
         """
         numbers = ",".join(("count", *self.spec.numbers)).encode()
-        return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
+        size, step = self.spec.grid.describe()
+        windows = size if self.spec.grid.is_regular else f"{size}, every {step}"
+        return {NUMBERS_KEY: numbers, SIZE_KEY: f"windows of {windows}".encode()}
 
     def _check_stored_state_is_compatible(
         self, row: bytes, metadata: Mapping[bytes, bytes], *, is_own: bool
@@ -474,7 +501,7 @@ class WindowedAggregate(LookupMixin):
                 self._sealed,
                 rows_max=_ROWS_CHECKED if self._context.mode.samples_checks else None,
             )
-        if self.follows_clock:
+        if self.follows_clock or self.spec.calendar is not None:
             for number, rows in self._sealed.items():
                 if len(rows):
                     self.parts[number].grace.add_to(rows, GRACE_KEY)
@@ -530,7 +557,12 @@ def _build_aggregate_spec(
     if isinstance(windows, Sessions):
         gap_ms, grace_ms = _to_ms(windows.gap), _to_ms(windows.grace)
         return AggregateSpec(name, key, value, aggregates, 0, 0, grace_ms=grace_ms, gap_ms=gap_ms)
-    size_ms = _to_ms(windows.size)
+    try:
+        offset_ms = grid_windows.parse_offset_ms(windows.offset)
+        calendar = grid_windows.parse_calendar(windows.size, windows.step, windows.zone, offset_ms)
+    except ConfigError as error:
+        raise ConfigError(f"Aggregate {name}: {error}") from error
+    size_ms = _to_ms(windows.size) if calendar is None else calendar.size_ms
     return AggregateSpec(
         name,
         key,
@@ -541,6 +573,8 @@ def _build_aggregate_spec(
         windows.timestamp,
         None if windows.expires is None else _to_ms(windows.expires),
         None if windows.grace is None else _to_ms(windows.grace),
+        offset_ms=offset_ms,
+        calendar=calendar,
     )
 
 

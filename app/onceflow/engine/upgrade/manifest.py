@@ -192,8 +192,7 @@ def _describe_table_kind(table: StoredTable, context: WorkerContext) -> dict[str
         case _:
             traits = {"kind": _KINDS[table.layout]}
     if table.windows is not None:
-        traits["window size"] = f"{round(table.windows.size_s * 1000)} ms"
-        traits["window step"] = f"{round(table.windows.step_s * 1000)} ms"
+        traits["window size"], traits["window step"] = table.windows.grid.describe()
     return traits
 
 
@@ -249,8 +248,8 @@ def _describe_aggregate(aggregate: WindowedAggregate) -> dict[str, str]:
     }
     if spec.gap_ms is not None:
         return {"kind": "session aggregate", "gap": f"{spec.gap_ms} ms", **traits}
-    sizes = {"window size": f"{spec.size_ms} ms", "window step": f"{spec.step_ms} ms"}
-    return {"kind": "aggregate", **sizes, **traits}
+    size, step = spec.grid.describe()
+    return {"kind": "aggregate", "window size": size, "window step": step, **traits}
 
 
 def build_dataflow_processors(

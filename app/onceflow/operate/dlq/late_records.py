@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from onceflow.decisions.event_time.window_closing_rules import compute_closed_window_bounds
 from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import (
@@ -289,5 +288,5 @@ def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
         spec, closed_ms = source.spec, watermark_ms - (source.spec.grace_ms or 0)
         if spec.gap_ms is not None:
             return closed_ms - spec.gap_ms
-        return compute_closed_window_bounds(closed_ms, spec.size_ms, spec.step_ms).until_ms
+        return spec.grid.find_closed_bounds(closed_ms).until_ms
     return source.kind.window_type.late_before_ms(source.grace, watermark_ms)

@@ -25,6 +25,7 @@ from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.engine.runtime.runtime import EngineRuntime
+from onceflow.engine.stores.window_expiry import merge_close_time_rows
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
@@ -144,6 +145,8 @@ def _merge_metadata_rows(old: Sequence[_PartitionSummary]) -> dict[bytes, bytes 
     for key in sorted({key for each in old for key in each.metadata}):
         sources = [lowest] if key in _CLOSE_TIME_KEYS else filled
         merged[key] = next((row for each in sources if (row := each.metadata.get(key))), None)
+        if key in _CLOSE_TIME_KEYS:
+            merged[key] = merge_close_time_rows(merged[key], [e.metadata.get(key) for e in old])
     return merged
 
 

@@ -19,8 +19,10 @@ from contextlib import closing
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.event_time.window_grid import FixedGrid
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan, is_listed_for_rebuild
+from onceflow.engine.event_time.grid_windows import load_grid
 from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import read_to_end
@@ -228,11 +230,19 @@ class RebuildInputChecker:
         if not self._first_times_ms.keys() >= ranges.keys():
             return False
         starts_ms = [None if comparison is None else comparison.find_earliest_window_start_ms()]
-        if closed is not None and (step_ms := get_table_duration_ms(table, "window step")):
+        if closed is not None and "window step" in table.definition.traits:
             if not closed.clocks_ms:
                 return False
-            end_ms = (min(closed.clocks_ms.values()) - closed.windows.lag_ms) // step_ms * step_ms
-            starts_ms.append(end_ms + step_ms - get_table_duration_ms(table, "window size"))
+            windows, end_ms = (
+                closed.windows,
+                min(map(closed.get_last_closed_end_ms, closed.clocks_ms)),
+            )
+            grid = (
+                load_grid(windows.grid)
+                if windows.grid
+                else FixedGrid(get_table_duration_ms(table, "window size"), windows.step_ms)
+            )
+            starts_ms.append(grid.find_closed_bounds(end_ms).first_open_ms)
         start_ms = min((each for each in starts_ms if each is not None), default=None)
         if start_ms is None:
             return False

@@ -30,6 +30,7 @@ from onceflow.engine.clients.upgrade_role_enforcement import (
     merge_closed_windows,
 )
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.event_time.grid_windows import load_grid
 from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.deployment_review import map_pending_topics
@@ -107,7 +108,7 @@ def compute_upgrade_progress(
     emitted, computed = get_windowed_tables(active, names), get_windowed_tables(standby, {})
     both = [name for name in emitted if name in computed]
     overlap_ms = {
-        name: window_overlap_ms(emitted[name], computed[name].windows, computed[name].partitions)
+        name: _compute_overlap_ms(emitted[name], computed[name])
         for name in both
         if computed[name].partitions
     }
@@ -129,6 +130,14 @@ def compute_upgrade_progress(
             if name in sessions and computed[name].windows.lag_ms < emitted[name].windows.lag_ms
         ),
     )
+
+
+def _compute_overlap_ms(emitted: WindowClosingProgress, computed: WindowClosingProgress) -> int:
+    windows = computed.windows
+    if windows.grid and emitted.grid_ends_ms == computed.grid_ends_ms:
+        return 0  # The versions share a boundary, whatever this command's time zone database says.
+    grid = load_grid(windows.grid) if windows.grid else None
+    return window_overlap_ms(emitted, windows, computed.partitions, grid)
 
 
 def describe_window_overlap(progress: Progress) -> str:
