@@ -105,7 +105,7 @@ PAGES = (
                 "session using_window follow join lookup combine",
             ),
             returned(":WindowWrapper"),
-            returned(":WindowSet", "value current now delta apply"),
+            returned(":WindowSet", "value current now delta apply close"),
             returned(":VersionedTable", "follow"),
             returned(":KeyVersions", "at value now delta"),
             returned(":GlobalTable"),

@@ -40,6 +40,7 @@ async def on_due(driver: str, trip: Trip) -> None:
 hourly = app.Table("hourly", default=int, on_window_close=on_close).tumbling(3600, grace=10)
 assert_type(hourly, WindowWrapper[str, int])
 assert_type(driven.session(60, merge=add), WindowWrapper[str, int])
+assert_type(driven.session(60, merge=add)["ann"].close(), bool)
 assert_type(app.Table("open", ttl=timedelta(days=1), on_expire=on_due), Table[str, Trip])
 timers = assert_type(app.Timers("timers", on_due=on_due, clock="wall"), onceflow.Timers[str, Trip])
 past = app.Table("past", key_type=str, value_type=int, history=60).follow(tips)

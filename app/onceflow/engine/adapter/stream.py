@@ -289,7 +289,6 @@ class Stream(faust.Stream[V_co]):
         event: RecordEvent | None = None
         started_here = await self._start_reading(is_ordered=self.enable_acks, is_single=True)
         hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
-        closers = gate.closed_sessions.closers
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
@@ -297,7 +296,7 @@ class Stream(faust.Stream[V_co]):
                 if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
                     continue
                 values, punctuator = values_of(batch.run), get_punctuator(app)
-                count, merge = len(values), cursor.merge
+                count, merge, closers = len(values), cursor.merge, gate.closed_sessions.closers
                 while cursor.batch is batch:
                     if gate.closed and not await gate.wait_until_record_allowed(cursor, batch):
                         continue
@@ -309,9 +308,8 @@ class Stream(faust.Stream[V_co]):
                     if punctuator is not None and punctuator.must_pause(cursor, batch, index):
                         await punctuator.fire_callbacks_or_wait(batch.partition)
                         continue
-                    attempt_id = batch.attempt_id
+                    attempt_id, cursor.index = batch.attempt_id, index + 1
                     cursor.in_progress += 1
-                    cursor.index = index + 1
                     if cursor.index == count:
                         cursor.finish_batch(batch)
                     try:

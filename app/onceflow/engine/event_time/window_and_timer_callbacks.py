@@ -117,10 +117,11 @@ class CallbackBatch(InFlightBatch):
     """A batch with one synthetic input record, for running a window or timer callback.
 
     The record has no real offset. ``due_ms`` is the time at which the callback became due.
-    ``prepare_tables`` must be called before the callback first uses a table.
+    ``prepare_tables`` must be called before the callback first uses a table. ``entry_id`` tells
+    the window or timer from others of its table partition that have the same time.
     """
 
-    __slots__ = ("_arguments", "due_ms", "prepare_tables", "table")
+    __slots__ = ("_arguments", "due_ms", "entry_id", "prepare_tables", "table")
 
     def __init__(
         self,
@@ -136,11 +137,7 @@ class CallbackBatch(InFlightBatch):
         self.due_ms = due_ms
         self.table = table
         self._arguments = arguments
-
-    @property
-    def entry_id(self) -> bytes:
-        """What tells the window or timer from others of its table partition with the same time."""
-        return self._arguments.text + self._arguments.closing_id
+        self.entry_id = arguments.text + arguments.closing_id
 
     def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         """Return an id for the synthetic input record with which the callback runs.
@@ -374,7 +371,9 @@ class WindowAndTimerCallbackRunner:
                     current_event_ref.reset(token)
                 if failure is not None or self.gate.oversized:
                     await self._check_outcome(table, arguments, event, failure)
-            if runs_waiting and (self._ttl_tables or self.gate.closed_sessions.waiting):
+            if self._ttl_tables and runs_waiting:
+                await self._expire_overwritten_entries()
+            if self.gate.closed_sessions.waiting and runs_waiting:
                 await self.run_waiting_callbacks()
 
     async def run_waiting_callbacks(self) -> None:

@@ -302,6 +302,17 @@ async def test_concurrent_records_close_sessions_once(tmp_path):
     assert sorted(offsets for *_, offsets in found) == [[n] for n in range(200)]
 
 
+async def test_no_watermark_passes_a_session_that_waits_for_concurrent_records(tmp_path):
+    def report(key, _):
+        seconds[key[0]] += 1
+
+    site, counted = Site(callback=report, concurrency=8), []
+    table = site.app.Table("seconds", default=int, on_window_close=lambda _, n: counted.append(n))
+    seconds = table.tumbling(1, grace=0)
+    await play(site, tmp_path, [(n, "~" * (n % 3) + "+x~", f"user{n}") for n in range(100)])
+    assert counted == [1] * 100
+
+
 async def test_no_agent_runs_beside_the_callback(tmp_path):
     async def report(*_):
         before = len(seen)

@@ -1,0 +1,17 @@
+"""Each session that a record closes has one result, also across upgrades and rescales."""
+
+from __future__ import annotations
+
+import pytest
+
+from onceflow.simulation.runner import run_in_subprocesses
+from simulation.closed_sessions import KEYS
+
+pytestmark = pytest.mark.long
+
+
+def test_each_record_is_in_one_result():
+    names = "carried", "rebuilt", "rescaled", "asking"
+    expected = [{key: [[0, 1, 2], [3, 4, 5], [6, 7, 8]] for key in KEYS}, []]
+    found = dict(run_in_subprocesses("simulation.closed_sessions:play", names))
+    assert found == dict.fromkeys(names, expected)
