@@ -113,19 +113,14 @@ async def test_timers_expire_entries(tmp_path):
         assert driver.table("latest") == {}
 
 
-async def test_a_calendar_month_ends_at_local_midnight_and_a_late_charge_is_billed(tmp_path):
-    april = datetime.fromisoformat("2025-04-01T00:00+02:00").timestamp() - NOON
-    async with TopologyDriver(app_of("timers.md", "def period_of"), tmp_path) as driver:
-        winter = april - 20 * 86400
-        await feed(driver, "charges", ("a", 1, winter), ("a", 10, april), ("a", 2, april - 1))
-        assert values(driver, "invoices") == []
-        await feed(driver, "charges", ("a", 20, april + 3600), ("a", 4, april - 1))
-        await driver.finish()
-        assert values(driver, "invoices") == [
-            {"from": "2025-03-01", "cents": 3},
-            {"from": "2025-03-01", "cents": 4},
-            {"from": "2025-04-01", "cents": 30},
-        ]
+async def test_a_calendar_day_ends_at_local_midnight(tmp_path):
+    start = datetime.fromisoformat("2025-03-30T00:00+01:00").timestamp() - NOON
+    end = start + 23 * 3600
+    async with TopologyDriver(
+        app_of("event-time.md", "onceflow.App(", "BERLIN"), tmp_path
+    ) as driver:
+        await feed(driver, "charges", ("a", 100, start), ("a", 250, end - 60), ("a", 1, end + 3600))
+        assert values(driver, "invoices") == [{"day": "2025-03-30", "cents": 350}]
 
 
 async def test_a_foreign_key_join_follows_both_sides(tmp_path):

@@ -119,6 +119,10 @@ class CalendarSlicer(WindowTimeSlicer):
 
     def compute_pane_starts(self, timestamps_ms: ArrowArray) -> ArrowArray:
         """Look up one window per quarter of an hour, and single records only near a boundary."""
+        first_ms, last_ms = pc.min_max(timestamps_ms).as_py().values()
+        start_ms, end_ms = self.calendar.find_slice_ms(first_ms)
+        if last_ms < end_ms:
+            return pa.repeat(pa.scalar(start_ms, pa.int64()), len(timestamps_ms))
         length_ms = self.calendar.pane_ms
         quarters = WindowTimeSlicer(length_ms, length_ms).compute_pane_starts(timestamps_ms)
         distinct = pc.unique(quarters)

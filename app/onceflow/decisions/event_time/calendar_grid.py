@@ -13,11 +13,11 @@ own database. The windows still follow each other without a gap, and each period
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date, datetime, timedelta, tzinfo
 from functools import lru_cache
-from typing import ClassVar, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from onceflow.decisions.event_time.window_grid import ClosedWindowBounds, describe_offset
 from onceflow.errors import ConfigError
@@ -65,11 +65,6 @@ class CalendarGrid:
     kept: Mapping[int, int] = field(default_factory=dict[int, int], hash=False)
     _last: tuple[int, int] = field(default=(0, 0), init=False, compare=False, repr=False)
 
-    pane_ms: ClassVar[int] = 900_000
-    """Today's UTC offsets are multiples of 15 minutes."""
-    alignment_ms: ClassVar[int] = 1_000
-    is_regular: ClassVar[bool] = False
-
     def __post_init__(self) -> None:
         days = UNITS[self.unit].min_days
         if self.offset_ms % 1000 or abs(self.offset_ms) >= days * _DAY_MS:
@@ -89,6 +84,18 @@ class CalendarGrid:
         return self.size_ms
 
     @property
+    def pane_ms(self) -> int:
+        return 900_000  # Today's UTC offsets are multiples of 15 minutes.
+
+    @property
+    def alignment_ms(self) -> int:
+        return 1_000
+
+    @property
+    def is_regular(self) -> bool:
+        return False
+
+    @property
     def definition(self) -> tuple[int | str, ...]:
         return self.unit, str(self.zone), self.offset_ms
 
@@ -97,6 +104,11 @@ class CalendarGrid:
 
     def find_starts_ms(self, at_ms: int) -> Sequence[int]:
         return self.find_slice_ms(at_ms)[:1]
+
+    def iter_starts_ms(self, newest_ms: int, oldest_ms: int) -> Iterator[int]:
+        while newest_ms >= oldest_ms:
+            yield newest_ms
+            newest_ms = self.find_slice_ms(newest_ms - 1)[0]
 
     def find_slice_ms(self, at_ms: int) -> tuple[int, int]:
         last = self._last

@@ -82,13 +82,9 @@ class TableWindows:
 
     def iter_retained_windows(self, stream_time_s: float) -> Iterator[WindowRange]:
         """Iterate over the windows that have started and not yet expired, newest first."""
-        cutoff_s = self.compute_expiry_cutoff_s(stream_time_s)
-        window = self.find_latest_window(stream_time_s)
-        while window[0] >= cutoff_s:
-            yield window
-            last, window = window, self.find_latest_window(int(window[0]) - 1)
-            if window == last:
-                return  # The time is too large for a float to tell windows apart.
+        newest_ms = int(self.find_latest_window(stream_time_s)[0]) * 1000
+        cutoff_ms = self.compute_expiry_cutoff_s(stream_time_s) * 1000
+        return map(self._build_window_range, self.grid.iter_starts_ms(newest_ms, cutoff_ms))
 
     def _build_window_range(self, start_ms: int) -> WindowRange:
         start, size_s = start_ms // 1000, (self.grid.get_end_ms(start_ms) - start_ms) / 1000

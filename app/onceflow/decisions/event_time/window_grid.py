@@ -6,10 +6,13 @@ milliseconds since 1970. A window includes its start and excludes its end.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import gcd
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
+
+_PANES_MAX: Final = 96
+"""The most panes between two boundaries. With an odd offset, a boundary cuts one of them."""
 
 
 class ClosedWindowBounds(NamedTuple):
@@ -66,6 +69,10 @@ class WindowGrid(Protocol):
         """Return the starts of the windows that contain a time, oldest first."""
         ...
 
+    def iter_starts_ms(self, newest_ms: int, oldest_ms: int) -> Iterator[int]:
+        """Iterate over the starts from the start ``newest_ms`` back to the time ``oldest_ms``."""
+        ...
+
     def find_slice_ms(self, at_ms: int) -> tuple[int, int]:
         """Return the start and end of a span around a time that no window boundary cuts."""
         ...
@@ -97,7 +104,8 @@ class FixedGrid:
 
     @property
     def pane_ms(self) -> int:
-        return gcd(self.size_ms, self.step_ms, self.offset_ms)
+        length_ms = gcd(self.size_ms, self.step_ms)
+        return max(gcd(length_ms, self.offset_ms), length_ms // _PANES_MAX)
 
     @property
     def alignment_ms(self) -> int:
@@ -117,6 +125,9 @@ class FixedGrid:
     def find_starts_ms(self, at_ms: int) -> Sequence[int]:
         first_end_ms = at_ms - (at_ms - self.offset_ms) % self.step_ms + self.step_ms
         return range(first_end_ms - self.size_ms, at_ms + 1, self.step_ms)
+
+    def iter_starts_ms(self, newest_ms: int, oldest_ms: int) -> Iterator[int]:
+        return iter(range(newest_ms, oldest_ms - 1, -self.step_ms))
 
     def find_slice_ms(self, at_ms: int) -> tuple[int, int]:
         length_ms = gcd(self.size_ms, self.step_ms)

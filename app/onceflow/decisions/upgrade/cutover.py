@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from onceflow.decisions.event_time.window_grid import FixedGrid, WindowGrid
 
@@ -93,14 +93,14 @@ class WindowClosingProgress(NamedTuple):
         partitions: The table's partition count.
         clocks_ms: Maps each partition to a watermark. All windows that are due at this watermark
             are closed.
-        grid_ends_ms: With `Windows.grid`, maps each partition to the end of its last closed window.
-            Only the partition's owner knows that, as time zone databases may differ.
+        grid_ends_ms: With `Windows.grid`, maps each partition to the ends of its last closed and
+            its first open window. Only its owner knows them, as time zone databases may differ.
     """
 
     windows: Windows
     partitions: int
     clocks_ms: Mapping[int, int]
-    grid_ends_ms: Mapping[int, int] = {}
+    grid_ends_ms: Mapping[int, tuple[int, int]] = {}
 
     def merge(self, other: WindowClosingProgress) -> WindowClosingProgress:
         """Combine the progress of two workers, keeping the later watermark of each partition."""
@@ -121,8 +121,10 @@ class WindowClosingProgress(NamedTuple):
 
     def get_last_closed_end_ms(self, number: int) -> int:
         """Return the end of the last closed window of a partition that has a watermark."""
+        if number in self.grid_ends_ms:
+            return self.grid_ends_ms[number][0]
         end_ms, step_ms = self.clocks_ms[number] - self.windows.lag_ms, self.windows.step_ms
-        return self.grid_ends_ms.get(number, end_ms // step_ms * step_ms if step_ms else end_ms)
+        return end_ms // step_ms * step_ms if step_ms else end_ms
 
     def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
         """Return the highest watermark that the other version of a blue/green upgrade may reach.
@@ -143,7 +145,7 @@ class WindowClosingProgress(NamedTuple):
         return None if end_ms is None else end_ms + windows.lag_ms
 
 
-def _merge_latest(one: Mapping[int, int], other: Mapping[int, int]) -> dict[int, int]:
+def _merge_latest(one: Mapping[int, Any], other: Mapping[int, Any]) -> dict[int, Any]:
     return {**one, **{n: max(at_ms, one.get(n, at_ms)) for n, at_ms in other.items()}}
 
 
@@ -152,6 +154,7 @@ def window_overlap_ms(
     windows: Windows,
     partitions: int | None = None,
     grid: WindowGrid | None = None,
+    grid_ends_ms: Mapping[int, tuple[int, int]] | None = None,
 ) -> int:
     """Return how far the new version's first window overlaps the old version's closed windows.
 
@@ -164,13 +167,20 @@ def window_overlap_ms(
         windows: The table's window settings in the new version.
         partitions: Its partition count in the new version; None if that is unchanged.
         grid: The grid that ``windows.grid`` defines, if any.
+        grid_ends_ms: The new version's reported window ends, which take precedence over the grid.
     """
     if active.end_ms is None or not windows.step_ms:
         return 0
-    grid = grid or FixedGrid(windows.step_ms, windows.step_ms)
-    ends_ms = map(active.get_last_closed_end_ms, active.clocks_ms)
+    own, reported = grid or FixedGrid(windows.step_ms, windows.step_ms), grid_ends_ms or {}
+
+    def round_down(at_ms: int, number: int) -> int:
+        if (ends_ms := reported.get(number)) and ends_ms[0] <= at_ms <= ends_ms[1]:
+            return at_ms if at_ms == ends_ms[1] else ends_ms[0]
+        return own.find_closed_bounds(at_ms).until_ms
+
+    ends_ms = {number: active.get_last_closed_end_ms(number) for number in active.clocks_ms}
     if partitions not in (None, active.partitions):
         # All new partitions continue from the slowest old one.
-        return max(ends_ms) - grid.find_closed_bounds(active.end_ms).until_ms
+        return max(ends_ms.values()) - min(round_down(active.end_ms, n) for n in reported or [0])
     # Each partition continues from its own last window, so all of them must be at a boundary.
-    return max(end_ms - grid.find_closed_bounds(end_ms).until_ms for end_ms in ends_ms)
+    return max(end_ms - round_down(end_ms, number) for number, end_ms in ends_ms.items())

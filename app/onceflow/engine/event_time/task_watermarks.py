@@ -344,8 +344,9 @@ class TaskWatermarks(EpochListener):
                 if reached_ms is not None and not task.has_due_left:
                     cast("dict[int, int]", at.clocks_ms)[task.id.number] = reached_ms
                     if at.windows.grid and (grid := get_closing_grid(table, task.id.number)):
-                        end_ms = grid.find_closed_bounds(reached_ms - at.windows.lag_ms).until_ms
-                        cast("dict[int, int]", at.grid_ends_ms)[task.id.number] = end_ms
+                        last = grid.find_closed_bounds(reached_ms - at.windows.lag_ms)
+                        ends_ms = last.until_ms, grid.get_end_ms(last.first_open_ms)
+                        cast("dict[int, object]", at.grid_ends_ms)[task.id.number] = ends_ms
         return closed
 
     def get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:
@@ -409,7 +410,8 @@ class TaskWatermarks(EpochListener):
         self._adopt_pending_watermarks()
         clock = self.context.mode.clock
         for partition, start in starts.items():
-            if partition.topic.endswith(LEADER_SUFFIX):
+            is_placeholder = self.context.topology.is_unread_placeholder(partition.topic)
+            if is_placeholder or partition.topic.endswith(LEADER_SUFFIX):
                 continue  # no agent reads it
             at_ms = None if start.watermark is None else start.watermark.clock_ms
             base_ms, delay_ms = at_ms, None

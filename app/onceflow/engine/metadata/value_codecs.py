@@ -61,7 +61,9 @@ def _decode_progress(stored: list[Any]) -> WindowClosingProgress:
     (lag_ms, step_ms), count, clocks_ms, *rest = stored
     grid, ends_ms = rest or ((), ())
     windows = Windows(lag_ms, step_ms, tuple(grid))
-    return WindowClosingProgress(windows, count, dict(clocks_ms), dict(ends_ms))
+    return WindowClosingProgress(
+        windows, count, dict(clocks_ms), {n: (a, b) for n, (a, b) in ends_ms}
+    )
 
 
 def _encode_report(report: WorkerUpgradeReport) -> OffsetBackupRecord:

@@ -373,7 +373,9 @@ def merge_close_time_rows(lowest: bytes | None, rows: Iterable[bytes | None]) ->
     decoded = [_ClosedWindowsRow(*orjson.loads(each)) for each in rows if each]
     if not (boundaries_ms := sorted({at_ms for each in decoded for at_ms in each.boundaries_ms})):
         return lowest
-    row = _ClosedWindowsRow(*orjson.loads(lowest) if lowest else [decoded[0].grace_ms])
+    row = (
+        _ClosedWindowsRow(*orjson.loads(lowest)) if lowest else decoded[0]._replace(closed_ms=None)
+    )
     return row._replace(boundaries_ms=boundaries_ms).encode()
 
 

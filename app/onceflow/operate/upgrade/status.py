@@ -35,7 +35,7 @@ from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.deployment_review import map_pending_topics
 from onceflow.errors import DataAtRisk
-from onceflow.ids import Partition
+from onceflow.ids import PATTERN_SUFFIX, Partition
 from onceflow.operate.lag import fetch_last_rescale
 from onceflow.operate.rescale_aftermath import iter_cutover_blockers
 from onceflow.operate.upgrade.cutover_readiness import (
@@ -86,7 +86,8 @@ class Progress(NamedTuple):
     def find_unshared_topics(self, version: VersionSnapshot) -> list[str]:
         """Return the input topics that only ``version`` reads, not the upgrade's other version."""
         shared = find_shared_topics(self.active, self.standby)
-        return sorted(version.topics - version.internal_topics - shared)
+        unshared = version.topics - version.internal_topics - shared
+        return sorted(each for each in unshared if not each.endswith(PATTERN_SUFFIX))
 
 
 def compute_upgrade_progress(
@@ -134,10 +135,8 @@ def compute_upgrade_progress(
 
 def _compute_overlap_ms(emitted: WindowClosingProgress, computed: WindowClosingProgress) -> int:
     windows = computed.windows
-    if windows.grid and emitted.grid_ends_ms == computed.grid_ends_ms:
-        return 0  # The versions share a boundary, whatever this command's time zone database says.
     grid = load_grid(windows.grid) if windows.grid else None
-    return window_overlap_ms(emitted, windows, computed.partitions, grid)
+    return window_overlap_ms(emitted, windows, computed.partitions, grid, computed.grid_ends_ms)
 
 
 def describe_window_overlap(progress: Progress) -> str:

@@ -16,12 +16,14 @@ import pytest
 
 import onceflow
 from onceflow.cli.topology import _format_windows
+from onceflow.columns.window_state_codec import GRACE_KEY
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.errors import ConfigError
 from onceflow.operate.dlq.late_records import compute_late_threshold_ms
+from onceflow.operate.rescale.event_time_merge import _merge_metadata_rows, _PartitionSummary
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 KINDS = "table", "aggregate"
@@ -175,6 +177,46 @@ async def test_windows_without_grace_are_read_deleted_and_expired(tmp_path):
         }
 
 
+async def test_timers_fire_between_calendar_windows_and_global_tables_have_them(tmp_path):
+    app, fired = onceflow.App("shop", topic_partitions=1), []
+    days = app.Table("days", default=int, on_window_close=lambda _, n: fired.append(n))
+    days = days.tumbling("day", zone="Pacific/Apia", grace=0)
+    weeks = app.GlobalTable("weeks", default=int).tumbling("week", zone="Pacific/Apia")
+    timers = app.Timers("timers", on_due=lambda *_: fired.append(weeks["a"].value() * 10))
+
+    @app.agent(app.topic("visits", key_type=str))
+    async def count(stream):
+        async for event in stream.events():
+            days["a"] += 1
+            weeks["a"] += 1
+            timers.set(str(event.timestamp), event.timestamp + 60)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for time in ("29T12:00-10:00", "29T23:59:30-10:00", "31T12:00+14:00"):
+            await driver.feed("visits", 1, key="a", timestamp=at(f"2011-12-{time}"))
+        await driver.finish()
+    assert fired == [10, 2, 20, 30, 1]
+
+
+async def test_a_field_may_have_a_time_before_1970_or_an_absurd_one(tmp_path):
+    app, times = onceflow.App("shop", topic_partitions=1), [at("1968-02-29T12:00Z"), 1e12, -1e15]
+    months = app.Table("months", default=int).tumbling("month", zone="Europe/London")
+    months = months.relative_to(lambda event: event.value)
+
+    @app.agent(app.topic("births", key_type=str, value_type=float))
+    async def count(stream):
+        async for _ in stream:
+            months["a"] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed_many("births", [("a", each) for each in times])
+        await driver.settle()
+        get_runtime(app).tasks.reopen_tables({"months"})
+        found = sorted(window for _, window in driver.table("months"))
+    assert found[1] == (at("1968-02-01T00:00Z"), at("1968-03-01T00:00+01:00") - 0.1)
+    assert all(start <= each < end for each, (start, end) in zip(sorted(times), found, strict=True))
+
+
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_month_waits_for_its_last_day(kind, tmp_path):
     app, closed = billing(kind, "day", zone="America/Sao_Paulo", grace=7200), []
@@ -278,6 +320,43 @@ async def test_windows_without_grace_keep_their_bounds_too(tmp_path, monkeypatch
     assert found == [("01T04", 3)]
     found = await run_in_turn("aggregate", tmp_path, monkeypatch, *turns)
     assert found == [("01T04", 1), ("01T04", 3), ("03T03", 4)]
+
+
+async def test_queries_and_reads_find_a_window_with_kept_bounds(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
+    start, end, log = at("2025-06-01T04:00Z"), at("2025-06-02T04:00Z"), None
+    for number, zone in enumerate((WEST, EAST, EAST)):
+        app = billing("aggregate", "day", zone=zone)
+        days = app.Table("days", default=int).tumbling("day", zone=zone)
+        users = app.SetTable("users").tumbling("day", zone=zone)
+
+        @app.agent(app.topic("charges", key_type=str, value_serializer="json"))
+        async def count(stream, days=days, users=users, number=number):
+            async for event in stream.events():
+                days[event.key] += 1
+                users[event.key].add(number)
+                if number == 1:  # as if a rescale had brought this entry
+                    days.table["b", (start - 3600, end - 3600.1)] = 1
+
+        driver = TopologyDriver(app, tmp_path / str(number))
+        log = driver._log = log or driver._log
+        async with driver:
+            await charge(driver, (1, "2025-06-02T03:30Z"))
+            assert ("window_bounds_conflict" in caplog.text) == (number == 2)
+            if number == 1:
+                [sums] = get_runtime(app).state_registry.aggregates
+                assert (await days.lookup("a", window=end - 1)).value == 2
+                assert (await sums.lookup("a", window=start + 1)).value == {"sum": 2}
+                assert days.relative_to(end - 1)["a"].value() == 2
+                assert set(users.relative_to(end - 1)["a"].value()) == {0, 1}
+
+
+def test_a_rescale_keeps_the_boundaries_of_all_partitions():
+    old = [_PartitionSummary({GRACE_KEY: row}) for row in (b"[5,70,[60]]", b"[5,50,[20,90]]")]
+    assert _merge_metadata_rows(old) == {GRACE_KEY: b"[5,50,[20,60,90]]"}
+    assert _merge_metadata_rows([*old, _PartitionSummary({})]) == {
+        GRACE_KEY: b"[5,null,[20,60,90]]"
+    }
 
 
 async def test_an_aggregate_rejects_the_state_of_another_zone(tmp_path, monkeypatch):
