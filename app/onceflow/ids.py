@@ -44,11 +44,17 @@ MIN_OFFSET: int = -(2**62)
 SCHEME = "onceflow"
 """The broker URL scheme that selects onceflow's engine, as in ``onceflow://host:port``."""
 
+PATTERN_SUFFIX = "-onceflow-pattern"
+"""The name suffix of the empty *placeholder topic* of a pattern; see `commit.pattern_watcher`."""
+
 LEADER_SUFFIX = "-__assignor-__leader"
 """The name suffix of the empty topic that is used to elect a leader among the workers.
 
 The topic has one partition. The worker to which Kafka assigns that partition is the leader.
 """
+
+EMPTY_TOPIC_SUFFIXES = (LEADER_SUFFIX, PATTERN_SUFFIX)
+"""The name suffixes of the topics that workers subscribe to, but that never have records."""
 
 POSITIONS_SUFFIX = "-onceflow-positions"
 """The name suffix of the topic in which an application backs up its committed offsets.

@@ -19,7 +19,7 @@ from onceflow.cli.shared_options import (
 )
 from onceflow.cli.target_app_options import KafkaConnectionOptions, MaybeAppPath
 from onceflow.errors import ConfigError
-from onceflow.ids import LEADER_SUFFIX
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES
 from onceflow.text_sanitizing import format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ def print_lag_report(report: LagReport, *, is_each: bool = False) -> None:
     The table has one row per partition if there are few partitions or ``is_each`` is True.
     Otherwise it has one row per topic.
     """
-    visible = [each for each in report.partitions if not each.topic.endswith(LEADER_SUFFIX)]
+    visible = [each for each in report.partitions if not each.topic.endswith(EMPTY_TOPIC_SUFFIXES)]
     is_each = is_each or len(visible) <= LISTED_PARTITIONS_MAX
     age = (
         ""

@@ -191,6 +191,8 @@ def print_topology(topology: Topology) -> None:
         for j in topology.joins
     )
     print_table(joins, title="joins")
+    patterns = ({"pattern": e.pattern, "reads": ", ".join(e.topics)} for e in topology.patterns)
+    print_table(patterns, title="patterns")
     _print_topics(topology.topics)
     print_table(
         (

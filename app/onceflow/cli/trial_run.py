@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
 from io import FileIO
 from pathlib import Path
@@ -131,7 +131,10 @@ def try_out(
             null=null, has_headers=has_headers
         )
         trial = InMemoryAppRun(application, Path(directory), line_format)
-        topic_files = [parse_topic_file_argument(each, trial.inputs) for each in inputs or [_STDIN]]
+        topic_files = [
+            parse_topic_file_argument(each, trial.inputs, trial.patterns)
+            for each in inputs or [_STDIN]
+        ]
         asyncio.run(_run_app_on_input_files(trial, topic_files, printer))
     errors = [each for each in trial.diagnostics if trial.is_strict and each.is_error_if_strict]
     for each in trial.diagnostics:
@@ -156,18 +159,21 @@ def build_line_format(key: str | None, time: str | None, separator: str | None) 
     return LineFormat(KeyTimeExtractor(key, time), separator and separator.replace("\\t", "\t"))
 
 
-def parse_topic_file_argument(text: str, topics: list[str]) -> tuple[str, str]:
+def parse_topic_file_argument(
+    text: str, topics: list[str], patterns: Sequence[str] = ()
+) -> tuple[str, str]:
     """Parse the command-line argument ``[TOPIC=]FILE`` into a topic name and a file name.
 
     ``topics`` lists the topics that the application reads. ``TOPIC=`` can be left out only if that
-    list has exactly one topic.
+    list has exactly one topic, and the application has no ``patterns``.
     """
     topic, equals, file = text.partition("=")
     if not equals or (topic not in topics and Path(text).exists()):
-        if len(topics) != 1:
+        if len(topics) != 1 or patterns:
+            read = [*topics, *(f"the topics that match {each}" for each in patterns)]
             raise ConfigError(
                 f"{text} does not specify a topic, and the application reads "
-                f"{', '.join(topics) or 'no topic'}. No records were processed. Use TOPIC=FILE, "
+                f"{', '.join(read) or 'no topic'}. No records were processed. Use TOPIC=FILE, "
                 f"such as {(topics or ['TOPIC'])[0]}={text}."
             )
         topic, file = topics[0], text

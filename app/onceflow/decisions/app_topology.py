@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
+from onceflow.decisions.topic_patterns import MatchedTopics
 from onceflow.ids import Partition
 
 
@@ -35,6 +36,10 @@ class AppTopology:
     Fields:
         partition_counts: The partition count with which the worker reads each topic.
         earlier_counts: The counts from which an input has grown without a rescale.
+        patterns: The topics of each pattern, by the name of its placeholder topic.
+        matched_ids: The last id of each topic that is or was known only through a pattern. Such a
+            topic may be deleted or recreated at any time.
+        joined_ms: When each topic joined its patterns, unless that was at the first start.
         joins: Descriptions of all joins, for display.
         repartition_topics: The internal topics whose records are deleted once they are
             processed.
@@ -61,6 +66,9 @@ class AppTopology:
         self._partition_counts: dict[str, int] = {}
         self.partition_counts: Mapping[str, int] = self._partition_counts
         self.earlier_counts: dict[str, set[int]] = {}
+        self.patterns: dict[str, MatchedTopics] = {}
+        self.matched_ids: dict[str, str] = {}
+        self.joined_ms: dict[str, int] = {}
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()
         self.late_topics: set[str] = set()
@@ -80,8 +88,23 @@ class AppTopology:
         return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
 
     def is_added(self, partition: Partition) -> bool:
-        """Return whether a partition was added after the application began to read its topic."""
-        return any(partition.number >= n for n in self.earlier_counts.get(partition.topic, ()))
+        """Return whether a partition was added after the application began to read its input."""
+        earlier = self.earlier_counts.get(partition.topic, ())
+        return partition.topic in self.joined_ms or any(partition.number >= n for n in earlier)
+
+    def find_patterns(self, topic: str) -> list[MatchedTopics]:
+        """Return the patterns that match a name, whether or not they read the topic."""
+        return [each for each in self.patterns.values() if each.regex.match(topic)]
+
+    def is_unread_placeholder(self, topic: str) -> bool:
+        """Return whether a topic is the placeholder of a pattern that has topics of its own."""
+        return topic in self.patterns and topic not in self.patterns[topic]
+
+    def remove_topic(self, topic: str) -> None:
+        """Record that the worker no longer subscribes to a topic."""
+        self._partition_counts.pop(topic, None)
+        self.earlier_counts.pop(topic, None)
+        self.on_change()
 
     def on_agent_started(self, name: str) -> None:
         """Record that an agent has started to read, or has ended, so that its topics are known."""

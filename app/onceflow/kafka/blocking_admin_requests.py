@@ -270,6 +270,7 @@ class TopicDescription:
             report ACLs.
         is_readable: Whether the brokers confirm the Read ACL, which is also needed to commit
             offsets for the topic.
+        is_read_denied: Whether the brokers report ACLs, and the Read ACL is not among them.
     """
 
     name: str
@@ -279,6 +280,7 @@ class TopicDescription:
     leaderless: tuple[int, ...] = ()
     is_writable: bool = True
     is_readable: bool = False
+    is_read_denied: bool = False
 
 
 class LogStartAndEndOffsets(NamedTuple):
@@ -330,6 +332,7 @@ def describe_topics(client: Any, names: list[str], timeout_s: float) -> dict[str
             leaderless=tuple(p.id for p in partitions if p.leader is None or p.leader.id < 0),
             is_writable=not operations or "WRITE" in operations,
             is_readable=operations is not None and "READ" in operations,
+            is_read_denied=bool(operations) and "READ" not in operations,
         )
     return found
 

@@ -124,6 +124,21 @@ class LogEvent(StrEnum):
     """info: The input ``topic`` has grown from ``before`` to ``partitions`` partitions. No state
     depends on its partitioning, so the new partitions are read from their beginning."""
 
+    PATTERN_TOPIC_JOINED = "pattern_topic_joined"
+    """info: The worker reads ``topic``, which matches a pattern and has ``partitions``
+    partitions."""
+
+    PATTERN_TOPIC_EXCLUDED = "pattern_topic_excluded"
+    """info: ``topic`` matches a pattern, but is not read, because it is an output of the
+    application."""
+
+    PATTERN_TOPIC_DELETED = "pattern_topic_deleted"
+    """warning: A topic of a pattern was deleted, or its ACLs were revoked. The worker continues
+    without it. The records before ``offsets``, which is keyed by partition, were processed. Kafka
+    does not show whether there were later ones.
+
+    Action: None if the topic had no lag when it was deleted. Otherwise send those records again."""
+
     PARTITIONS_SETTLING = "partitions_settling"
     """warning: A rescale is not finished. The new partitions of ``topics`` are not consumed yet,
     and the watermark does not advance, so windows stay open.
@@ -1227,6 +1242,20 @@ class LogEvent(StrEnum):
 
     Action: None during a rolling restart or a rollback. Otherwise declare the table again, or
     delete its changelog topic once no worker has the table."""
+
+    PATTERN_TOPIC_REJECTED = "pattern_topic_rejected"
+    """warning: A topic matches a pattern, but is not read: it lacks the partition count of the
+    tables, its Read ACL is missing, its declarations disagree, or the application has begun to send
+    to it.
+
+    Action: Remove the cause. The topic then joins without a restart, unless it is an output."""
+
+    PATTERN_RECORDS_LOST = "pattern_records_lost"
+    """warning: A topic of a pattern was deleted while it had unprocessed offsets. Their records are
+    lost, unless the offsets held only transaction markers and aborted records.
+
+    Action: Send the records again. Delete a topic only when ``onceflow lag`` shows no lag for
+    it."""
 
     HISTORY_SKIPPED = "history_skipped"
     """warning: An agent was added for a topic that the application already reads. It starts at the

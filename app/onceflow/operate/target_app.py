@@ -11,15 +11,18 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
+from collections.abc import Callable, Coroutine
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, cast
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.engine.adapter.transport import Transport
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.metadata.agent_behaviors import EarlierDeployment
 from onceflow.engine.runtime.key_order_rollout import needs_history_for_key_order, settle_key_order
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
+from onceflow.engine.topology.pattern_resolver import PatternResolver
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import check_local_broker_listens
@@ -44,9 +47,12 @@ class CommandTarget:
     def get_reset_policy(self, topic: str) -> OffsetResetPolicy:
         """Return where reading starts in a partition of ``topic`` that has no committed offset.
 
-        A topic that is materialized into a table is always read from its first record.
+        A topic that is materialized into a table, or has joined a pattern, is always read from its
+        first record.
         """
         if self.runtime is None or topic in self.runtime.state_registry.materialized_topics:
+            return OffsetResetPolicy.EARLIEST
+        if topic in self.runtime.context.topology.joined_ms:
             return OffsetResetPolicy.EARLIEST
         return self.runtime.context.reset_policy
 
@@ -75,13 +81,29 @@ def _discover_agents(app: Any) -> EngineRuntime:
     return get_runtime(app)
 
 
-def _read_key_order_history(runtime: EngineRuntime, offline_after_s: float | None) -> None:
+async def _resolve_patterns(runtime: EngineRuntime) -> None:
+    clients, creator = runtime.clients, runtime.topic_creator
+    # The application's own backup stays unread, because a replay runs it on in-memory topics.
+    backup = OffsetBackup(runtime.app.conf.id, clients, creator)
+    dependence = dataclasses.replace(runtime.dependence, offset_backup=backup)
+    resolver = PatternResolver(dependence, clients, creator)
+    if rescale := await backup.read_rescale_state():
+        clients.admin.counts = rescale.old_partition_counts_in_use
+    await resolver.resolve()
+    runtime.context.declaration_checks.append(resolver.check_placeholders)
+
+
+def _read_from_kafka(
+    runtime: EngineRuntime,
+    read: Callable[[EngineRuntime], Coroutine[None, None, None]],
+    offline_after_s: float | None,
+) -> None:
     clients = runtime.clients
     try:
         check_local_broker_listens(clients.config.bootstrap_servers)
         with closing(clients.admin) as admin:
             admin.timeout_s = offline_after_s or admin.timeout_s
-            asyncio.run(settle_key_order(runtime))
+            asyncio.run(read(runtime))
     except OnceflowError:
         if offline_after_s is None:
             raise
@@ -106,8 +128,10 @@ def build_app_target(
         config = dataclasses.replace(config, bootstrap_servers=bootstrap_of(broker))
     runtime.clients.config = config
     if needs_history_for_key_order(runtime):
-        _read_key_order_history(runtime, offline_after_s)
+        _read_from_kafka(runtime, settle_key_order, offline_after_s)
     runtime.state_registry.declare_hidden_state()
+    if runtime.context.topology.patterns:
+        _read_from_kafka(runtime, _resolve_patterns, offline_after_s)
     return CommandTarget(config, runtime.context.settings, runtime)
 
 

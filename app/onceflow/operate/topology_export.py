@@ -201,6 +201,7 @@ _OPERATIONS: _OperationsByRole = {
     TopicRole.LEADER: (("READ",), "leader election; not needed with topic_disable_leader"),
     TopicRole.REPLAYED: (("READ", "WRITE"), "'onceflow dlq' tracks replayed records"),
     TopicRole.STANDBYS: (("READ", "WRITE"), "placement of standby replicas"),
+    TopicRole.PATTERN: (("READ",), "placeholder of a topic pattern"),
     TopicRole.SOURCE: (("READ",), "input"),
     TopicRole.OUTPUT: (("WRITE",), "output"),
     TopicRole.NAMED: (("READ", "WRITE"), "declared; unknown whether it is input or output"),

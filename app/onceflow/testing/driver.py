@@ -152,6 +152,7 @@ class TopologyDriver:
         self._runtime = get_runtime(app)
         self._failure: WorkerFailed | None = None
         self._pending_advance_ms = self._fed_ms = 0
+        self._has_new_match = False
 
     # -- lifecycle --
 
@@ -267,7 +268,8 @@ class TopologyDriver:
         """Append one record to a topic. Call `settle` to wait until it is processed.
 
         Args:
-            topic: A topic or a topic name. A missing topic is created.
+            topic: A topic or a topic name. A missing topic is created, and joins the patterns
+                that it matches.
             value: The value. Bytes and None are used unchanged, and other values are encoded with
                 the codec that the app declares for the topic.
             key: The key, which is encoded in the same way.
@@ -301,6 +303,23 @@ class TopologyDriver:
         self._fed_ms = max(self._fed_ms + 1, self._log.clock.wall_ms())
         return self._fed_ms / 1000
 
+    async def _create_topic(self, name: str) -> None:
+        creator = self._runtime.topic_creator
+        patterns = self._runtime.context.topology.find_patterns(name)
+        if patterns and name not in creator.plans and self._log.topic(name) is None:
+            self._log.create(name, creator.partition_counts[patterns[0].placeholder], {})
+            self._has_new_match = True
+            # Otherwise, records that were fed later would overtake those of this topic.
+            cast("MemoryConsumer", self._runtime.intake.poll).set_held(is_held=True)
+        elif not patterns or name in creator.plans:
+            await creator.ensure_topic(name)
+
+    async def _adopt_new_matches(self) -> None:
+        if self._has_new_match:
+            self._has_new_match = False
+            await self._runtime.patterns.update()
+            cast("MemoryConsumer", self._runtime.intake.poll).set_held(is_held=False)
+
     async def _encode_input_record(
         self,
         topic: str | Topic,
@@ -311,7 +330,9 @@ class TopologyDriver:
         headers: Mapping[str, bytes | None] | Sequence[tuple[str, bytes | None]] | None = None,
     ) -> PendingRecord:
         name = str(topic)
-        await self._runtime.topic_creator.ensure_topic(name)
+        if getattr(topic, "pattern", None):
+            raise ConfigError(f"{name} is a pattern. Feed the name of a topic that matches it.")
+        await self._create_topic(name)
         # The declarations that select from one topic have different codecs.
         is_selective = not isinstance(topic, str) and getattr(topic, "selection", None)
         described = cast("Topic", topic) if is_selective else find_declared_topic(self._app, name)
@@ -354,6 +375,7 @@ class TopologyDriver:
         """
         try:
             async with asyncio.timeout(self._settle_s):
+                await self._adopt_new_matches()
                 while not self._is_all_input_committed():
                     await self._wait_for_processing()
                     may_wait = self._runtime.context.mode.waits_for_full_lists
@@ -412,6 +434,7 @@ class TopologyDriver:
             WorkerFailed: A real worker would have exited.
             TimeoutError: Processing took longer than `settle_s`.
         """
+        await self._adopt_new_matches()
         await self._wait_for_processing()  # Records that were fed together belong to one epoch.
         bounded_run = self._runtime.bounded_run
         bounded_run.until = WorkerExitCondition.CLOSED

@@ -665,7 +665,7 @@ class MemoryConsumer:
             settings.in_flight_records, int(settings.in_flight_bytes)
         )
         self.is_outdated: Callable[[frozenset[Partition]], bool] | None = None
-        """Unused, because there is no consumer group whose assignment could be outdated."""
+        """Set when the worker has released all partitions, and wants them again."""
         self._run_records_max = settings.run_records
         self._log = log
         self._intake = intake
@@ -676,7 +676,7 @@ class MemoryConsumer:
         self._generations = count(1)
         self._assignments = count(1)
         self._subscribed = frozenset[Partition]()
-        self._is_due = False
+        self._is_due = self._is_held = False
         log.on_change = self._on_log_change
 
     def commit_probe(self, probe: object) -> None:
@@ -692,7 +692,7 @@ class MemoryConsumer:
         """
         subscribed = frozenset(each for topic in topics for each in self._log.partitions(topic))
         added = subscribed - self._subscribed
-        if not added:
+        if subscribed == self._subscribed:
             return
         self._subscribed = subscribed
         owned = self.owned = (self.owned & subscribed) | added
@@ -764,7 +764,12 @@ class MemoryConsumer:
         self._loop.call_soon(call, argument)
 
     def rejoin(self, why: str | None) -> None:
-        """Do nothing: there is no consumer group that could have dropped this consumer."""
+        """Repeat the assignment if the worker has released it. No group drops this consumer."""
+        del why
+        if self.is_outdated is not None:
+            self.is_outdated, number = None, next(self._assignments)
+            assignment = PartitionAssignment(number, self.owned, frozenset(), _MEMBER, _MEMBER)
+            self._loop.call_soon(self._membership.on_assigned, assignment)
 
     async def leave_group(self) -> None:
         """Do nothing: ``stop`` already releases all partitions."""
@@ -776,6 +781,11 @@ class MemoryConsumer:
         if self.owned:
             await self._membership.on_revoked(self.owned)
             self.owned = frozenset()
+
+    def set_held(self, *, is_held: bool) -> None:
+        """Stop or resume the delivery of all records."""
+        self._is_held = is_held
+        self._schedule_record_delivery()
 
     def _on_log_change(self) -> None:
         """Schedule a delivery because the log has new records; called on any thread."""
@@ -793,7 +803,7 @@ class MemoryConsumer:
         If any records were delivered, schedule another delivery.
         """
         self._is_due = False
-        for partition in list(self._started):
+        for partition in () if self._is_held else list(self._started):
             if self.flight.is_full() and not self.flight.find_drained_partitions([partition]):
                 continue
             if partition not in self._started:

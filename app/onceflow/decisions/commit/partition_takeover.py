@@ -97,9 +97,13 @@ class LogBounds(Struct, frozen=True):
 
 
 class LogBoundsRead(Struct, frozen=True):
-    """The start and end offsets of each partition, as requested by ``ReadLogBounds``."""
+    """The start and end offsets of each partition, as requested by ``ReadLogBounds``.
+
+    The committed offsets of the ``recreated`` partitions belong to a deleted topic of a pattern.
+    """
 
     bounds: Mapping[Partition, LogBounds]
+    recreated: frozenset[Partition] = frozenset()
 
 
 class StateStoresRestored(Struct, frozen=True):
@@ -275,9 +279,10 @@ def take_over_partitions(
             to_fence = _find_owners_to_fence(partitions, markers) - fenced
             if not to_fence:
                 settled = yield from _resolve_previous_owners_sink_txns(markers, options)
-        bounds = check_response_type((yield ReadLogBounds(partitions)), LogBoundsRead).bounds
+        logs = check_response_type((yield ReadLogBounds(partitions)), LogBoundsRead)
+        valid = {**markers, **dict.fromkeys(logs.recreated, CommittedOffset(None, None))}
         starts = {
-            each: _choose_start_position(each, markers[each], bounds[each], options)
+            each: _choose_start_position(each, valid[each], logs.bounds[each], options)
             for each in sorted(markers)
         }
     except _TakeoverError as failure:

@@ -623,7 +623,7 @@ class App(faust.App):
         return cast("set_table.SetGlobalTable", super().SetGlobalTable(name, **options))
 
     @with_checked_arguments(TopicOptions, rare=RareTopicOptions, creates="Topic")
-    def topic(  # pyright: ignore[reportIncompatibleMethodOverride] - no patterns
+    def topic(  # pyright: ignore[reportIncompatibleMethodOverride] - narrower types
         self,
         *topics: str,
         select: RecordSelector | None = None,
@@ -639,6 +639,8 @@ class App(faust.App):
 
         Args:
             *topics: The topic names. Sending requires exactly one name.
+            pattern: A regular expression, in place of names. All topics whose names begin with a
+                match are read, including those that are created later.
             select: For a topic with several event types, a function that takes a record's key and
                 a dict of its headers, both as bytes, and returns whether to read the record. Other
                 records are not decoded. It does not affect sends. None reads all records.
@@ -666,7 +668,7 @@ class App(faust.App):
             deleting: Whether the topic is created with the cleanup policy `delete`.
             config: Further Kafka settings with which the topic is created.
             internal: Whether the topic belongs to this application alone.
-            **options: Other arguments of `faust.App.topic`, except `pattern`.
+            **options: Other arguments of `faust.App.topic`.
 
         Returns:
             A `Topic`.

@@ -460,6 +460,8 @@ class Conductor(FaustConductor):
     def __post_init__(self) -> None:
         self._deliveries_at_end: dict[tuple[str, str], int] = {}
         """Per agent and topic, the topic's count of deliveries when the agent last unsubscribed."""
+        self.subscribing = asyncio.Lock()
+        """Held while the subscription, or the topics of a pattern, are being changed."""
 
     @Service.task
     async def _subscriber(self) -> None:
@@ -479,12 +481,18 @@ class Conductor(FaustConductor):
         changed = self._subscription_changed = asyncio.Event()
         while not self.should_stop:
             changed.clear()
-            await app.consumer.subscribe(await self._update_indices())
+            async with self.subscribing:
+                await app.consumer.subscribe(await self._update_indices())
             notify(self._subscription_done)
             await changed.wait()
             await self.sleep(self._resubscribe_sleep_lock_seconds)
             while app.rebalancing and not self.should_stop:
                 await self.sleep(self._resubscribe_sleep_lock_seconds)
+
+    async def subscribe_again(self) -> None:
+        """Subscribe to the new topics of the patterns. The caller must hold ``subscribing``."""
+        cast("Any", self.app.agents).update_topic_index()
+        await self.app.consumer.subscribe(await self._update_indices())
 
     def _spawn(self, job: Coroutine[Any, Any, None]) -> None:
         # mode never awaits the coroutine if the service stops before its task has begun.
@@ -499,6 +507,8 @@ class Conductor(FaustConductor):
             if agent.isolated_partitions:
                 for name in get_topic_names(agent.channel):
                     self._topic_name_index.setdefault(name, set())
+        for name in get_runtime(self.app).context.topology.patterns:
+            self._topic_name_index.setdefault(name, set())
         return self._topic_name_index
 
     def add(self, topic: TopicT) -> None:

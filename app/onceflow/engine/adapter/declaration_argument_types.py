@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from re import Pattern
 from typing import Any, Generic, Literal, Never, TypeAlias, TypedDict
 
 from faust.types import CodecArg, SchemaT
@@ -38,12 +39,12 @@ class RareTopicOptions(TypedDict, total=False):
     has_prefix: bool
     loop: AbstractEventLoop | None
     maxsize: int | None
-    pattern: None
 
 
 class TopicOptions(RareTopicOptions, Generic[K, V], total=False):
     """The arguments that `App.topic` passes on to Faust."""
 
+    pattern: str | Pattern[str] | None
     key_type: DeclaredType[K]
     value_type: DeclaredType[V]
     key_serializer: CodecArg

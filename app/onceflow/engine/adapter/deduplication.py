@@ -109,6 +109,7 @@ def declare_state(agent: Any, call: DeduplicateCall | None) -> None:
     app, source, name = agent.app, agent.channel, _get_table_name(agent, call.name)
     if not isinstance(source, Topic) or source.join_tables:
         return  # The call itself reports this.
+    _reject_pattern(agent.name, source)
     if name in app.tables:
         raise _build_error(
             agent.name, f"needs the table {name}, which already exists", "Pass another name="
@@ -121,6 +122,15 @@ def declare_state(agent: Any, call: DeduplicateCall | None) -> None:
     if call.is_repartitioned:
         table.topics = _declare_topics(table, source)
         table.fed_by = frozenset(table.topics.by_id.topics)
+
+
+def _reject_pattern(agent: str, source: Topic) -> None:
+    if source.pattern:
+        raise _build_error(
+            agent,
+            f"cannot read the pattern {source}, because it returns records to their partitions",
+            "Give it app.group_by(topic, key, name=...), which is one topic",
+        )
 
 
 def _declare_topics(table: DeduplicationTable, source: Any) -> DeduplicationTopics:
@@ -165,6 +175,7 @@ def declare_deduplication(
     )
     if not isinstance(topic, Topic) or len(topic.topics) != 1 or topic.join_tables:
         raise _build_error(name, f"got {source!r}", "Pass exactly one topic, or its name")
+    _reject_pattern(name, topic)
     if not options.name or name in app.agents:
         raise _build_error(name, "needs a unique name", "Pass another name=")
 

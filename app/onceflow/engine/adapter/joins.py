@@ -95,6 +95,8 @@ def find_declared_topic(app: AppT, name: str) -> Topic:
     # only while it runs.
     topics = [each for each in (*agents, *app.topics) if isinstance(each, Topic)]
     found = next((each for each in topics if name in each.topics), None)
+    if found is None and name not in get_context(app).described:
+        found = next((each for each in topics if each.pattern and each.pattern.match(name)), None)
     if isinstance(found, JoinInputTopics):
         return found.given[name]
     found = found or get_context(app).described.get(name)
@@ -389,6 +391,12 @@ def _resolve_topic(app: AppT, source: Any) -> Topic:
             "app.topic(...), a topic name, or the result of another app.join(). To join a "
             "transformed stream, write it to a topic first with stream.group_by(..., topic=...) or "
             "stream.through(...). See 'onceflow docs joins'."
+        )
+    if topic.pattern:
+        raise ConfigError(
+            f"app.join() cannot read the pattern {topic}, because its state names its topics. No "
+            "records were processed. Join app.group_by(topic, key, name=...), which is one topic. "
+            "See 'onceflow docs topic-patterns'."
         )
     if topic.selection is not None:
         raise ConfigError(

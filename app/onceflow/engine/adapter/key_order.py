@@ -337,6 +337,8 @@ def _iter_obstacles(agent: Any, asked: tuple[Any, ...] = ()) -> Iterator[str]:
     source = agent.channel
     if not isinstance(source, Topic) or len(source.topics) != 1 or source.join_tables:
         yield "does not read exactly one topic"
+    elif source.pattern:
+        yield "reads a pattern"
     if agent.order is RecordOrder.TIME:
         yield 'has order="time"'
     if agent.isolated_partitions:

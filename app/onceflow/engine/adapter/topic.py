@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from copy import copy
 from functools import partial
 from itertools import repeat
 from threading import get_ident
@@ -16,6 +18,7 @@ from mode.utils.times import want_seconds
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.topic_patterns import MatchedTopics, for_each_topic, format_placeholder_name
 from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.record_field_columns import build_record_batch
 from onceflow.engine.api_types import Delivery, K, V
@@ -90,11 +93,29 @@ def register_topic_plan(topic: Topic) -> None:
     plan = TopicCreationPlan(
         topic.partitions, topic.replicas, build_topic_config(topic), is_internal=topic.internal
     )
+    described = get_context(topic.app).described
+    for_each_topic(topic.topics, lambda name: described.setdefault(name, topic))
+    if isinstance(topic.topics, MatchedTopics):  # Only its placeholder is ever created.
+        plans.setdefault(topic.topics.placeholder, plan._replace(config={}, is_internal=False))
+        return
     for name in topic.topics:
-        get_context(topic.app).described.setdefault(name, topic)
         known = plans.get(name)
         if known is None or (known.partitions is None and plan.partitions is not None):
             plans[name] = plan
+
+
+def _declare_pattern(app: AppT, pattern: Any, partitions: int | None) -> MatchedTopics:
+    """Return the list of a pattern's topics, which equal declarations share."""
+    try:
+        regex = re.compile(pattern)
+        regex.match("")  # A pattern of bytes matches no name.
+    except (re.error, TypeError) as error:
+        raise ConfigError(
+            f"pattern={pattern!r} is not a regular expression for topic names: {error}. No records "
+            "were processed. Pass a string such as r'orders\\..*', or the result of re.compile()."
+        ) from error
+    name = format_placeholder_name(str(app.conf.id), regex, partitions)
+    return get_context(app).topology.patterns.setdefault(name, MatchedTopics(regex, name))
 
 
 class Topic(SubscribedTopic[K, V]):
@@ -114,24 +135,25 @@ class Topic(SubscribedTopic[K, V]):
     join_tables: tuple[Any, ...] = ()
 
     def __init__(self, app: AppT, **options: Any) -> None:
-        if options.get("pattern") is not None:
-            message = (
-                f"Topic patterns are not supported (pattern={options['pattern']!r}): the set of "
-                "co-partitioned topics could change at runtime, which would put state in the wrong "
-                "partitions. No records were processed. List the topics instead: app.topic('a', "
-                "'b')."
-            )
-            raise ConfigError(message)
+        matched, is_copy = options.get("topics"), options.get("root") is not None
+        if options.get("pattern") is not None and not matched:
+            matched = _declare_pattern(app, options["pattern"], options.get("partitions"))
+        if isinstance(matched, MatchedTopics):
+            options |= {"topics": None, "pattern": matched.regex, "internal": False}
         self._sender: OutputRecordSender | None = None
         self._grant: SendGrant | None = None
         super().__init__(app, **options)
-        if has_name_suffix() and options.get("root") is None and not self.internal:
+        if isinstance(matched, MatchedTopics):
+            self.topics = matched
+        elif has_name_suffix() and not is_copy and not self.internal:
             self.topics = [add_topic_suffix(name, app.conf.id) for name in self.topics]
         if not all(isinstance(name, str) for name in cast("list[Any]", self.topics)):
             message = f"topic names must be strings; got {self.topics!r}"
             raise TypeError(message)
-        register_registry_codecs(
-            get_runtime(app).topic_registry.schema_topics, self.topics, self.schema
+        codecs = get_runtime(app).topic_registry.schema_topics
+        for_each_topic(
+            [*self.topics] if is_copy else self.topics,
+            lambda name: register_registry_codecs(codecs, [name], self.schema),
         )
         self._has_named_keys = get_schema_aware_codec(self.schema.key_serializer) is not None
         kind, serializer = self.schema.key_type, self.schema.key_serializer
@@ -139,8 +161,31 @@ class Topic(SubscribedTopic[K, V]):
         self._is_quoting_unknown = is_typed_key_without_serializer(
             app.serializers, kind, serializer
         )
-        if options.get("root") is None:
+        if not is_copy:
             register_topic_plan(self)
+
+    def __str__(self) -> str:
+        return ",".join(self.topics) if self._pattern is None else self._pattern.pattern
+
+    def get_topic_name(self) -> str:
+        """Return the name of the one topic to which records are sent."""
+        if self._pattern is not None:
+            raise TypeError(
+                f"Nothing can be sent to the pattern {self}, because it stands for several topics. "
+                "Send to app.topic(name) instead."
+            )
+        return super().get_topic_name()
+
+    def derive_topic(self, **options: Any) -> Any:
+        """Declare a topic with the options of this one, as Faust does.
+
+        Args:
+            **options: The options to replace. With `topics`, the result has no pattern.
+        """
+        source = self
+        if self._pattern is not None and options.get("topics") is not None:
+            (source := copy(self))._pattern = None  # noqa: SLF001 - of the same class
+        return SubscribedTopic.derive_topic(source, **options)
 
     # Faust's signature, with narrower types. It is one function, because it runs for each record.
     async def send(  # noqa: C901, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -236,7 +281,8 @@ class Topic(SubscribedTopic[K, V]):
             ):
                 return grant.result
         else:
-            name = self.topics[0] if len(self.topics) == 1 else self.get_topic_name()
+            is_single = len(self.topics) == 1 and self._pattern is None
+            name = self.topics[0] if is_single else self.get_topic_name()
             key_bytes, value_bytes, headers = await self._prepare_and_encode(
                 name, key, value, headers, schema, key_serializer, value_serializer
             )
@@ -599,7 +645,7 @@ class Topic(SubscribedTopic[K, V]):
         Raises:
             TopologyError: A changelog or repartition topic exists with another partition count.
         """
-        if not self.app.conf.topic_allow_declare:
+        if not self.app.conf.topic_allow_declare or self._pattern is not None:
             return
         if self.sender.gate.loop.is_other_thread:
             await self.sender.gate.loop.run(self.declare)

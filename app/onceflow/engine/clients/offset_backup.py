@@ -44,7 +44,7 @@ from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import MetadataRecords, MetadataStore
-from onceflow.engine.metadata.values import WorkerRecord
+from onceflow.engine.metadata.values import PatternTopic, WorkerRecord
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition, is_same_topic
@@ -173,6 +173,9 @@ class OffsetBackup:
 
         The entry is None for a partition that some worker has owned before.
         """
+        self.patterns: list[tuple[str, int]] = []
+        self.pattern_topics: Mapping[str, PatternTopic | None] = {}
+        """The changes that a claim makes to the stored list. None stands for a deleted topic."""
         self.build_checkpoint_records: Callable[[set[int]], Iterable[MetadataRecord]]
         """Returns the changelog checkpoints that accompany backups of these partition numbers."""
         self.check_topic_id: Callable[[], Awaitable[None]] | None = None
@@ -250,10 +253,12 @@ class OffsetBackup:
 
     async def fetch_topic_ids(self, topics: set[str]) -> dict[str, str]:
         """Return the ids of these topics; raise `Unreachable` if any remains unknown."""
+        matched = self._topic_creator.matched_ids  # They may have been deleted.
+        known, topics = {e: matched[e] for e in topics & matched.keys()}, topics - matched.keys()
         for _ in range(_LOOKUP_ATTEMPTS):
             found = await self._clients.admin.describe_topics(topics)
             if found.keys() >= topics:
-                return {name: each.topic_id for name, each in found.items()}
+                return known | {name: each.topic_id for name, each in found.items()}
             # The broker has just started, or the topic was just created.
             await asyncio.sleep(ADMIN_RETRY_S)
         raise Unreachable(
@@ -343,7 +348,17 @@ class OffsetBackup:
             claimant = kinds.WORKER.encode(endpoint.name, WorkerRecord(*endpoint[1:]))
             changed = self.topics.items() - self.known_topics.items()
             derived += [kinds.TOPIC.encode(*each) for each in changed]
+            derived += self._build_pattern_records()
         yield from self.store.collect_writes(derived, claimant)
+
+    def _build_pattern_records(self) -> Iterator[MetadataRecord]:
+        if (self.store.get(kinds.PATTERNS) or []) != self.patterns:
+            yield kinds.PATTERNS.encode(None, self.patterns or None)
+        for name, topic in self.pattern_topics.items():
+            if topic != self.store.get(kinds.PATTERN_TOPIC, name):
+                yield kinds.PATTERN_TOPIC.encode(name, topic)
+                if topic is None and name not in self.topics:
+                    yield kinds.TOPIC.encode(name, None)
 
     async def recover_offsets(
         self, missing: frozenset[Partition]

@@ -24,6 +24,7 @@ from onceflow.decisions.commit.copartition import (
     infer_table_partitions,
     infer_topic_partitions,
 )
+from onceflow.decisions.topic_patterns import MatchedTopics
 from onceflow.engine.clients.size_limit_inheritance import SizeLimitInheritance
 from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
@@ -133,6 +134,8 @@ def find_input_of_pending_topic(app: AppT, topic: str) -> str | None:
 
 def format_source_name(topics: Iterable[str]) -> str:
     """Return the part of a repartition topic's name that stands for its source topics."""
+    if isinstance(topics, MatchedTopics):
+        return "pattern"  # The name must outlast changes of the list, and of the pattern.
     first, *others = sorted({*topics})
     joined = "-".join([first, *others])
     if others and len(joined) > _LISTED_NAME_CHARS_MAX:
@@ -287,6 +290,8 @@ class TopicCreator:
         """
         self.earlier_counts: Mapping[str, Collection[int]] = context.topology.earlier_counts
         """The counts from which inputs have grown. Internal topics may keep them."""
+        self.matched_ids: Mapping[str, str] = context.topology.matched_ids
+        """The ids of the topics that only patterns read. They are never created."""
         self._needed: dict[str, int] = {}
         """The partition count that each input topic needs in order to match its tables.
 
@@ -660,7 +665,8 @@ class TopicCreator:
         )
         if name not in carriers or name.endswith(_BOOKKEEPING_SUFFIXES):
             return None
-        return {each: plan.config for each, plan in self.plans.items() if each not in carriers}
+        declared = {each: plan.config for each, plan in self.plans.items() if each not in carriers}
+        return {each: {} for each in self.matched_ids if each in self.existing} | declared
 
     async def _create_topic_with(self, name: str, config: Mapping[str, str]) -> None:
         """Create a topic; if that is rejected, retry without the optional settings."""

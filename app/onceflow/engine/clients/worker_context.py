@@ -92,7 +92,7 @@ class TransientErrorTracker:
     """
 
     def __init__(self) -> None:
-        self.has_committed = False
+        self.has_committed = self._expects_denials = False
         self._last: tuple[BaseException, float] | None = None
         self._first_denial_s = self._last_denial_s = float("-inf")
 
@@ -104,13 +104,18 @@ class TransientErrorTracker:
         are retried for up to `DENIAL_S_MAX` seconds. Call this method for every error, so that it
         can measure how long they have lasted.
         """
-        if not isinstance(error, ConfigError) or error.is_lasting or not self.has_committed:
+        may_pass = self.has_committed or self._expects_denials
+        if not isinstance(error, ConfigError) or error.is_lasting or not may_pass:
             return isinstance(error, Unreachable)
         now_s = env.monotonic()
         if now_s - self._last_denial_s > DENIAL_S_MAX:
             self._first_denial_s = now_s
         self._last_denial_s = now_s
         return now_s - self._first_denial_s <= DENIAL_S_MAX
+
+    def restart_denial_period(self) -> None:
+        """Retry missing topics for a whole new period, as one of a pattern may vanish any time."""
+        self._expects_denials, self._last_denial_s = True, float("-inf")
 
     def record_or_raise(self, error: OnceflowError) -> None:
         """Record ``error`` if it is transient, and raise it otherwise.

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
+    from onceflow.engine.commit.pattern_watcher import PatternWatcher
     from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
@@ -109,6 +110,7 @@ class KafkaTransactionRunner:
     outbox_sinks: OutboxSinks
     txn_errors: TransactionErrorHandler
     growth: PartitionGrowthGuard
+    patterns: PatternWatcher
 
     def __post_init__(self) -> None:
         self.phases: dict[str, float] = {}
@@ -217,6 +219,12 @@ class KafkaTransactionRunner:
         """
         thread = self.clients.transaction_thread
         pending = self.inbox.machine.pending_transaction
+        has_records = pending is not None and pending.kind is TransactionPurpose.RECORDS
+        # This comes first, because the client retries the offsets of a deleted topic for long.
+        if self.context.topology.matched_ids and not await self.patterns.confirm_topics(
+            effect.commit_epoch, has_records=has_records
+        ):
+            return ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
         # These are built on the event loop, because outbox delivery continues during the commit.
         self._sink_records = self.outbox_sinks.build_metadata_records(
             effect.offsets,
@@ -230,7 +238,6 @@ class KafkaTransactionRunner:
         sent = asyncio.ensure_future(
             thread.run(self.send_offsets, calls, effect, timeout_s=SEND_OFFSETS_S_MAX)
         )
-        has_records = pending is not None and pending.kind is TransactionPurpose.RECORDS
         if has_records and self.growth.guards_commits:
             try:  # This takes one round trip, while the offsets take two.
                 calls.is_confirmed = await self.growth.confirm_counts()
@@ -444,6 +451,7 @@ class KafkaTransactionRunner:
             log_pending_offsets(self.context, pending)
             self.inbox.post(ev.CommitMarkerReadBlocked())
         else:
+            await self.patterns.abandon_if_markers_are_deleted(partitions)
             self.inbox.post(ev.CommitMarkersRead(markers))
 
 

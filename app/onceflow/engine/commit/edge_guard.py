@@ -59,11 +59,17 @@ if TYPE_CHECKING:
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.engine.topology.edge_observer import EdgeObserver
+    from onceflow.engine.topology.pattern_resolver import PatternResolver
 
 
 _REPEATED: Final = (
     "A table or topic was used in a new way, which affects the order of records. The transaction "
     "is repeated once. No action is needed."
+)
+
+_PATTERN_CHANGED: Final = (
+    "The topics of a pattern have changed. The transaction is repeated after a rebalance. No "
+    "action is needed."
 )
 
 
@@ -79,6 +85,7 @@ class EdgeGuard:
     gate: RecordDeliveryGate
     tasks: TaskManager
     punctuator: DueCallbackPunctuator
+    patterns: PatternResolver
 
     def __post_init__(self) -> None:
         self._watermarks = self.tasks.watermarks
@@ -228,6 +235,10 @@ class EdgeGuard:
         return self._horizons_ms[link, number]
 
     def _store_horizon(self, link: WatermarkLink, number: int, horizon_ms: int) -> None:
+        if joined_ms := self.context.topology.joined_ms.get(link.source):
+            edges = self.graph.find_unexpected_edges()
+            if all(e.observed_ms < joined_ms for e in self.graph.stored if e.edge.as_use in edges):
+                horizon_ms = UNKNOWN_MS  # The table has waited for the topic ever since it joined.
         self._horizons_ms[link, number] = horizon_ms
         self.offset_backup.store.put(kinds.HORIZON, (link, number), horizon_ms)
 
@@ -288,6 +299,10 @@ class EdgeGuard:
             StaleAttempt: The epoch must be repeated.
             TopologyError: An edge was observed too late.
         """
+        if self.context.topology.patterns:
+            await self._read_manifest()
+            if self.patterns.is_outdated():
+                self._abort(_PATTERN_CHANGED)
         if not self.context.topology.has_event_time:
             return
         if self.offset_backup.is_enabled and not self._has_all_partitions and self._needs_edges():

@@ -594,6 +594,7 @@ class EpochDriver:
                 await self._produce_epoch_output(effect)
 
         may_wait = self.work.may_run_user_callbacks() or self.sender.unacknowledged
+        may_wait = may_wait or self.context.topology.patterns
         if may_wait or self.sink_rows.provisional or self.context.topology.has_event_time:
             # A separate task lets a partition revocation cancel the callbacks and the wait.
             self._wait_task = self.inbox.spawn(produce())

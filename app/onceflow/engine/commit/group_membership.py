@@ -16,7 +16,7 @@ from onceflow.engine.clients.memory_warnings import find_shrunk_fetches
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
-from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.ids import LEADER_SUFFIX, Partition, TaskId, is_same_topic
 from onceflow.kafka.backlog import BacklogReader
 from onceflow.kafka.cluster_inspection import fetch_api_versions
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -136,7 +136,8 @@ class GroupMembership:
         self.hooks: FaustRebalanceCallbacks
         self.assigned: frozenset[Partition] = frozenset()
         self.incomplete: frozenset[Partition] = frozenset()
-        self.is_member = self.has_new_counts = self._is_suspended = False
+        self.is_member = self.has_new_counts = False
+        self._suspensions = 0
         self.explain_assignment: Callable[[], Coroutine[None, None, bool]]
         self._last_number = 0
         self._has_lost_session = self._has_full_fetches = False
@@ -148,6 +149,14 @@ class GroupMembership:
         self._assigned_s = 0.0
         """The time at which the latest assignment arrived, or 0 once processing has resumed."""
         self._revokes: list[tuple[ev.RevokeRequested, asyncio.Event]] = []
+
+    @property
+    def has_subscribed(self) -> bool:
+        return bool(self._subscribed)
+
+    @property
+    def _is_suspended(self) -> bool:
+        return self._suspensions > 0
 
     def connect(self) -> None:
         """Create the Kafka consumer ahead of time, so that a later `subscribe` is faster.
@@ -184,7 +193,7 @@ class GroupMembership:
                 )
             intake.poll = connected
             connected.backlog = BacklogReader(self.clients.config, self.context.backlogs)
-            common = self._get_common_topic_counts()
+            common = self._get_common_topic_counts(with_patterns=True)
             # Without a persistent directory, the previous subscription is unknown. But an outdated
             # assignment lacks the partitions of a new topic.
             intake.poll.is_outdated = lambda assigned: (
@@ -198,6 +207,8 @@ class GroupMembership:
             intake.poll.is_outdated = lambda assigned: (
                 not _filter_by_topics(assigned, added) or bool(earlier and earlier(assigned))
             )
+        if self.context.topology.patterns:
+            self.context.transient_errors.restart_denial_period()
         self._subscribed = {*topics}
         await intake.poll.subscribe(topics)
 
@@ -287,6 +298,13 @@ class GroupMembership:
         The deleted records were then processed by that worker.
         """
         clients, partition = self.clients, error.partition
+        if topic_id := self.context.topology.matched_ids.get(partition.topic):
+            topics = await clients.retry_transient_errors(
+                lambda: clients.admin.fetch_current_topics([partition.topic])
+            )
+            if not any(is_same_topic(each.topic_id, topic_id) for each in topics.values()):
+                self.context.transient_errors.record(error)  # The pattern watcher reacts to it.
+                return
         found = await clients.retry_transient_errors(
             lambda: clients.read_offsets([partition], OffsetReadConsistency.LATEST)
         )
@@ -307,7 +325,8 @@ class GroupMembership:
 
     def _get_partition_counts(self, topics: Collection[str]) -> dict[str, int]:
         """Return the partition count of each of these topics."""
-        return {name: self.context.topology.partition_counts[name] for name in topics}
+        counts = self.context.topology.partition_counts
+        return {name: counts[name] for name in topics if name in counts}
 
     @property
     def _static_member_id(self) -> str | None:
@@ -356,9 +375,17 @@ class GroupMembership:
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
             intake.poll = None
 
-    async def release_all(self, *, finishes_calls: bool) -> None:
+    def drop_all(self, further: Collection[Partition] = ()) -> frozenset[Partition]:
+        """Treat all partitions as lost, so that their next owner fences this worker."""
+        owned = self.assigned.union(self.inbox.machine.committed_offsets, further)
+        self.on_revoke_overdue(owned)
+        return owned
+
+    async def release_all(self, *, finishes_calls: bool, can_commit: bool = True) -> None:
         """Release all partitions, and ignore further assignments until `rejoin` is called."""
-        self._is_suspended = True
+        self._suspensions += 1
+        if not can_commit:
+            await self.hooks.revoked(self.drop_all())
         if not finishes_calls:
             self.intake.calls.cancel(self.assigned)
         await self.on_revoked(self.assigned)
@@ -371,7 +398,7 @@ class GroupMembership:
 
         That takes a new consumer, because librdkafka refreshes its metadata only every 5 minutes.
         """
-        self._is_suspended = False
+        self._suspensions = max(0, self._suspensions - 1)
         if (poll := self.intake.poll) is not None:
             poll.is_outdated = lambda _: True  # A static member gets its previous assignment.
             poll.rejoin(None)
@@ -380,8 +407,12 @@ class GroupMembership:
         """Return ``partitions`` without those beyond the partition counts that the worker uses.
 
         They must not be read until a rescale has moved the state, or the worker has adopted them.
+        Topics that have left a pattern are omitted too.
         """
-        counts = self.context.topology.partition_counts
+        topology, counts = self.context.topology, self.context.topology.partition_counts
+        if topology.patterns:
+            left = [p for p in partitions if p.topic not in counts and topology.find_patterns(p[0])]
+            partitions = partitions.difference(left)
         return frozenset(p for p in partitions if p.number < counts.get(p.topic, p.number + 1))
 
     async def _handle_split_task(self, number: int, error: OnceflowError) -> None:
@@ -459,14 +490,17 @@ class GroupMembership:
             common |= {topic: 1 for topic in counts if topic.endswith(LEADER_SUFFIX)}
             check_tasks_not_split(_filter_by_topics(assigned, common), common)
 
-    def _get_common_topic_counts(self) -> dict[str, int]:
+    def _get_common_topic_counts(self, *, with_patterns: bool = False) -> dict[str, int]:
         """Return the partition counts of the topics on which the agents are declared.
 
         Every worker subscribes to these topics at startup. Other topics, such as those of
-        ``group_by()``, are subscribed to only when the code reaches them.
+        ``group_by()``, are subscribed to only when the code reaches them. Workers also adopt the
+        topics of a pattern at different times.
         """
-        agents = self.context.app.agents.values()
-        named = {name for agent in agents for name in get_topic_names(agent.channel)}
+        channels = [agent.channel for agent in self.context.app.agents.values()]
+        channels = [e for e in channels if with_patterns or not getattr(e, "pattern", None)]
+        named = {name for each in channels for name in get_topic_names(each)}
+        named.update(self.context.topology.patterns if with_patterns else ())
         counts = self.context.topology.partition_counts
         return {topic: count for topic, count in counts.items() if topic in named}
 

@@ -189,6 +189,9 @@ class PartitionGrowthGuard:
         if self._grown and self._adoption is None and not self._context.is_stopping:
             self._adoption = self.membership.inbox.spawn(self._adopt_counts())
 
+    def forget_topic(self, name: str) -> None:
+        self._grown.pop(name, None)
+
     async def explain_assignment(self) -> bool:
         """Return whether a growth explains an assignment that does not fit the known counts."""
         for after_s in (0, _METADATA_LAG_S):

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.commit.pattern_watcher import PatternWatcher
     from onceflow.engine.delivery.callback_pausing import CallbackPauser
     from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
     from onceflow.engine.failures.exit_records import ExitRecorder
@@ -77,6 +78,7 @@ class PartitionTakeoverDriver:
     exits: ExitRecorder
     branch_resolver: InDoubtTransactionResolver
     callback_pauser: CallbackPauser
+    patterns: PatternWatcher
     checks: Sequence[Callable[[], Awaitable[None]]]
     effect: BeginPartitionTakeover
 
@@ -262,10 +264,12 @@ class PartitionTakeoverDriver:
         """
         context, backup, rescale = self.context, self.offset_backup, self.context.rescale
         begun = {partition.topic for partition, start in starts.items() if not start.is_new}
+        begun |= context.topology.patterns.keys()  # A move must not look like recreated topics.
         present = {
             name: topic
             for name, topic in backup.topics.items()
             if self.state_registry.list_state_sources() or name in begun
+            if name not in context.topology.matched_ids
         }
         rescaled = {} if rescale is None else rescale.completed_topics
         changelogs = list_non_global_changelogs(self.state_registry)
@@ -436,7 +440,7 @@ class PartitionTakeoverDriver:
     async def _read_log_bounds(self, partitions: frozenset[Partition]) -> td.LogBoundsRead:
         marks = await self.clients.admin.fetch_watermarks(partitions)
         bounds = {p: td.LogBounds(Offset(m.low), Offset(m.high)) for p, m in marks.items()}
-        return td.LogBoundsRead(bounds)
+        return td.LogBoundsRead(bounds, await self.patterns.find_recreated(partitions))
 
     async def _read_offsets(
         self, partitions: frozenset[Partition], stability: OffsetReadConsistency

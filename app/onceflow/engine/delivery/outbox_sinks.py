@@ -14,6 +14,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.topic_patterns import for_each_topic
 from onceflow.engine.clients.topic_creation import (
     OUTBOX_CONFIG,
     TopicCreationPlan,
@@ -97,6 +98,9 @@ class OutboxSinks(EpochListener):
         found, self._topics = collect_sinks(self.context.app, lambda agent: agent.outbox_sinks)
         if not found:
             return
+        for agent in self.context.app.agents.values():
+            for sink in agent.outbox_sinks:
+                for_each_topic(agent.channel.topics, self._topics[sink.name].add)
         from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter  # noqa: PLC0415 - only apps with such a sink load it
 
         app_id = self.context.app.conf.id
@@ -158,13 +162,13 @@ class OutboxSinks(EpochListener):
 
         The worker that owns partition N of that topic delivers partition N of the sink's
         outbox. The candidates are the topics read by the agents that write to the sink
-        ``name``. The topic with the most partitions is chosen.
+        ``name``. The topic with the most partitions is chosen; a pattern counts as its placeholder.
         """
         counts = self.context.topology.partition_counts
         known = [
             _OutboxAssignmentTopic(topic, counts[topic])
             for topic in self._topics[name]
-            if topic in counts
+            if topic in counts and topic not in self.context.topology.matched_ids
         ]
         if not known:
             raise ConfigError(

@@ -35,7 +35,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import IdleNotice
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
-from onceflow.ids import LEADER_SUFFIX
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import InputWatermark
@@ -164,7 +164,7 @@ class IdleMode(EpochListener):
         """
         topology = self._context.topology
         topics = topology.partition_counts.keys() - topology.repartition_topics
-        is_only_topic = sum(not each.endswith(LEADER_SUFFIX) for each in topics) == 1
+        is_only_topic = sum(not each.endswith(EMPTY_TOPIC_SUFFIXES) for each in topics) == 1
         awaits_sibling = is_only_topic and due_ms == _NEVER_MS
         advancing = [(p.topic, at) for p, at in sources.items() if at.has_advanced_while_idle]
         measured = {topic for topic, at in advancing if at.ages_ms}

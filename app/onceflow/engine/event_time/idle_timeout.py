@@ -9,6 +9,7 @@ from mode.utils.times import want_seconds
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
+from onceflow.decisions.topic_patterns import for_each_topic
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -64,7 +65,8 @@ def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: 
             f"idle_after={idle_after!r} is not a valid duration. No records were processed. Pass "
             "seconds or a timedelta."
         )
-    for name in topics:
+
+    def register(name: str) -> None:
         known = context.topology.idle_timeouts.setdefault(name, idle_timeout)
         if known != idle_timeout:
             both = f"{known.idle_after_ms / 1000:g} and {idle_timeout.idle_after_ms / 1000:g}"
@@ -73,3 +75,5 @@ def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: 
                 "seconds. No records were processed. Use the same value in both declarations, or "
                 "set it in only one."
             )
+
+    for_each_topic(topics, register)

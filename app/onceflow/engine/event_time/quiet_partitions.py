@@ -104,7 +104,7 @@ class QuietPartitions:
         return frozenset(
             Partition(topic, number)
             for topic in {each.topic for each, _ in self._estimators}
-            for number in range(self._context.topology.partition_counts[topic])
+            for number in range(self._context.topology.partition_counts.get(topic, 0))
         )
 
     def add_poll(self, markers: Mapping[Partition, CommittedOffset], now_ms: int) -> None:

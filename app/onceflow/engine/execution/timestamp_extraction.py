@@ -28,6 +28,7 @@ from onceflow.columns.timestamp_parsing import (
     parse_event_times,
 )
 from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.topic_patterns import for_each_topic
 from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.clients.worker_context import get_compatibility, get_context
 from onceflow.engine.execution.batch_slicing import filter_record_run, slice_record_run
@@ -124,7 +125,8 @@ def register_time_source(
 ) -> None:
     """Register a timestamp extractor, which applies to all readers of the records it selects."""
     extractor = TimestampExtractor(topic, source)
-    for name in topic.topics:
+
+    def register(name: str) -> None:
         known = times.setdefault(name, extractor)
         if topic.selection is not None and not isinstance(known, SharedTopicExtractor):
             known = times[name] = SharedTopicExtractor(known)
@@ -141,6 +143,8 @@ def register_time_source(
                 "the same arguments in both places (for example, one function that both modules "
                 "import), or omit them in one declaration."
             )
+
+    for_each_topic(topic.topics, register)
 
 
 class _TimeFieldDecoder(NamedTuple):

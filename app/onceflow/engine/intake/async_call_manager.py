@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from onceflow.decisions.async_io_scheduling import (
     ResultMemoryBudget,
 )
+from onceflow.decisions.topic_patterns import for_each_topic
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
@@ -174,8 +175,7 @@ class AsyncCallManager(EpochListener):
     def add_runner(self, runner: CallRunner, topics: Iterable[str]) -> None:
         """Register an agent's runner for all records of its topics."""
         self.agents[runner.name] = runner
-        for topic in topics:
-            self.by_topic.setdefault(topic, []).append(runner)
+        for_each_topic(topics, lambda topic: self.by_topic.setdefault(topic, []).append(runner))
 
     def add_run(self, run: RecordRun) -> None:
         """Schedule the async calls for polled records. Pass records in their order of arrival."""

@@ -125,6 +125,13 @@ class ProgressPoller:
         """Return the committed offset of a source, past the markers that are known to follow."""
         return self._markers.skip_offsets_without_records(partition, committed)
 
+    def forget_topic(self, topic: str) -> None:
+        """Stop asking for a topic that may be deleted, and whose offsets may be used again."""
+        self._markers, self._stuck = EndOffsetTracker(self._clients), {}
+        self._targets.discard(Target(topic))
+        for wanted in self._wanted.values():
+            wanted.difference_update([each for each in wanted if each.topic == topic])
+
     # -- polls --
 
     async def _poll_ends(self) -> bool:

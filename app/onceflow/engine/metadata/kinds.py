@@ -34,6 +34,7 @@ from onceflow.engine.metadata.values import (
     DeadLetterLocation,
     Hold,
     IdleNotice,
+    PatternTopic,
     SinkBaseline,
     StartRejection,
     StateCorrection,
@@ -66,6 +67,18 @@ GROWTH = Kind(
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED, Renaming.adapt_growth,
 )
 """An input's id and new partition count, by its name and old count. No command undoes a growth."""
+
+PATTERNS = Kind(
+    "pattern list", keys.SINGLE, values.json(list[tuple[str, int]]),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The topic patterns of the deployed code, each with the flags of its regular expression."""
+
+PATTERN_TOPIC = Kind(
+    "pattern topic ", keys.NAME, values.json(PatternTopic),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""A topic that has joined the patterns, or never will. Its deletion removes the record."""
 
 REJECTED_START = Kind(
     "rejected start", keys.SINGLE, values.json(StartRejection),
@@ -208,6 +221,12 @@ OTHER_KEYS = Kind(
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_table,
 )
 """Is 1 for a table whose timers or entries are not keyed like its records."""
+
+CLOSED_ON_REQUEST = Kind(
+    "manifest closed on request ", keys.NAME, values.json(int),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_table,
+)
+"""Is 1 for a table in which ``close()`` has ended a session; see `rebuild_checks`."""
 
 RESUMED_EMPTY = Kind(
     "manifest resumed empty ", keys.PARTITION, values.json(int),

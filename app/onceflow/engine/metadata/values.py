@@ -110,6 +110,19 @@ class AppVersionInfo(NamedTuple):
     renamed: Mapping[str, str] = {}
 
 
+class PatternTopic(Struct, frozen=True):
+    """A topic that matches a pattern.
+
+    Attributes:
+        joined_ms: When the topic joined, or 0 if that was at the application's first start.
+        is_output: Whether the topic is never read, because a version of the application writes it.
+    """
+
+    topic_id: str
+    joined_ms: int = 0
+    is_output: bool = False
+
+
 class StateCorrection(Struct, frozen=True):
     """Describes the last time that an operator manually changed a table entry.
 

@@ -139,6 +139,7 @@ class AppIdConflictDetector:
             if not any(each.topic in read for each in member.partitions)
             for each in member.partitions
             if each.topic not in counts and not each.topic.endswith(_INTERNAL_SUFFIXES)
+            if not self.context.topology.find_patterns(each.topic)
         }
         found = (
             await self.clients.admin.describe_topics({each.topic for each in foreign})

@@ -31,6 +31,7 @@ from onceflow.engine.commit.group_membership import GroupMembership
 from onceflow.engine.commit.open_epoch_effects import OpenEpoch
 from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
 from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
+from onceflow.engine.commit.pattern_watcher import PatternWatcher
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
 from onceflow.engine.commit.savepoint_hold import SavepointHold
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
@@ -84,6 +85,7 @@ from onceflow.engine.tasks.task_manager import TaskManager
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.engine.topology.edge_observer import EdgeObserver
 from onceflow.engine.topology.partition_dependence import PartitionDependence
+from onceflow.engine.topology.pattern_resolver import PatternResolver
 from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
 from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
 from onceflow.engine.upgrade.planner import StandbyPlanner
@@ -354,6 +356,10 @@ class EngineComponents:
             skipped=FailedCallbackTracker(self._paused.callbacks),
         )
         self.edge_observer = EdgeObserver(context, self.graph, self.offset_backup)
+        self.dependence = PartitionDependence(
+            context, state_registry, self.graph, self.offset_backup
+        )
+        self._resolver = PatternResolver(self.dependence, clients, self.topic_creator)
         self.edge_guard = EdgeGuard(
             context=context,
             clients=clients,
@@ -363,6 +369,7 @@ class EngineComponents:
             gate=self.gate,
             tasks=self.tasks,
             punctuator=self.punctuator,
+            patterns=self._resolver,
         )
         self.membership = GroupMembership(
             context=context,
@@ -493,7 +500,7 @@ class EngineComponents:
             membership=self.membership,
         )
         self.growth = PartitionGrowthGuard(
-            dependence=PartitionDependence(context, state_registry, self.graph, self.offset_backup),
+            dependence=self.dependence,
             edge_observer=self.edge_observer,
             membership=self.membership,
             topic_creator=self.topic_creator,
@@ -501,6 +508,7 @@ class EngineComponents:
             outbox_sinks=self.outbox_sinks,
             stop_epochs=lambda timeout_s: self.epochs.stop(timeout_s),  # noqa: PLW0108
         )
+        self.patterns = PatternWatcher(self._resolver, self.growth)
         self.waiting_dead_letters = WaitingDeadLetterCounter(context, clients, self.offset_backup)
         self.topic_watcher = TopicChangeWatcher(
             context=context,
@@ -519,6 +527,7 @@ class EngineComponents:
             on_changelog_configs=self.replay_checkpointer.check_compaction_lags,
         )
         self.claim_checks: list[Callable[[], Awaitable[None]]] = [
+            self.patterns.update,
             lambda: run_concurrently(
                 self.topic_watcher.check_all(), self.conflict_detector.wait_until_no_conflict()
             ),
@@ -602,6 +611,7 @@ class EngineComponents:
             outbox_sinks=self.outbox_sinks,
             txn_errors=self.txn_errors,
             growth=self.growth,
+            patterns=self.patterns,
         )
         two_phase = TwoPhaseCommitter(
             context=context,
@@ -696,6 +706,7 @@ class EngineComponents:
             exits=self.exits,
             branch_resolver=self.branches,
             callback_pauser=self.callback_rows.pauser,
+            patterns=self.patterns,
             checks=self.claim_checks,
             effect=effect,
         )

@@ -22,6 +22,7 @@ from onceflow.decisions.deployment.state_changes import (
     compare_state,
     list_table_versions,
 )
+from onceflow.decisions.topic_patterns import matches_any
 from onceflow.decisions.upgrade.table_manifest import (
     RECORD_KEY,
     Manifest,
@@ -37,7 +38,7 @@ from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.engine.upgrade.program_definition import describe_program
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.ids import LEADER_SUFFIX, Partition
+from onceflow.ids import LEADER_SUFFIX, PATTERN_SUFFIX, Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.observe.log_events import LogEvent
 
@@ -157,6 +158,15 @@ class DeploymentReview:
         if topology_changes.list_changed_topics(before, now, self.app_id):
             counts = await self._predict_counts({*before.topics, *now.topics})
             changes += topology_changes.compare_topics(before, now, self.app_id, counts)
+        # Running workers adopt the topics of their patterns themselves.
+        patterns, topology = self._metadata.get(kinds.PATTERNS), self._components.context.topology
+        changes = [
+            each
+            for each in changes
+            if not (each.topic and matches_any(patterns, each.topic))
+            or each.topic.endswith(PATTERN_SUFFIX)
+            or not topology.find_patterns(each.topic)
+        ]
         return [*changes, *topology_changes.compare_sinks(before, now)]
 
     async def _predict_counts(self, topics: set[str]) -> Mapping[str, int]:

@@ -239,6 +239,7 @@ class EngineRuntime(EngineComponents):
         self.membership.connect()  # Its fetch size depends on the number of brokers.
         await check_repartition_names(self.context, self.clients)
         await self._load_rescale_state()
+        await self.patterns.start()
         await self.upgrade_watcher.load_initial_role()
         await self._load_history()
         await choose_stream_topic_names(self, self.offset_backup.known_topics)
@@ -589,6 +590,7 @@ class EngineRuntime(EngineComponents):
         self.clients.poll_producers()
         self.context.health.set_outage_reason(self.membership.outage)
         self.topic_watcher.schedule_check_if_due(now_s)  # also while idle: it notices paused agents
+        self.patterns.schedule_scan_if_due(now_s)
         self.waiting_dead_letters.schedule_count_if_due(now_s, self.membership.assigned)
         self.callback_rows.pauser.watch_next_owners()
         seen = self.inbox.machine.commit_epoch, self.membership.assigned

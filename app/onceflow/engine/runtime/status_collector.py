@@ -29,7 +29,7 @@ from onceflow.engine.runtime.topology_description import TopicRole, Topology, de
 from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition, TaskId
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember, describe_group
 from onceflow.kafka.configuration import librdkafka_version
 from onceflow.limits import CLUSTER_POLL_TIMEOUT_S, PAGE_NODES_MAX, PAGE_PARTITIONS_MAX
@@ -198,7 +198,9 @@ class StatusCollector(EpochListener):
                     await asyncio.sleep(DENIED_BACKOFF_S)
             else:
                 subscribed = runtime.context.topology.subscribed_partitions
-                subscribed = {each for each in subscribed if not each.topic.endswith(LEADER_SUFFIX)}
+                subscribed = {
+                    each for each in subscribed if not each.topic.endswith(EMPTY_TOPIC_SUFFIXES)
+                }
                 urls = {at.name: at.url for at in self._queries.directory.workers.values()}
                 own = runtime.membership.assigned
                 self.consumer_group = summarize_consumer_group(
@@ -301,7 +303,7 @@ class StatusCollector(EpochListener):
             # Skip the leader topic, and topics that were only just subscribed.
             if (
                 partition.topic in runtime.context.topology.partition_counts
-                and not partition.topic.endswith(LEADER_SUFFIX)
+                and not partition.topic.endswith(EMPTY_TOPIC_SUFFIXES)
             ):
                 known = inputs.get(partition) or InputPartition(partition)
                 yield known, compute_lag(known, committed.get(partition))

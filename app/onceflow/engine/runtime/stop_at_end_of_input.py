@@ -295,7 +295,10 @@ class BoundedRunDriver:
         records, and that a join has unsent results. The number for a join is always 1. If Kafka
         does not respond, the result is ``{"Kafka is unavailable": 1}``.
         """
-        clients = self.clients
+        clients, counts = self.clients, self.context.topology.partition_counts
+        if self.context.topology.patterns:  # A topic may have been deleted.
+            ends = {each: end for each, end in ends.items() if each.topic in counts}
+            self._offsets = {each: at for each, at in self._offsets.items() if each.topic in counts}
         try:
             committed = await clients.read_offsets(ends, OffsetReadConsistency.LATEST)
             offsets = {p: at.offset for p, at in committed.items() if at.offset is not None}

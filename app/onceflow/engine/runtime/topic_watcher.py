@@ -95,7 +95,8 @@ class TopicChangeWatcher:
         This covers the input topics (``read``), the outbox topics and the changelog topics. If
         an id was stored earlier, it is checked against the topic's current id.
         """
-        self._read.update(read)
+        # The pattern watcher checks the others, which may be deleted.
+        self._read.update(each for each in read if each not in self.context.topology.matched_ids)
         self._outboxes = frozenset(outboxes)
         if self._pins is None:
             self._pins = TopicIdGuard(self.stores.directory, self.context.app.conf.id)
@@ -106,6 +107,11 @@ class TopicChangeWatcher:
         return {
             str(source.changelog_topic_name) for source in self.state_registry.list_state_sources()
         }
+
+    @property
+    def _matched(self) -> dict[str, RecordedTopicIdentity]:
+        ids, counts = self.context.topology.matched_ids, self.context.topology.partition_counts
+        return {n: RecordedTopicIdentity(ids[n], counts[n]) for n in ids if n in counts}
 
     async def check_all(self, cluster_id: str = "") -> None:
         """Check that no topic was recreated or changed since `pin_topic_ids` saved its id.
@@ -127,14 +133,14 @@ class TopicChangeWatcher:
         own = {self.offset_backup.topic} if self.offset_backup.is_enabled else set[str]()
         found = await self._describe_required_topics(pinned | own)
         # The release decides whether topic ids are required.
-        await self.compatibility.confirm(self._read, self._changelogs)
+        await self.compatibility.confirm(self._read | self._matched.keys(), self._changelogs)
         self._require_topic_ids(found)
         topics = {name: self._with_count_in_use(found[name]) for name in pinned}
         rescaled = None if rescale is None else rescale.completed_topics
         known = self.offset_backup.known_topics
         claimed = {name: known[name].partition_count if name in known else 0 for name in self._read}
         pins.check(cluster_id, topics, rescaled, claimed)
-        self.offset_backup.topics = {
+        self.offset_backup.topics = self._matched | {
             name: RecordedTopicIdentity(topics[name].topic_id, topics[name].partition_count)
             for name in self._read | list_non_global_changelogs(self.state_registry)
         }

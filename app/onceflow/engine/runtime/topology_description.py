@@ -78,6 +78,8 @@ class TopicRole(StrEnum):
     """
     STANDBYS = "standbys"
     """The topic in which workers say which standby replicas they have."""
+    PATTERN = "pattern"
+    """The empty placeholder topic of a pattern."""
     SOURCE = "source"
     OUTPUT = "output"
     NAMED = "named"
@@ -95,6 +97,7 @@ OWN_ROLES = frozenset(
         TopicRole.LEADER,
         TopicRole.REPLAYED,
         TopicRole.STANDBYS,
+        TopicRole.PATTERN,
     }
 )
 """Roles of internal topics, which belong to the application alone."""
@@ -225,6 +228,19 @@ class SinkNode:
 
 
 @dataclass(frozen=True, slots=True)
+class PatternNode:
+    """A topic pattern, with its placeholder topic and the topics that it reads."""
+
+    pattern: str
+    placeholder: str
+    topics: tuple[str, ...]
+
+    @property
+    def all_topics(self) -> tuple[str, ...]:
+        return (*self.topics, self.placeholder)
+
+
+@dataclass(frozen=True, slots=True)
 class Topology:
     """The topics, agents, tables, sinks and edges of an application, sorted by name."""
 
@@ -236,6 +252,7 @@ class Topology:
     edges: tuple[TopologyEdge, ...]
     notes: tuple[str, ...]
     joins: tuple[DeclaredJoin, ...] = ()
+    patterns: tuple[PatternNode, ...] = ()
 
     @property
     def joined(self) -> Mapping[str, str]:
@@ -358,6 +375,9 @@ class _TopologyBuilder:
             )
         for name in self._runtime.context.topology.repartition_topics:
             self._add_topic(name, TopicRole.REPARTITION)
+        patterns = self._runtime.context.topology.patterns
+        for name in patterns:
+            self._add_topic(name, TopicRole.PATTERN)
         for join in self._runtime.state_registry.table_joins:
             for table in (join.left, join.right):
                 self._edges.add(
@@ -375,6 +395,10 @@ class _TopologyBuilder:
             tuple(sorted(self._edges)),
             tuple(self._notes),
             tuple(sorted(self._runtime.context.topology.joins)),
+            tuple(
+                PatternNode(each.regex.pattern, name, tuple(e for e in each if e != name))
+                for name, each in patterns.items()
+            ),
         )
 
     def _add_edge(self, edge: Edge, origin: EdgeOrigin) -> None:
@@ -499,7 +523,14 @@ class _TopologyBuilder:
                 if edge.kind is EdgeKind.READS and edge.end in agents
             ]
             name = outbox_topic_name(self._app.conf.id, sink.name)
-            counts = [self._build_topic_node(each).partitions for each in sources]
+            topology = self._runtime.context.topology
+            counts = [
+                self._runtime.topic_creator.planned_partition_count(pattern.placeholder)
+                for each in topology.matched_ids.keys() & sources
+                for pattern in topology.find_patterns(each)
+            ]
+            named = [each for each in sources if each not in topology.matched_ids]
+            counts += [self._build_topic_node(each).partitions for each in named]
             count = self._runtime.topic_creator.find_kept_count(name, sources) or max(counts)
             plan = TopicCreationPlan(count, None, OUTBOX_CONFIG, is_internal=True)
             topic = self._add_topic(name, TopicRole.OUTBOX, plan)

@@ -113,7 +113,7 @@ def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
     """Return the name of the topic for late records, given the ``late=`` argument."""
     try:
         name: str = (app.topic(late) if isinstance(late, str) else late).get_topic_name()
-    except (AttributeError, NotImplementedError, ValueError) as error:
+    except (AttributeError, NotImplementedError, TypeError, ValueError) as error:
         raise ConfigError(
             f"Table {table}: late={late!r} is not a single topic. No records were processed. Pass "
             "a topic name, or app.topic(...) with one name."

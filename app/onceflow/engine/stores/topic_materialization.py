@@ -19,6 +19,7 @@ from faust import Table as FaustTable
 from faust.types import TopicT
 
 from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.topic_patterns import for_each_topic
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker, get_table_wait_tracker
@@ -61,6 +62,12 @@ def materialize_topic(
         raise ConfigError(
             f"Table {table.name} cannot follow {topic!r}, which is not a topic. No records were "
             "processed. Pass app.topic(...) or a topic name."
+        )
+    if channel.pattern:
+        raise ConfigError(
+            f"Table {table.name} cannot follow the pattern {channel}, because it could not be "
+            "rebuilt from topics that come and go. No records were processed. List the topics, or "
+            "write the table in an agent. See 'onceflow docs topic-patterns'."
         )
     _require_declared_key_type(table, channel)
     if table.value_type is None and needs_model_reader(channel.value_type):
@@ -250,6 +257,7 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
         )
     connections = find_agent_connections(agent, sources)
     followers: dict[str, frozenset[str]] = {}
+    global_topics: set[str] = set()
     for table in agent.after:
         if not isinstance(table, FaustTable) or not cast("StoredTable", table).materialized_topics:
             raise ConfigError(
@@ -266,12 +274,16 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
                 "itself. No records were processed. Remove the table from after=, or send from "
                 "another agent."
             )
-        for topic in connections.reads if table.is_global else ():
-            known = waits.global_waits.setdefault(topic, {})
-            known |= {e: max(known.get(e, 0), agent.wait_s * 1000) for e in materialized}
+        global_topics.update(materialized if table.is_global else ())
         for topic in () if table.is_global else materialized:
             followers[topic] = followers.get(topic, frozenset()) | {
                 materializer_agent_name(cast("StoredTable", table).name)
             }
-    for topic in connections.reads:
+
+    def add_waits(topic: str) -> None:
+        if global_topics:
+            known = waits.global_waits.setdefault(topic, {})
+            known |= {e: max(known.get(e, 0), agent.wait_s * 1000) for e in sorted(global_topics)}
         waits.add_wait_rule(topic, followers, agent.wait_s * 1000)
+
+    for_each_topic(agent.channel.topics if connections.reads else (), add_waits)

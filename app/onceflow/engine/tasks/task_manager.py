@@ -27,7 +27,7 @@ from onceflow.engine.tasks.suspended_tasks import SuspendedTasks
 from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.environment import env
 from onceflow.errors import invariant
-from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition, TaskId
 from onceflow.limits import STORE_HEARTBEAT_S
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import TaskState, WorkerState, format_task_name
@@ -317,7 +317,7 @@ class TaskManager:
         """
         cold = {each.task for each in restoring if each.lag >= DEFERRED_LAG_MIN} - self.undeferrable
         others = (p for task in self.open.values() if task.id not in cold for p in task.partitions)
-        has_others = any(not each.topic.endswith(LEADER_SUFFIX) for each in others)
+        has_others = any(not each.topic.endswith(EMPTY_TOPIC_SUFFIXES) for each in others)
         return sorted(cold) if self._has_run and has_others and not self._context.is_bounded else []
 
     def update_metrics(self) -> None:

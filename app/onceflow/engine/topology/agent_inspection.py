@@ -413,9 +413,9 @@ def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentTopicsAnd
         if id(table) in known:
             tables[id(table)] = table
         elif isinstance(found, AgentT):
-            sends += get_destinations(found)
+            sends += get_send_targets(found)
         else:
-            sends += [name for name in get_topic_names(found) if name not in reads]
+            sends += [name for name in get_send_targets(found) if name not in reads]
     return AgentTopicsAndTables(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
 
 
@@ -428,7 +428,7 @@ def find_callback_topics(table: Any) -> tuple[str, ...]:
     """Return the topics that a table's ``on_window_close`` or ``on_due`` callback sends to."""
     sends: list[str] = []
     for found in table.callback_references.objects:
-        sends += get_destinations(found)
+        sends += get_send_targets(found)
     return tuple(dict.fromkeys(sends))
 
 
@@ -436,6 +436,12 @@ def get_destinations(target: Any) -> list[str]:
     """Return the topics to which a send to an agent or a topic goes."""
     is_agent = issubclass(type(target), AgentT)
     return get_topic_names(getattr(target, "input", target.channel) if is_agent else target)
+
+
+def get_send_targets(target: Any) -> list[str]:
+    """Return `get_destinations`, except for a pattern, to which nothing can be sent."""
+    channel = target.channel if issubclass(type(target), AgentT) else target
+    return [] if isinstance(channel, TopicT) and channel.pattern else get_destinations(target)
 
 
 def get_topic_names(channel: Any) -> list[str]:

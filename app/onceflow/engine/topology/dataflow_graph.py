@@ -32,6 +32,7 @@ from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.joins.join_topics import JoinTopics
 from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.decisions.order.order_plan import OrderPlan
+from onceflow.decisions.topic_patterns import MatchedTopics
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, format_source_name
@@ -106,6 +107,9 @@ class DataflowGraph:
         """``on_change`` gets each new plan, and the topics where a send keeps its input's time."""
         self._on_change = on_change
         self.origins: dict[str, set[str]] = {}
+        self._named_origins: dict[str, set[str]] = {}
+        self._pattern_origins: dict[str, set[str]] = {}
+        """The placeholders of the patterns whose records are forwarded to a topic."""
         self.sortable: set[str] = set()
         self.join_steps: dict[str, list[str]] = {}
         self.joins: dict[str, JoinTopics] = {}
@@ -139,7 +143,7 @@ class DataflowGraph:
         self, agent: Any, prefix: str | None = None
     ) -> dict[str, int | None]:
         """Return the declared partition count of each repartition topic of an agent."""
-        context, sources = self._context, tuple(get_topic_names(agent.channel))
+        context, sources = self._context, get_topic_names(agent.channel) and agent.channel.topics
         if prefix is None:
             prefix = f"{context.app.conf.id}-" if context.has_id_in_stream_topics else ""
         return {
@@ -345,6 +349,12 @@ class DataflowGraph:
     def _invalidate(self) -> None:
         self._expected = self._flow = None
 
+    def on_patterns_changed(self) -> None:
+        for topic, names in self._pattern_origins.items():
+            lists = [self._topology.patterns[each] for each in names]
+            self.origins[topic] = self._named_origins.get(topic, set()).union(*lists)
+        self._invalidate()
+
     def add_stored_edges(self, edges: Iterable[StoredEdge]) -> None:
         if new := {*edges} - self.stored:
             self.stored |= new
@@ -462,7 +472,9 @@ class DataflowGraph:
         self, edges: Iterable[Edge], possible: Iterable[Edge], awaited: Sequence[str] = ()
     ) -> Dataflow:
         read = [
-            each for each in self._topology.partition_counts if not each.endswith(LEADER_SUFFIX)
+            each
+            for each in self._topology.partition_counts
+            if not (each.endswith(LEADER_SUFFIX) or self._topology.is_unread_placeholder(each))
         ]
         tables = {e.name: self._describe_table(e) for e in self._state.list_state_sources()}
         origins = {topic: frozenset(sources) for topic, sources in self.origins.items()}
@@ -557,6 +569,10 @@ class DataflowGraph:
                 self._flow = None  # Otherwise an agent has only restarted.
             self._derived |= derived
             self.origins.setdefault(topic, set()).update(added)
+            if isinstance(sources, MatchedTopics):
+                self._pattern_origins.setdefault(topic, set()).add(sources.placeholder)
+            else:
+                self._named_origins.setdefault(topic, set()).update(added)
             if (
                 topic in self.find_origin_topics(self.origins[topic])
                 and self._topology.has_event_time

@@ -69,7 +69,10 @@ class EdgeObserver:
         is_implied = target in context.topology.repartition_topics or target in expected.late_topics
         if is_implied or target.startswith(context.app.conf.reply_to_prefix):
             return False
-        return target in context.topology.partition_counts or len(self._graph.stored) < _EDGES_MAX
+        may_be_read = target in context.topology.partition_counts or bool(
+            context.topology.find_patterns(target)
+        )
+        return may_be_read or len(self._graph.stored) < _EDGES_MAX
 
     def inherit(self, edges: Iterable[StoredEdge], names: Mapping[str, str]) -> None:
         """Adopt what another version of the application could learn only by observation.

@@ -17,7 +17,7 @@ from onceflow.decisions.dataflow import (
     describe_processor,
 )
 from onceflow.engine.topology.agent_inspection import (
-    get_destinations,
+    get_send_targets,
     get_topic_names,
     unwrap_table,
 )
@@ -156,5 +156,5 @@ class ExpectedEdges:
     def _iter_edges(self, processor: str, target: Any) -> Iterator[Edge]:
         if (table := self._names.get(id(unwrap_table(target)))) is not None:
             yield Edge(processor, Access.USES, table)
-        for topic in get_destinations(target):
+        for topic in get_send_targets(target):
             yield Edge(processor, Access.SENDS, topic)

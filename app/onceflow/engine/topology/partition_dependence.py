@@ -59,6 +59,9 @@ class PartitionDependence:
         ):
             processor = AGENT + agent if agent else STREAM + found.topic
             self.offset_backup.store.put(kinds.PARTITION_ACCESS, (found, processor), value=True)
+            for pattern in self.context.topology.find_patterns(found.topic):
+                alike = found._replace(topic=pattern.placeholder)  # It outlasts the topic.
+                self.offset_backup.store.put(kinds.PARTITION_ACCESS, (alike, processor), value=True)
         self.context.partitioners.set_groups(self.list_copartitioned_groups())
         return True
 

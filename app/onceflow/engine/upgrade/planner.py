@@ -303,7 +303,7 @@ class StandbyPlanner:
         topics = (
             context.topology.partition_counts.keys()
             - context.topology.repartition_topics
-            - {*shared}
+            - {*shared, *context.topology.patterns}
         )
         topics = frozenset(name for name in topics if not name.endswith(LEADER_SUFFIX))
         intermediate = upgrade.version_info.sends & topics

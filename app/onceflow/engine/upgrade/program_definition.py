@@ -58,6 +58,7 @@ def describe_program(
         sinks |= {
             e.name: outbox_topic_name(context.app.conf.id, e.name) for e in agent.outbox_sinks
         }
+    topics |= dict.fromkeys(context.topology.patterns, TopicUse.INPUT)
     topics |= {name: TopicUse.PENDING for name in topics if name.endswith(PENDING_SUFFIX)}
     describer, known = _TableDescriber(context, graph, edges), earlier.tables if earlier else {}
     return ProgramDefinition(

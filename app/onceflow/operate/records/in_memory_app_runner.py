@@ -100,6 +100,7 @@ class InMemoryAppRun:
             for topic in topology.topics
             if not topic.is_own and topic.roles == (TopicRole.SOURCE,)
         ]
+        self.patterns = [each.pattern for each in topology.patterns]
         self.is_strict = get_runtime(app).context.settings.strict
         """Whether the app is strict. The run is not, so that it finds all diagnostics."""
         self._app = app

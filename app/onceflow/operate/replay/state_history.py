@@ -225,7 +225,7 @@ def _load_history(app: Any, until_offset: int | None, changelog: str = "") -> St
         checkpoints = (
             latest_checkpoints_of_table(checkpoints, changelog)
             if changelog
-            else latest_compatible_checkpoints(checkpoints)
+            else _skip_other_matches(app, latest_compatible_checkpoints(checkpoints))
         )
         used = {name: at[0] for checkpoint in checkpoints for name, at in checkpoint.topics.items()}
         present = asyncio.run(admin.describe_topics(used))
@@ -264,6 +264,16 @@ def _load_history(app: Any, until_offset: int | None, changelog: str = "") -> St
         reason = f"Kafka may compact {name} at any time: its {COMPACTION_LAG_CONFIG} is {lag_ms}"
         limits.append(HistoryStartLimit(wall_ms() - lag_ms, reason, _REPEAT_MARGIN_MS))
     return StateHistory(checkpoints, end, limits, configs)
+
+
+def _skip_other_matches(
+    app: Any, checkpoints: Sequence[ReplayCheckpoint]
+) -> Sequence[ReplayCheckpoint]:
+    """Return the checkpoints since a topic last joined or left a pattern."""
+    topology = get_runtime(app).context.topology
+    matches = [{*filter(topology.find_patterns, each.topics)} for each in checkpoints]
+    start = max((n + 1 for n, each in enumerate(matches) if each != matches[-1]), default=0)
+    return checkpoints[start:]
 
 
 def _read_checkpoints(

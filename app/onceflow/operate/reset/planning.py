@@ -146,7 +146,13 @@ def plan_reset(
     known = {p: at.offset for p, at in state.kept.items()}
     known |= {p: at.offset for p, at in state.committed.items() if at.offset is not None}
     known = {p: offset for p, offset in known.items() if p not in state.made_again}
-    starts = {p: _choose_start_offset(p, request, state, known.get(p)) for p in state.bounds}
+    # A topic that has yet to join a pattern is read from its start.
+    matched = {n for e in (state.topology.patterns if state.topology else ()) for n in e.all_topics}
+    joining = {p: at.low for p, at in state.bounds.items() if p.topic in matched}
+    starts = {
+        p: _choose_start_offset(p, request, state, known.get(p, joining.get(p)))
+        for p in state.bounds
+    }
     _check_start_offsets({**request.offsets, **starts}, state.bounds)
     moves = [
         CommittedOffsetChange(p, state.committed[p].offset, at)

@@ -23,7 +23,7 @@ from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.topology.code_hints import may_call
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.errors import ConfigError
-from onceflow.ids import LEADER_SUFFIX
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES
 from onceflow.operate.savepoint.manifest import InputKind
 from onceflow.operate.savepoint.restore_plan import RestorePlan
 from onceflow.operate.stopped_app.missing_topics import predict_topics
@@ -126,7 +126,9 @@ def _match_topics(runtime: EngineRuntime, plan: RestorePlan) -> None:
     topology, request = describe_topology(runtime), plan.request
     internal = {each.name for each in topology.topics if each.is_own}
     inputs = [e for e in plan.savepoint.manifest.inputs if e.topic not in request.drop]
-    saved = {each.topic: each.kind for each in inputs if not each.topic.endswith(LEADER_SUFFIX)}
+    saved = {
+        each.topic: each.kind for each in inputs if not each.topic.endswith(EMPTY_TOPIC_SUFFIXES)
+    }
     # A generated name contains the shorter names of its sources.
     for name in sorted(saved, key=lambda each: (saved[each] is InputKind.INTERNAL, len(each))):
         if name in plan.new_names:

@@ -19,7 +19,7 @@ from onceflow.engine.metadata.upgrade_records import find_manifest, find_role
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.errors import ConfigError, DataAtRisk
-from onceflow.ids import LEADER_SUFFIX, Offset, Partition, is_same_topic
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Offset, Partition, is_same_topic
 from onceflow.kafka.committed_offsets import OffsetAndMetadata, OffsetReadConsistency
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.savepoint.manifest import InputKind, SavedInput
@@ -100,7 +100,9 @@ async def find_sources(runtime: EngineRuntime, metadata: MetadataRecords) -> Sav
     read = {p.topic for p, at in committed.items() if at.offset is not None}
     read |= {p.topic for p in metadata.scan(kinds.POSITION)}
     internal = {
-        e for e in read | topology.read_topics if e.endswith((REPARTITION_SUFFIX, LEADER_SUFFIX))
+        e
+        for e in read | topology.read_topics
+        if e.endswith((REPARTITION_SUFFIX, *EMPTY_TOPIC_SUFFIXES))
     }
     internal |= runtime.context.topology.repartition_topics
     read = existing & (read | topology.read_topics | internal)

@@ -16,7 +16,7 @@ from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
-from onceflow.ids import LEADER_SUFFIX, Partition
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition
 from onceflow.observe.logs import strip_library_frames
 from onceflow.operate.simulation.sandbox_messages import ObservedResult
 from onceflow.operate.state.changelog_entries import (
@@ -175,7 +175,7 @@ def _iter_referenced_names(code: CodeType) -> Iterator[str]:
 
 def _is_internal_topic(runtime: EngineRuntime, topic: str) -> bool:
     conf: Any = runtime.app.conf
-    is_own = topic.startswith(f"{conf.id}-") and topic.endswith(("-outbox", LEADER_SUFFIX))
+    is_own = topic.startswith(f"{conf.id}-") and topic.endswith(("-outbox", *EMPTY_TOPIC_SUFFIXES))
     return is_own or topic.startswith((conf.reply_to_prefix, "__"))
 
 

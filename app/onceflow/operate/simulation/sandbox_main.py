@@ -186,13 +186,15 @@ def _inspect_app(
     calls = HttpCallRecorder(task.responses, origins, 0)
     AppModuleIsolator(origins.code, HttpStub(calls.create_responder).get_module_patches())
     app = import_app(app_path)
-    topology = describe_topology(prepare_runtime(app))
+    topology = describe_topology(runtime := prepare_runtime(app))
     outcome.topics = list_input_topics(topology)
     for file in task.files:
-        if file.topic not in topology.read_topics:
+        is_matched = runtime.context.topology.find_patterns(file.topic)
+        if file.topic not in topology.read_topics and not is_matched:
+            inputs = [*outcome.topics, *(each.pattern for each in topology.patterns)]
             raise ConfigError(
                 f"The application does not read the topic {file.topic}. Nothing was simulated. "
-                f"Its input topics are: {', '.join(outcome.topics) or 'none'}."
+                f"Its input topics are: {', '.join(inputs) or 'none'}."
             )
         outcome.records += asyncio.run(_encode_input_file(app, file))
 

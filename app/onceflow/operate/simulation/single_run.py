@@ -192,7 +192,10 @@ class SimulationScenario:
         if not kafka.topics():
             topics = {each.name: each for each in describe_topology(self._runtime).topics}
             for name in dict.fromkeys(record.topic for record in self._run.workload.records):
-                kafka.create_topic(name, topics[name].partitions, topics[name].config)
+                like = (
+                    topics.get(name) or topics[context.topology.find_patterns(name)[0].placeholder]
+                )
+                kafka.create_topic(name, like.partitions, like.config)
         return app
 
     def _are_all_workers_running(self, workers: Sequence[SimulatedWorker] = ()) -> bool:

@@ -8,8 +8,10 @@ from contextlib import closing
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from onceflow.decisions.topic_patterns import matches_any
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_copy_position
 from onceflow.environment import env
 from onceflow.ids import Partition, is_same_topic
@@ -45,7 +47,14 @@ def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set
     planned = plan.skipped.union(*(table.inputs for table in plan.tables.values()))
     read = {partition.topic for partition in active.committed} | active.topics
     unshared = active.internal_topics | standby.internal_topics | plan.deferred | plan.consumed
-    return (read & (standby.topics | planned)) - unshared
+    # The standby adopts a new topic of a pattern only after the active version.
+    patterns, stored = standby.notes.get(kinds.PATTERNS), standby.notes.scan(kinds.PATTERN_TOPIC)
+    awaited = {
+        name
+        for name in active.notes.scan(kinds.PATTERN_TOPIC).keys() - stored.keys()
+        if matches_any(patterns, name)
+    }
+    return (read & (standby.topics | planned | awaited)) - unshared
 
 
 def pair_input_offsets(

@@ -54,7 +54,7 @@ from onceflow.engine.metadata.upgrade_records import (
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.upgrade.retired_version_check import strip_version_suffix
 from onceflow.errors import ConfigError, DataAtRisk
-from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
+from onceflow.ids import LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.operate.dlq.dead_letters import (
@@ -262,6 +262,7 @@ def _list_internal_topics(
         receipt_topic_name(queue),
     }
     found.add(version + LEADER_SUFFIX)
+    found |= {p.topic for p in metadata.scan(kinds.POSITION) if p.topic.endswith(PATTERN_SUFFIX)}
     workers = QueryRoutingDirectory.from_metadata(metadata).workers.values()
     changelogs = {topic for worker in workers for topic in worker.tables or ()}
     if manifest is not None:

@@ -1,0 +1,262 @@
+"""Lets a running worker adopt the topics that begin or cease to match its patterns.
+
+Each worker scans the cluster itself. If its list changes, it releases all partitions, subscribes to
+the new list, and rejoins the group. Its next claim stores the list. Lists differ for a moment, and
+three rules make that safe:
+
+- All workers subscribe to the pattern's *placeholder topic*, which has the count of its tables. A
+  task needs a partition of each topic, so two workers never have the same task, even if their lists
+  share no topic. The placeholder also keeps the commit markers that a deletion takes away.
+- After its last watermark advance, an epoch reads the stored list (`EdgeGuard.check_epoch`). If
+  that has a further topic, the epoch is aborted.
+- Before it sends offsets, a transaction confirms the ids of the topics. Kafka may still accept an
+  old offset for a recreated topic, so a takeover ignores offsets whose backup has another id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from onceflow.engine.metadata import kinds
+from onceflow.engine.serde.structured_value_encoder import iter_input_topics
+from onceflow.environment import env
+from onceflow.errors import ConfigError, OnceflowError, Unreachable
+from onceflow.ids import Partition, is_same_topic
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
+from onceflow.limits import SEND_OFFSETS_S_MAX
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
+    from onceflow.engine.topology.pattern_resolver import PatternResolver, PatternScan
+
+log = EventLogger(__name__)
+
+SCAN_INTERVAL_S = 10.0
+"""How often a worker lists the cluster's topics, which is one metadata request."""
+
+_LAG_AGE_S_MAX: Final = 60.0
+"""For how long the lag of a partition is remembered, as a deletion often revokes it first."""
+
+
+@dataclass(eq=False)
+class PatternWatcher:
+    """Keeps a worker's subscription equal to the topics of its patterns."""
+
+    resolver: PatternResolver
+    growth: PartitionGrowthGuard
+
+    def __post_init__(self) -> None:
+        self._membership = self.growth.membership
+        self._context, self._clients = self.resolver.context, self.resolver.clients
+        self._topology, self._backup = self._context.topology, self.resolver.backup
+        self._lock = asyncio.Lock()
+        self._scanned_s = -math.inf
+        self._last_error: BaseException | None = None
+        self._logged: set[tuple[LogEvent, str, str]] = set()
+        self._lags: dict[Partition, tuple[int, int, float]] = {}
+        """The committed offset and the known end of each partition, and when that was true."""
+
+    async def start(self) -> None:
+        """Resolve the patterns, before anything is derived from the topics that agents read."""
+        if self._topology.patterns:
+            self._log_changes(await self.resolver.resolve())
+            self.resolver.check_placeholders()
+
+    # -- scanning --
+
+    def schedule_scan_if_due(self, now_s: float) -> None:
+        """Called about once a second. Any Kafka error may be the first sign of a deletion."""
+        if not (self._topology.patterns and self._membership.has_subscribed):
+            return
+        self._sample_lags(now_s)
+        error = self._context.transient_errors.get_recent_error()
+        is_due = now_s - self._scanned_s >= SCAN_INTERVAL_S or error not in (None, self._last_error)
+        if not self._lock.locked() and (is_due or self.resolver.is_outdated()):
+            self._membership.inbox.spawn(self._scan_and_adopt())
+
+    async def update(self) -> None:
+        """Scan now. A takeover that calls this is cancelled if the list changes."""
+        if not self._topology.patterns:
+            return
+        if not self._backup.is_enabled:
+            raise ConfigError(
+                f"Topic patterns need the topic {self._backup.topic}, and this worker cannot use "
+                "it. No records were processed. Grant the missing ACLs; 'onceflow topology "
+                "--resources' lists all that are required. See 'onceflow docs reference/kafka'."
+            )
+        await asyncio.wait([self._membership.inbox.spawn(self._scan_and_adopt())])
+
+    async def _scan(self) -> PatternScan:
+        self._scanned_s = env.monotonic()
+        self._last_error = self._context.transient_errors.get_recent_error()
+        await self._backup.refresh()
+        return await self.resolver.scan()
+
+    async def _scan_and_adopt(self) -> None:
+        async with self._lock:
+            scan = await self._clients.retry_transient_errors(self._scan)
+            if self._context.is_stopping:
+                return
+            departed = self.resolver.list_departures(scan)
+            if departed or scan.topics.keys() - self.resolver.joined.keys():
+                await self._adopt(scan, departed)
+            else:
+                self.resolver.apply(scan)
+                self._log_changes(scan)
+                self.growth.on_topics_described(scan.topics.values())
+
+    async def _adopt(self, scan: PatternScan, departed: Collection[str]) -> None:
+        membership, conductor = self._membership, self._get_conductor()
+        self._sample_lags(env.monotonic())
+        self._context.transient_errors.restart_denial_period()
+        # Kafka accepts no offset for a deleted topic, so nothing can be committed or released.
+        await membership.release_all(finishes_calls=not departed, can_commit=not departed)
+        async with conductor.subscribing:
+            if self._context.is_stopping:
+                return
+            self.resolver.apply(scan)
+            self._log_changes(scan)
+            read = {name for each in iter_input_topics(self._context.app) for name in each.topics}
+            for name in departed:
+                if name not in read or name in self._topology.matched_ids:
+                    self._forget_topic(name)
+            membership.has_new_counts = True
+            await conductor.subscribe_again()
+            membership.rejoin()
+        self._context.transient_errors.restart_denial_period()
+
+    def _get_conductor(self) -> Any:
+        return self._context.app.topics
+
+    def _forget_topic(self, name: str) -> None:
+        intake, creator = self._membership.intake, self.resolver.topic_creator
+        self._topology.remove_topic(name)
+        self.growth.forget_topic(name)
+        self._context.record_id_prefixes.pop(name, None)
+        intake.inputs.drop_partitions([each for each in intake.inputs if each.topic == name])
+        intake.poller.forget_topic(name)
+        if name not in self.resolver.joined:
+            creator.existing.discard(name)
+
+    # -- commits and takeovers --
+
+    async def _find_missing_topic(self) -> str:
+        """Return a topic that the brokers do not report with its known id, or ""."""
+        ids = self._topology.matched_ids
+        known = {name: ids[name] for name in self.resolver.joined.keys() & ids.keys()}
+        found = await self._clients.admin.fetch_current_topics(known) if known else {}
+        for name, topic_id in sorted(known.items()):
+            if name not in found or not is_same_topic(found[name].topic_id, topic_id):
+                return name
+        return ""
+
+    async def confirm_topics(self, epoch: int, *, has_records: bool) -> bool:
+        """Return whether the topics still exist, so that a transaction may send its offsets."""
+        try:
+            name = await asyncio.wait_for(self._find_missing_topic(), SEND_OFFSETS_S_MAX)
+            if not name:
+                return True
+            cause = f"the brokers do not report the topic {name} with its known id"
+            if not has_records:  # A release or claim would be repeated until its timeout.
+                self._abandon_partitions(())
+        except (TimeoutError, OnceflowError) as error:
+            cause = str(error) or "Kafka did not respond"
+        failure = Unreachable(f"The topics of a pattern could not be confirmed: {cause}")
+        self._context.transient_errors.record(failure)
+        log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=epoch, error=str(failure))
+        return False
+
+    async def abandon_if_markers_are_deleted(self, partitions: frozenset[Partition]) -> None:
+        """Give up all partitions if those of a deleted topic cannot show a commit's outcome."""
+        if own := [each for each in partitions if each.topic in self._topology.matched_ids]:
+            found = await self._clients.retry_transient_errors(
+                lambda: self._clients.read_offsets(own, OffsetReadConsistency.LATEST)
+            )
+            if any(each.offset is None for each in found.values()):
+                self._abandon_partitions(partitions)
+
+    def _abandon_partitions(self, further: Collection[Partition]) -> None:
+        self._membership.drop_all(further)
+        if (poll := self._membership.intake.poll) is not None and not self._context.is_stopping:
+            poll.rejoin(None)
+
+    async def find_recreated(self, partitions: Collection[Partition]) -> frozenset[Partition]:
+        """Return the partitions whose committed offsets belong to an earlier topic of their name.
+
+        Call this after the previous owners are fenced, and the offsets and bounds are read.
+        """
+        ids = self._topology.matched_ids
+        if not (own := [each for each in partitions if each.topic in ids]):
+            return frozenset()
+        metadata = await self._backup.read_metadata()
+        if name := await self._find_missing_topic():
+            raise Unreachable(f"The topic {name} was deleted during a takeover, which starts again")
+        backups = {each: at for each in own if (at := metadata.get(kinds.POSITION, each))}
+        return frozenset(
+            each for each, at in backups.items() if not is_same_topic(at.topic_id, ids[each.topic])
+        )
+
+    # -- reports --
+
+    def _sample_lags(self, now_s: float) -> None:
+        inputs = self._membership.intake.inputs
+        self._lags = {p: e for p, e in self._lags.items() if now_s - e[2] < _LAG_AGE_S_MAX}
+        for partition, offset in self._membership.inbox.machine.committed_offsets.items():
+            if partition.topic in self.resolver.joined and (at := inputs.get(partition)):
+                seen = self._lags[partition][1] if partition in self._lags else 0
+                end = max(seen, at.end_offset or 0, at.progress.reached, at.progress.polled_to)
+                self._lags[partition] = offset, end, now_s
+
+    def _is_unlogged(self, event: LogEvent, name: str, topic_id: str) -> bool:
+        is_new = (event, name, topic_id) not in self._logged
+        self._logged.add((event, name, topic_id))
+        return is_new
+
+    def _log_changes(self, scan: PatternScan) -> None:
+        for name, topic_id in sorted(scan.deleted.items()):
+            if self._is_unlogged(LogEvent.PATTERN_TOPIC_DELETED, name, topic_id):
+                self._report_deletion(name, topic_id)
+        for name, topic in scan.topics.items():
+            if self._is_unlogged(LogEvent.PATTERN_TOPIC_JOINED, name, topic.topic_id):
+                self._logged.discard((LogEvent.PATTERN_TOPIC_DELETED, name, topic.topic_id))
+                log.info(
+                    LogEvent.PATTERN_TOPIC_JOINED, topic=name, partitions=topic.partition_count
+                )
+        for name, topic in sorted(scan.outputs.items()):
+            if self._is_unlogged(LogEvent.PATTERN_TOPIC_EXCLUDED, name, topic.topic_id):
+                log.info(LogEvent.PATTERN_TOPIC_EXCLUDED, topic=name)
+
+    def _report_deletion(self, name: str, topic_id: str) -> None:
+        self._logged.discard((LogEvent.PATTERN_TOPIC_JOINED, name, topic_id))
+        offsets = {
+            partition.number: at.offset
+            for partition, at in self._backup.store.scan(kinds.POSITION).items()
+            if partition.topic == name and is_same_topic(at.topic_id, topic_id)
+        }
+        unread: list[str] = []
+        for partition in sorted(each for each in self._lags if each.topic == name):
+            offset, end, _ = self._lags.pop(partition)
+            offset = offsets[partition.number] = max(offset, offsets.get(partition.number, 0))
+            if offset < end:
+                unread.append(f"{offset} to {end - 1} of partition {partition.number}")
+        log.warning(
+            LogEvent.PATTERN_TOPIC_DELETED,
+            topic=name,
+            offsets={str(number): offset for number, offset in sorted(offsets.items())},
+            meaning="the topic was deleted, or its ACLs were revoked. The records before these "
+            "offsets were processed; any later ones may be lost",
+        )
+        if unread:
+            self._context.diagnostics.report(
+                LogEvent.PATTERN_RECORDS_LOST,
+                topic=name,
+                meaning=f"the topic was deleted before the offsets {', '.join(unread)} were "
+                "processed. Their records are lost, unless they held only transaction markers",
+                action="send the records again. Delete a topic only when its lag is 0",
+            )

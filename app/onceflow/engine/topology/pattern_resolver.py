@@ -1,0 +1,363 @@
+"""Resolves topic patterns to lists of topics, in the same way for workers and commands.
+
+A list follows from the cluster's topics, the program, and the records that earlier claims have
+stored. `commit.pattern_watcher` explains how running workers change it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from statistics import mode
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from onceflow.decisions.dataflow import Access
+from onceflow.decisions.topic_patterns import (
+    MatchedTopics,
+    find_app_ids,
+    is_internal_topic,
+    matches_any,
+)
+from onceflow.decisions.upgrade.cutover import STANDALONE_ROLE, UpgradeStage
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_role, find_stored_edges, find_version_info
+from onceflow.engine.metadata.values import PatternTopic
+from onceflow.errors import ConfigError
+from onceflow.ids import is_same_topic
+from onceflow.observe.log_events import LogEvent
+from onceflow.output_name_suffix import get_original_app_id
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.topology.partition_dependence import PartitionDependence
+    from onceflow.kafka.admin import TopicDescription
+
+_LOOKUP_DELAYS_S: Final = (0, 1.0, 1.0)
+"""A known topic counts as deleted only if all these lookups lack it, because a broker may lag."""
+
+
+class Rejection(NamedTuple):
+    """Why a matching topic is not read, and what would change that."""
+
+    cause: str
+    action: str
+
+
+class PatternScan(NamedTuple):
+    """The result of one look at the cluster.
+
+    Fields:
+        topics: The topics that the patterns must read.
+        deleted: The former ids of the topics that were read, and are gone or recreated.
+        outputs: The matching topics that the application, or another version of it, writes.
+        stored: The stored list on which the result is based.
+    """
+
+    topics: dict[str, TopicDescription]
+    deleted: dict[str, str]
+    rejected: dict[str, Rejection]
+    outputs: dict[str, TopicDescription]
+    stored: dict[str, PatternTopic]
+
+
+@dataclass(eq=False)
+class PatternResolver:
+    """Finds the topics of an application's patterns, and gives them to its declarations.
+
+    Attributes:
+        joined: The topics that the patterns read now.
+    """
+
+    dependence: PartitionDependence
+    clients: KafkaClients
+    topic_creator: TopicCreator
+
+    def __post_init__(self) -> None:
+        self.context, self.backup = self.dependence.context, self.dependence.offset_backup
+        self._graph, self._topology = self.dependence.graph, self.context.topology
+        self.joined: dict[str, TopicDescription] = {}
+        self._examined: Mapping[str, PatternTopic] = {}
+        self._deleted: set[tuple[str, str]] = set()
+        self._peer: OffsetBackup | None = None
+        self._news: tuple[MetadataRecords, int, bool] | None = None
+        self._placeholder_error: ConfigError | None = None
+
+    async def resolve(self) -> PatternScan:
+        """Set the lists before the tables get their partition counts."""
+        self._set_lists(())
+        if await self.clients.admin.describe_topics([self.backup.topic]):
+            self._graph.add_stored_edges(
+                find_stored_edges(await self.backup.read_stable_metadata())
+            )
+        scan = await self.scan(is_start=True)
+        self.apply(scan, is_first_start=self.backup.store.get(kinds.MANIFEST) is None)
+        return scan
+
+    # -- finding the topics --
+
+    async def scan(self, *, is_start: bool = False) -> PatternScan:
+        """Look at the cluster, with the metadata that was last read."""
+        metadata = self.backup.store.snapshot
+        stored = self._read_list(metadata)
+        known = {name: each.topic_id for name, each in self.joined.items()}
+        listed = {name: each.topic_id for name, each in stored.items() if not each.is_output}
+        found, app_ids = await self._find_topics({*(known | listed).items()} - self._deleted)
+        deleted = {n: at for n, at in (*listed.items(), *known.items()) if not _has(found, n, at)}
+        peer, is_active = await self._read_peer(metadata, app_ids, is_start=is_start)
+        written = self._list_outputs(metadata, app_ids) | _list_outputs_of_version(peer)
+        written |= {n for n, e in stored.items() if e.is_output and _has(found, n, e.topic_id)}
+        outputs = {name: found.pop(name) for name in written & found.keys()}
+        members = {n for n, at in (*listed.items(), *known.items()) if _has(found, n, at)}
+        awaited = () if is_active else peer.get(kinds.PATTERNS)
+        for name in found.keys() - members:
+            is_ahead = matches_any(awaited, name) and peer.get(kinds.PATTERN_TOPIC, name) is None
+            if is_ahead or self._must_wait(found[name]):
+                del found[name]
+        for pattern in self._topology.patterns.values() if is_start else ():
+            await self._plan_placeholder(pattern, found, members)
+        rejected = self._find_rejections(found)
+        topics = {name: found[name] for name in sorted(found.keys() - rejected.keys())}
+        return PatternScan(topics, deleted, rejected, outputs, stored)
+
+    def _read_list(self, metadata: MetadataRecords) -> dict[str, PatternTopic]:
+        stored = metadata.scan(kinds.PATTERN_TOPIC)
+        return {name: each for name, each in stored.items() if self._topology.find_patterns(name)}
+
+    async def _find_topics(
+        self, expected: Collection[tuple[str, str]]
+    ) -> tuple[dict[str, TopicDescription], set[str]]:
+        """Return the matching topics that are not internal, and the cluster's applications."""
+        admin, conf = self.clients.admin, self.context.app.conf
+        found, app_ids = {}, {str(conf.id)}
+        for delay_s in _LOOKUP_DELAYS_S:
+            await asyncio.sleep(delay_s)
+            names = {each.topic for each in await admin.list_partitions()}
+            app_ids |= find_app_ids(names)
+            found = await admin.describe_topics(
+                name
+                for name in names - self.context.own_topics
+                if self._topology.find_patterns(name)
+                and not (is_internal_topic(name, app_ids) or name.startswith(conf.reply_to_prefix))
+            )
+            if all(_has(found, *each) for each in expected):
+                break
+        return found, app_ids
+
+    async def _read_peer(
+        self, metadata: MetadataRecords, app_ids: Collection[str], *, is_start: bool
+    ) -> tuple[MetadataRecords, bool]:
+        """Return the metadata of the other version, and whether this one is the active one."""
+        role, predecessor = find_role(metadata), self.context.settings.predecessor
+        other = role.other or predecessor or get_original_app_id(str(self.context.app.conf.id))
+        is_active = (
+            not predecessor if role is STANDALONE_ROLE else role.stage is UpgradeStage.ACTIVE
+        )
+        if other not in app_ids:
+            return NO_METADATA, is_active
+        backup = OffsetBackup(other, self.clients, self.topic_creator)
+        if self._peer is None or self._peer.topic != backup.topic:
+            self._peer = backup
+        if is_start or not is_active:  # An active version must not depend on the other.
+            try:
+                await self._peer.read_stable_metadata()
+            except ConfigError:
+                if not is_active:
+                    raise
+        return self._peer.store.snapshot, is_active
+
+    def _list_outputs(self, metadata: MetadataRecords, app_ids: Collection[str] = ()) -> set[str]:
+        edges = [each.edge for each in (*self._graph.stored, *find_stored_edges(metadata))]
+        found = {each.target for each in edges if each.access is Access.SENDS}
+        found |= self._graph.get_all_output_topics() | self._topology.late_topics
+        own = str(self.context.app.conf.id)
+        # A copy that runs with --into has the same suffix in its id and in its outputs.
+        suffixes = {each.removeprefix(own) for each in app_ids if each.startswith(own)}
+        return found.union(name + suffix for name in found for suffix in suffixes)
+
+    def _must_wait(self, topic: TopicDescription) -> bool:
+        """Return whether a new topic joins only later, without anyone having to act."""
+        context = self.context
+        is_rescaled = context.rescale is not None and topic.name in context.rescale.topics
+        is_frozen = context.is_bounded or (context.is_rescale_settling and not is_rescaled)
+        return is_frozen or bool(topic.leaderless)
+
+    # -- partition counts --
+
+    def _find_state(self, pattern: MatchedTopics) -> tuple[list[str], list[str]]:
+        """Return the changelogs that depend on a pattern's partitioning, and their named inputs."""
+        groups = self.dependence.list_copartitioned_groups()
+        groups = [each for each in groups if not each.written.keys().isdisjoint(pattern)]
+        tables = {table for each in groups for table in each.tables}
+        sources = self.dependence.state.list_state_sources()
+        inputs = {topic for each in groups for topic in each.written}
+        return (
+            [str(each.changelog_topic_name) for each in sources if each.name in tables],
+            sorted(inputs & self.topic_creator.plans.keys() - self._topology.patterns.keys()),
+        )
+
+    def _get_counts(self, names: Collection[str]) -> set[int]:
+        """Return the counts of those topics that exist or declare one."""
+        counts, plans = self.topic_creator.partition_counts, self.topic_creator.plans
+        return {count for name in names if (count := counts.get(name) or plans[name].partitions)}
+
+    async def _plan_placeholder(
+        self, pattern: MatchedTopics, found: Mapping[str, TopicDescription], members: set[str]
+    ) -> None:
+        """Choose the count of a pattern's placeholder topic, which its new tables get too."""
+        creator, name = self.topic_creator, pattern.placeholder
+        changelogs, inputs = self._find_state(pattern)
+        await creator.predict_partition_counts([name, *changelogs, *inputs])
+        matching = {each for each in found if pattern.regex.match(each)}
+        counts = sorted(found[each].partition_count for each in matching & members or matching)
+        fitting = self._get_counts(changelogs) or self._get_counts(inputs)
+        if existing := creator.partition_counts.get(name):
+            count, fitting = existing, fitting or {*counts}
+        elif fitting or counts:
+            count = max(fitting) if fitting else mode(counts[::-1]) if changelogs else counts[-1]
+        else:
+            count = creator.planned_partition_count(name)
+        creator.plans[name] = creator.plans[name]._replace(partitions=count)
+        if changelogs and fitting and count not in fitting:
+            self._placeholder_error = ConfigError(
+                f"The pattern {pattern.regex.pattern} now feeds tables, which need "
+                f"{max(fitting)} partitions, but its placeholder topic {name} has {count}. No "
+                f"records were processed. Give the pattern a new partitions=, such as "
+                f"{max(fitting)}, so that it gets another placeholder. See 'onceflow docs "
+                "reference/operators#topic-patterns'."
+            )
+
+    def check_placeholders(self) -> None:
+        """Raise `ConfigError` if a placeholder topic lacks the partition count of its tables."""
+        if self._placeholder_error is not None:
+            raise self._placeholder_error
+
+    def _find_rejections(self, found: Mapping[str, TopicDescription]) -> dict[str, Rejection]:
+        needed: dict[str, set[int]] = {}
+        for name, pattern in self._topology.patterns.items():
+            if changelogs := self._find_state(pattern)[0]:
+                needed[name] = self._get_counts(changelogs) or self._get_counts([name])
+        known = self.backup.known_topics
+        rejected: dict[str, Rejection] = {}
+        for name, topic in sorted(found.items()):
+            # A topic that has grown stays, and the guard of partition counts deals with it.
+            before = [e for e in (known.get(name), self.joined.get(name)) if e is not None]
+            counts = {topic.partition_count}.union(
+                each.partition_count for each in before if _has(found, name, each.topic_id)
+            )
+            if rejection := self._judge(topic, counts, needed):
+                rejected[name] = rejection
+        return rejected
+
+    def _judge(
+        self, topic: TopicDescription, counts: set[int], needed: Mapping[str, set[int]]
+    ) -> Rejection | None:
+        if topic.is_read_denied:
+            return Rejection("the Read ACL for it is missing", "grant the ACL")
+        patterns = self._topology.find_patterns(topic.name)
+        for wanted in [needed[e.placeholder] for e in patterns if e.placeholder in needed]:
+            if wanted.isdisjoint(counts):
+                return Rejection(
+                    f"it has {topic.partition_count} partitions, and the tables have {max(wanted)}",
+                    f"create it again with {max(wanted)} partitions, or repartition the stream "
+                    "with group_by()",
+                )
+        try:
+            for pattern in patterns:
+                pattern.register(topic.name)
+        except ConfigError as error:
+            cause = str(error).partition(". No records were processed")[0]
+            return Rejection(cause[0].lower() + cause[1:], "make the declarations agree")
+        return None
+
+    # -- using a result --
+
+    def list_departures(self, scan: PatternScan) -> list[str]:
+        """Return the topics that must no longer be read. A recreated topic also joins again."""
+        return [n for n, each in self.joined.items() if not _has(scan.topics, n, each.topic_id)]
+
+    def apply(self, scan: PatternScan, *, is_first_start: bool = False) -> None:
+        """Use the lists of a scan. If they change, the worker must own no partition."""
+        topology, creator = self._topology, self.topic_creator
+        departed = self.list_departures(scan)
+        for name in departed:
+            del self.joined[name]
+            topology.joined_ms.pop(name, None)
+        added = {name: each for name, each in scan.topics.items() if name not in self.joined}
+        self.joined |= added
+        is_initial = is_first_start and not self.context.has_other_version
+        for name, topic in added.items():
+            stored = scan.stored.get(name)
+            is_stored = stored is not None and is_same_topic(stored.topic_id, topic.topic_id)
+            if at_ms := stored.joined_ms if stored and is_stored else not is_initial and wall_ms():
+                topology.joined_ms[name] = at_ms
+            if name in creator.plans:
+                creator.partition_counts.setdefault(name, topic.partition_count)
+            else:
+                creator.mark_topic_existing(name, topic)
+                topology.matched_ids[name] = topic.topic_id
+        if added or departed:
+            self._set_lists(self.joined)
+        self._deleted.update(scan.deleted.items())
+        self._deleted -= {(name, each.topic_id) for name, each in added.items()}
+        self._examined, self._news = scan.stored, None
+        self._prepare_claim(scan)
+        for name, (cause, action) in scan.rejected.items():
+            self._report_rejection(name, cause, action)
+        for name in scan.outputs.keys() & {*departed, *scan.stored}:
+            if name in departed or not scan.stored[name].is_output:
+                action = "send to another topic, or read this one by its name"
+                self._report_rejection(name, "the application now sends to it", action)
+
+    def _set_lists(self, topics: Collection[str]) -> None:
+        for pattern in self._topology.patterns.values():
+            pattern[:] = sorted(filter(pattern.regex.match, topics)) or [pattern.placeholder]
+        self._graph.on_patterns_changed()
+
+    def _prepare_claim(self, scan: PatternScan) -> None:
+        joined_ms = self._topology.joined_ms
+        records: dict[str, PatternTopic | None] = dict.fromkeys(scan.deleted)
+        records |= {n: PatternTopic(e.topic_id, is_output=True) for n, e in scan.outputs.items()}
+        for name, topic in self.joined.items():
+            if name not in scan.stored or name in scan.deleted:
+                records[name] = PatternTopic(topic.topic_id, joined_ms.get(name, 0))
+        self.backup.pattern_topics = records
+        self.backup.patterns = [
+            (each.regex.pattern, each.regex.flags) for each in self._topology.patterns.values()
+        ]
+
+    def _report_rejection(self, name: str, cause: str, action: str) -> None:
+        self.context.diagnostics.report(
+            LogEvent.PATTERN_TOPIC_REJECTED,
+            topic=name,
+            meaning=f"the topic matches a pattern, but is not read, because {cause}",
+            action=action,
+        )
+
+    def is_outdated(self) -> bool:
+        """Return whether another worker has stored a further topic, or one has become an output."""
+        metadata, edges = self.backup.store.snapshot, len(self._graph.stored)
+        if self._news is None or self._news[0] is not metadata or self._news[1] != edges:
+            is_new = any(
+                not (each.is_output or _has(self.joined, name, each.topic_id))
+                and each != self._examined.get(name)
+                for name, each in self._read_list(metadata).items()
+            )
+            is_written = not self._list_outputs(metadata).isdisjoint(self.joined)
+            self._news = metadata, edges, is_new or is_written
+        return self._news[2]
+
+
+def _has(topics: Mapping[str, TopicDescription], name: str, topic_id: str) -> bool:
+    return name in topics and is_same_topic(topics[name].topic_id, topic_id)
+
+
+def _list_outputs_of_version(metadata: MetadataRecords) -> set[str]:
+    edges = [each.edge for each in find_stored_edges(metadata)]
+    inherited = [name for name, e in metadata.scan(kinds.PATTERN_TOPIC).items() if e.is_output]
+    sent = [each.target for each in edges if each.access is Access.SENDS]
+    return {*find_version_info(metadata).sends, *inherited, *sent}
