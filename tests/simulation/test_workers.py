@@ -146,6 +146,24 @@ def test_a_kafka_sink_delivers_each_record_once_and_in_order(seeds: int):
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 
+def test_calendar_windows_closed_sessions_and_topic_patterns_give_exact_results():
+    # The last seed is one of the ordinary sweep. 31, 58 and 69 find the features' mutations.
+    requests = [{"seed": seed, "scenario": "billing"} for seed in (31, 57, 58, 69)]
+    outcomes = [*run_requests([*requests, {"seed": 264}])]
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+    assert all(any(path.startswith("billing.") for path in each.paths) for each in outcomes)
+    paths = "table_result", "aggregate_result", "late_record", "session_closed"
+    for path in (*paths, "create", "create_misfit", "delete"):
+        assert any(f"billing.{path}" in each.paths for each in outcomes), path
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_many_billing_programs_give_exact_results():
+    outcomes = run_requests({"seed": each, "scenario": "billing"} for each in range(400))
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+
+
 @pytest.mark.parametrize(
     "seeds", [16, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
 )

@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from simulation.workers import chain_design, coverage, mutations, outage_design
+from simulation.workers.billing_design import is_billing
 from simulation.workers.features import FEATURES, feature_of, feature_seeds
 from simulation.workers.line_coverage import LineCoverage
 from simulation.workers.mutations import generated
@@ -39,6 +40,7 @@ RESULT_FIELDS = ("seed", "digest", "cpu_s", "problems", "hits")
 FIXED_SEEDS = 36
 PROGRESS_S = 30.0
 GENERATORS = {
+    "billing": "use calendar windows, close() and topic patterns",
     "key_order": "run agents in key order",
     "rescales": "add partitions under load",
     "savepoints": "cut and restore",
@@ -92,7 +94,7 @@ def repeat(options: argparse.Namespace, engine: dict) -> bool:
     request = {"seed": options.first, "is_verbose": options.log, "scenario": options.scenario}
     if options.plan:
         request["plan"] = json.loads(options.plan.read_text())
-    elif not options.scenario:
+    elif not (options.scenario or is_billing(options.first)):
         print(describe(draw_plan(options.first)), flush=True)
     [outcome] = run_requests([request], **engine)
     print_problems(outcome)
@@ -103,7 +105,10 @@ def repeat(options: argparse.Namespace, engine: dict) -> bool:
 def shrink(failure: Outcome, options: argparse.Namespace, engine: dict) -> None:
     mutation = f" --mutation {options.mutation}" if options.mutation else ""
     command = 'make sim ENGINE=workers SEED={} ARGS="--log{}"'
-    print(f"Repeat it with: {command.format(failure.seed, mutation)}\nShrinking...", flush=True)
+    print(f"Repeat it with: {command.format(failure.seed, mutation)}", flush=True)
+    if is_billing(failure.seed):  # It has no plan.
+        return
+    print("Shrinking...", flush=True)
     shrinker = Shrinker(failure)
     shrinker.run(options.shrink_s, **engine)
     path = options.results.with_name(f"sim-plan-{failure.seed}.json")
@@ -122,7 +127,9 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
     if options.lake:
         # The plans of features are slow to draw, and most have no outbox.
         likely = (e for e in candidates if feature_of(e) in ("", "sink.outbox", options.feature))
-        candidates = (seed for seed in likely if draw_plan(seed).lake_batches)
+        candidates = (
+            seed for seed in likely if not is_billing(seed) and draw_plan(seed).lake_batches
+        )
     seeds = list(islice(candidates, options.seeds))
     reached, failures, totals = coverage.Coverage(has_only_upgrades=options.upgrades), [], Counter()
     shown_s = time.monotonic()

@@ -15,6 +15,8 @@ import pyarrow as pa
 import onceflow
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
+from simulation.workers.billing import billing
+from simulation.workers.billing_design import is_billing
 from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
 from simulation.workers.directed_catalogue import SCENARIOS
 from simulation.workers.inputs import is_transactional
@@ -26,6 +28,7 @@ from simulation.workers.scenario import run_plan
 from simulation.workers.service_failures import service_failures
 
 GENERATED = {
+    "billing": billing,
     "rescales": rescales,
     "savepoints": savepoints,
     "service_failures": service_failures,
@@ -40,6 +43,8 @@ def run_request(request: dict) -> dict:
     seed = request["seed"]
     if name := request.get("scenario"):
         scenario = (SCENARIOS | GENERATED)[name]
+    elif is_billing(seed) and not request.get("plan"):
+        scenario = billing
     else:
         plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
         scenario = partial(run_plan, plan)

@@ -14,6 +14,7 @@ from itertools import count, islice
 from typing import NamedTuple
 
 from simulation.workers.mutations import (
+    billing_variants,
     due_search_variants,
     growth_variants,
     kafka_sink_variants,
@@ -34,6 +35,7 @@ from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 MUTATIONS = {
     each.name: each
     for module in (
+        billing_variants,
         due_search_variants,
         growth_variants,
         kafka_sink_variants,
