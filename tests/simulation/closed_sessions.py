@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import operator
 
@@ -16,7 +17,7 @@ from simulation.rescale_command import run_rescale
 KEYS, ROUNDS = "abcdefgh", 9
 
 
-def triples(app, *, asks=False):
+def triples(app, *, asks=False, size=3, pause_s=0):
     results = app.topic("results", key_type=str, value_serializer="json")
 
     async def echo(stream):
@@ -26,6 +27,8 @@ def triples(app, *, asks=False):
     echoing = asks and app.agent(app.topic("requests", value_serializer="json"), name="echo")(echo)
 
     async def close(key, numbers):
+        if pause_s:
+            await asyncio.sleep(pause_s)
         if echoing:
             numbers = await echoing.ask(numbers, delivery="at_least_once")
         await results.send(key=key[0], value=numbers)
@@ -37,8 +40,10 @@ def triples(app, *, asks=False):
     async def collect(stream):
         async for key, number in stream.items():
             table[key] += [number]
-            if len(table[key].value()) == 3:
+            if len(table[key].value()) == size:
                 table[key].close()
+                if pause_s:
+                    await asyncio.sleep(pause_s)
 
 
 def _send(upgrade, begin, end):
@@ -62,6 +67,41 @@ def rebuilt(upgrade):
     carried(upgrade, rebuild=["triples"])
 
 
+def _send_timed(upgrade, numbers):
+    upgrade.send(*[("a", number, number) for number in numbers])
+    upgrade.simulation.sleep(3)
+
+
+def _rebuild(upgrade, old, new, count):
+    upgrade.start(1, triples, size=old)
+    _send_timed(upgrade, range(count))
+    upgrade.start(2, triples, {"after": "shop", "rebuild": ["triples"]}, size=new)
+    upgrade.simulation.sleep(5)
+
+
+def _check_refused(outcome):
+    assert "close() has left other sessions open" in outcome, outcome
+
+
+def other_condition(upgrade):
+    _rebuild(upgrade, 3, 2, 4)
+    _check_refused(upgrade.switch())
+    _send_timed(upgrade, [4, 5])
+    assert upgrade.switch() == "switched"  # Neither version has an open session.
+    _send_timed(upgrade, [6, 7])
+    _check_refused(upgrade.switch(command=roll_back))
+
+
+def close_added(upgrade):
+    _rebuild(upgrade, None, 3, 4)
+    _check_refused(upgrade.switch())
+
+
+def close_removed(upgrade):
+    _rebuild(upgrade, 3, None, 4)
+    _check_refused(upgrade.switch())
+
+
 def rescaled(upgrade):
     simulation = upgrade.simulation
     upgrade.start(1, triples)
@@ -76,6 +116,22 @@ def rescaled(upgrade):
     worker.start()
     simulation.sleep(10)
     _send(upgrade, 4, ROUNDS)
+
+
+def interrupted(upgrade):
+    """Stop workers, and so move their partition, between a record and the end of its callback."""
+    simulation = upgrade.simulation
+    upgrade.start(1, triples, pause_s=1)
+    workers = [upgrade.workers[1], simulation.add_worker(upgrade.makers[1])]
+    upgrade.send(*[(key, number) for number in range(ROUNDS) for key in KEYS])
+    for turn in range(4):
+        old, new = workers[turn % 2], workers[1 - turn % 2]
+        new.start()
+        simulation.sleep(4.5 + turn * 0.7)
+        old.restart_s = None
+        old.stop()
+        simulation.wait_until(lambda old=old: old.process is None, 60)
+    simulation.sleep(90)
 
 
 def asking(upgrade):

@@ -11,7 +11,16 @@ pytestmark = pytest.mark.long
 
 
 def test_each_record_is_in_one_result():
-    names = "carried", "rebuilt", "rescaled", "asking"
+    names = "carried", "rebuilt", "rescaled", "asking", "interrupted"
     expected = [{key: [[0, 1, 2], [3, 4, 5], [6, 7, 8]] for key in KEYS}, []]
     found = dict(run_in_subprocesses("simulation.closed_sessions:play", names))
     assert found == dict.fromkeys(names, expected)
+
+
+def test_a_cutover_is_refused_while_the_versions_have_other_sessions_open():
+    expected = {
+        "other_condition": [{"a": [[0, 1, 2], [3, 4, 5], [6, 7]]}, []],
+        "close_added": [{}, []],
+        "close_removed": [{"a": [[0, 1, 2]]}, []],
+    }
+    assert dict(run_in_subprocesses("simulation.closed_sessions:play", [*expected])) == expected

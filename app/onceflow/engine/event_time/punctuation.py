@@ -10,7 +10,8 @@ The results are the same as if the worker committed after every record.
 
 The check costs time, so it runs only for partitions where the order of callbacks and records
 matters. That is the case with event-time timers, and with a window callback that uses another
-table. Otherwise a window's result does not depend on when the window closes.
+table, and with sessions that ``close()`` ends. Otherwise a window's result does not depend on when
+the window closes.
 
 The callbacks of sessions that a record has closed with ``close()`` run in such a pause too, before
 any that are due.
@@ -50,11 +51,13 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
     FailedCallbackTracker,
     WindowAndTimerCallbackRunner,
     WindowOrTimerCallbackArgs,
+    get_record_time_ms,
 )
 from onceflow.engine.execution.reader_lockstep import let_other_readers_catch_up
-from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
+from onceflow.engine.metadata import kinds
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
@@ -232,6 +235,8 @@ class DueCallbackPunctuator:
     def __post_init__(self) -> None:
         self._schedules: dict[Partition, _TaskCallbackSchedule | None] = {}
         self._callbacks: WindowAndTimerCallbackRunner | None = None
+        self._closed_on_request: set[str] = set()
+        """The tables in which ``close()`` has ended a session since the worker started."""
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
         """The monotonic time since which timer or window callbacks have delayed a commit.
@@ -277,13 +282,17 @@ class DueCallbackPunctuator:
 
         For some event-time callbacks, the results depend on whether the callback runs before or
         after a record. This is the case if the callback's table holds timers or has a TTL, or if
-        the callback uses another table.
+        the callback uses another table. Where ``close()`` ends sessions, their order depends on it.
         """
         return [
             table
             for table in self.state.list_tables()
             if _has_event_time_callback(table)
-            and (has_timers_or_ttl(table) or table.name in self.graph.flow.tables_using_others)
+            and (
+                has_timers_or_ttl(table)
+                or table.name in self.graph.flow.tables_using_others
+                or table.name in self._closed_on_request
+            )
         ]
 
     @property
@@ -292,7 +301,29 @@ class DueCallbackPunctuator:
 
         If it has none, streams can skip their calls to `must_pause`.
         """
-        return bool(self.order_sensitive_tables) or self.gate.closed_sessions.is_used
+        return bool(self.order_sensitive_tables)
+
+    def on_session_closed(self, table: StoredTable, record: RecordEvent) -> None:
+        """Note that ``record`` ends a session with ``close()``, which makes order matter.
+
+        A table is known to be used in this way only from the first call on. So its watermark may
+        have yet to advance to the record.
+        """
+        store, name = self.backup.store, table.name
+        if not (
+            store.has_put(kinds.CLOSED_ON_REQUEST, name) or store.get(kinds.CLOSED_ON_REQUEST, name)
+        ):
+            store.put(kinds.CLOSED_ON_REQUEST, name, 1)
+        if name not in self._closed_on_request:
+            self._closed_on_request.add(name)
+            self.on_graph_changed()
+            self._schedules = {p: each for p, each in self._schedules.items() if each is not None}
+        run, index = record.batch.run, record.index
+        is_new = record.channel.is_read and run.partition not in self._schedules
+        if is_new and (schedule := self._get_task_schedule(run.partition)):
+            cursor, record_ms = record.channel.cursor, get_record_time_ms(record)
+            record_ms = UNKNOWN_MS if record_ms > schedule.limit_ms else record_ms
+            self._advance_watermarks(schedule, cursor, run.partition, run.offsets[index], record_ms)
 
     def must_pause(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> bool:
         """Return whether a stream must pause so that window or timer callbacks can run first.

@@ -40,6 +40,7 @@ from onceflow.engine.event_time.grace_window_table import (
     check_write_has_single_record,
     divert_late_record,
 )
+from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
@@ -435,10 +436,12 @@ class SessionWindowSet(MergedWindowSet):
         calls: list[DueCall] = []
         is_copied = table.name in table.context.upgrade_policy.frozen_tables
         if record is not None and table.closes_windows() and not is_copied:
+            punctuator = get_component_registry(table.app)[DueCallbackPunctuator]
+            punctuator.on_session_closed(table, record)
             calls.append(_build_closing_call(part, cell, session, record, at_ms))
         part.replace_sessions(cell, touched, None)
         if record is not None and calls:
-            calls[:0] = _remove_overdue_sessions(table, part, cell, max(at_ms, session.last_ms))
+            calls[:0] = _remove_overdue_sessions(table, part, cell)
             _queue_callbacks(table, part, record, calls)
         table.context.metrics.update(metric_definitions.WINDOWS_CLOSED, len(calls) or 1, table.name)
         return True
@@ -484,21 +487,16 @@ def _build_closing_call(
 
 
 def _remove_overdue_sessions(
-    table: StoredTable, part: SessionTablePartition, cell: TableCacheEntry, at_ms: int
+    table: StoredTable, part: SessionTablePartition, cell: TableCacheEntry
 ) -> list[DueCall]:
-    """Delete the sessions of a key that have timed out by ``at_ms``, and return their calls.
+    """Delete the sessions of a key that the watermark has passed, and return their calls.
 
-    The watermark may take effect only at the commit, and their results must not follow a newer one.
+    They may still await their turn, and their results must not follow a newer one.
     """
-    context = table.context
-    until_ms = part.closed_until_ms
-    if at_ms <= context.mode.clock.wall_ms() + context.settings.clock_ahead_ms:
-        until_ms = max(until_ms, part.windows.closed_until_ms(at_ms))
-    if not (overdue := part.find_sessions_until(cell, until_ms)):
+    if table.name in get_component_registry(table.app)[DataflowGraph].flow.tables_using_others:
+        return []  # Their writes would be late, except in their own turn.
+    if not (overdue := part.find_sessions_until(cell, part.closed_until_ms)):
         return []
-    flow = get_component_registry(table.app)[DataflowGraph].flow
-    if overdue[0][1].last_ms <= part.closed_until_ms and table.name in flow.tables_using_others:
-        return []  # Its writes would be late, except in its own turn.
     key = part.codec.decode_key(cell.store_key, cell.mark)
     calls = [part.build_callback_arguments(key, span) for _, span in overdue]
     part.replace_sessions(cell, overdue, None)
@@ -513,7 +511,6 @@ def _queue_callbacks(
     closed.waiting += [(table, part, each) for each in calls]
     if record.channel.is_read:  # Otherwise it is a callback, whose runner continues with these.
         closed.closers[record.channel.cursor, TaskId(table.partition_count, part.number)] = None
-        closed.is_used = True
 
 
 class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):

@@ -23,12 +23,10 @@ class ClosedSessions:
         waiting: The table, table partition and `DueCall` of each session, in the order of closing.
         closers: The subscriptions whose records have closed them, each with the record's task.
             They remain until the last callback has ended.
-        is_used: Whether a record has closed a session since the worker started.
     """
 
     waiting: list[tuple[Any, Any, Any]] = field(default_factory=list[Any])
     closers: dict[tuple[SubscriptionCursor, TaskId], None] = field(default_factory=dict[Any, None])
-    is_used: bool = False
 
     def clear(self) -> None:
         self.waiting.clear()

@@ -156,6 +156,7 @@ class EngineComponents:
             self.graph,
             self.stores,
             self.replicas,
+            self.punctuator,
             self.intake.waits,
             self.tasks.watermarks,
         )

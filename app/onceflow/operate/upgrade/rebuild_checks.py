@@ -8,6 +8,7 @@ something other than the new code may have caused it:
 - An entry was edited manually.
 - Several input topics may have been processed in another order.
 - A timer or an ``on_expire`` call is pending in only one version.
+- ``close()`` has left other sessions open in the two versions.
 
 While the active version runs, the standby lags behind. The comparison then covers only
 the rows that neither version is changing. If this partial comparison cannot rule out a
@@ -32,6 +33,7 @@ from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgre
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan, StandbyTablePlan, TtlDefinition
 from onceflow.engine.clients.upgrade_role_enforcement import merge_closed_windows
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_corrections
 from onceflow.engine.metadata.values import StateCorrection
 from onceflow.engine.tables.row_decoders import create_row_decoder
@@ -286,12 +288,12 @@ class RebuiltTableChecker:
             return None
         manifest = self._active.manifest
         source = None if manifest is None else manifest.tables.get(table.source)
-        kinds = {each.traits.get("kind") for each in (table.definition, source) if each}
+        table_kinds = {each.traits.get("kind") for each in (table.definition, source) if each}
         sources = self._runtime.state_registry.list_state_sources()
         declared = [
             create_row_decoder(each) for each in sources if each.name in {name, table.source}
         ]
-        decoder = select_row_decoder(table, declared) if len(kinds) == 1 else None
+        decoder = select_row_decoder(table, declared) if len(table_kinds) == 1 else None
         if decoder is None:
             return None
         is_copartitioned = counts[changelogs[0]] == counts[changelogs[1]]
@@ -458,7 +460,8 @@ class RebuiltTableChecker:
         - The table depends on the order of its input.
         - The table holds the user's timers, or has an ``on_expire`` callback.
 
-        Equality is never required if the standby was active before, as in a rollback.
+        None of these applies if the standby was active before, as in a rollback. Sessions that
+        ``close()`` ends must always have the same bounds.
         """
         has_cause = (
             bool(table.missing)
@@ -466,7 +469,12 @@ class RebuiltTableChecker:
             or is_user_timer_table(table.plan)
             or self._has_on_expire(table)
         )
-        return has_cause and not self._was_standby_active_before
+        return (has_cause and not self._was_standby_active_before) or self._uses_close(table)
+
+    def _uses_close(self, table: _RebuiltTableCheckState) -> bool:
+        """Return whether either version has ended a session of a table with ``close()``."""
+        names = (self._active, table.plan.source), (self._standby, table.name)
+        return any(each.notes.get(kinds.CLOSED_ON_REQUEST, name) for each, name in names)
 
     def _depends_on_input_order(self, table: _RebuiltTableCheckState) -> bool:
         """Return whether the order of input records could explain a rebuilt table's differences.
@@ -500,6 +508,12 @@ class RebuiltTableChecker:
                 "--keep-tables --to kept --execute' with their code, and start them again."
             )
         self._report_carried_reads(table, report)
+        if differences and self._uses_close(table) and not _list_unmatched(differences):
+            report.warnings.append(
+                f"The open sessions of {table.name} have the same bounds in both versions, but "
+                "other values. If the condition for close() has changed, they may hold other "
+                f"records with equal timestamps. {self._describe_session_remedy(table)}"
+            )
         if not table.plan.source and table.missing:
             report.warnings.append(
                 f"The new table {table.name} lacks a part of the input: {table.missing}. It "
@@ -581,6 +595,15 @@ class RebuiltTableChecker:
             later = " Or cut over when the affected windows have closed." * has_windows(table.plan)
             yield f"{cause}{evidence} {remedy}{later}", bool(differences) or is_hopeless
         yield from self._describe_lost_corrections(table, is_paused=is_paused)
+        if self._uses_close(table) and (unmatched := _list_unmatched(differences)):
+            text = (
+                f"In the rebuilt table {table.name}, close() has left other sessions open than in "
+                f"{active}, so their records would be in no result, or in two. Sessions that only "
+                f"one version has: {len(unmatched):,}, such as "
+                f"{self._format_examples(table, unmatched)[0]}."
+            )
+            yield f"{text} {self._describe_session_remedy(table)}", True
+            return
         if self._was_standby_active_before or not differences:
             return
         has_callbacks = is_user_timer_table(table.plan) or self._has_on_expire(table)
@@ -593,6 +616,12 @@ class RebuiltTableChecker:
                 "processed in another order."
             )
             yield f"{cause}{evidence} {remedy}", True
+
+    def _describe_session_remedy(self, table: _RebuiltTableCheckState) -> str:
+        remedy = _describe_remedy(table.plan)
+        if self._was_standby_active_before:
+            remedy = "Deploy this code as a new version that carries the table over."
+        return f"{remedy} Or switch when these sessions have ended in both versions."
 
     def _describe_lost_corrections(
         self, table: _RebuiltTableCheckState, *, is_paused: bool
@@ -635,6 +664,11 @@ class RebuiltTableChecker:
         )
         text = f"Of the {kind} {table.name}, some are pending in one version only"
         return f"{text}: {'; '.join(parts)}." if parts else ""
+
+
+def _list_unmatched(differences: list[VersionEntryDifference]) -> list[VersionEntryDifference]:
+    """Return the entries that only one version has. A session's bounds are part of its key."""
+    return [each for each in differences if each.active is None or each.standby is None]
 
 
 def _describe_remedy(table: StandbyTablePlan) -> str:

@@ -23,10 +23,12 @@ in_both_modes = pytest.mark.parametrize("is_backlog", [False, True])
 class Site:
     """An app whose records are scripts, in which ``+`` adds the offset and ``x`` closes."""
 
-    def __init__(self, *, grace=0, callback=None, sink=None, settings=None, **options):
+    def __init__(
+        self, *, grace=0, callback=None, sink=None, settings=None, topics=("clicks",), **options
+    ):
         app = onceflow.App("site", topic_partitions=1, retry_backoff_ms=1, **settings or {})
         self.app, self.returned = app, []
-        self.clicks = app.topic("clicks", key_type=str, value_serializer="json")
+        self.clicks = app.topic(*topics, key_type=str, value_serializer="json")
         self.out = app.topic("out", key_type=str, value_serializer="json")
         table = app.Table(
             "visits", default=list, on_window_close=callback or self.report, late="late", sink=sink
@@ -114,6 +116,51 @@ async def test_the_result_commits_with_the_record(tmp_path):
         assert values(driver) == [[0, 10, [0]]]
         assert site.returned == [False, True, False, False]
         assert len(driver.outputs("late")) == 1
+
+
+@pytest.mark.parametrize("route", ["two topics", "group_by"])
+async def test_an_input_that_is_ahead_times_out_no_other_session(tmp_path, route):
+    app = onceflow.App("site", topic_partitions=1)
+    clicks = app.topic("web", "mobile", key_type=str, value_serializer="json")
+    out = app.topic("out", value_serializer="json")
+
+    async def report(_, times):
+        await out.send(value=times)
+
+    visits = app.Table("visits", default=list, on_window_close=report)
+    visits = visits.session(GAP_S, merge=operator.add)
+
+    @app.agent(clicks)
+    async def follow(stream):
+        async for at_s in stream.group_by(lambda _: "ann", name="user") if is_rekeyed else stream:
+            visits["ann"] += [at_s]
+            if at_s == 100:
+                visits["ann"].close()
+
+    is_rekeyed = route == "group_by"
+    async with TopologyDriver(app, tmp_path) as driver:
+        for topic, at_s in ("web", 0), ("mobile", 100), ("web", 5):
+            await driver.feed(topic, at_s, key="ann", timestamp=START_S + at_s)
+            await driver.settle()
+        await driver.finish()
+        assert values(driver) == [[100], [0, 5]]
+
+
+@in_both_modes
+async def test_a_timeout_precedes_a_later_close_with_two_inputs(tmp_path, is_backlog):
+    site = Site(topics=("web", "phone"))
+    records = [("web", 0, "+"), ("web", 50, ""), ("phone", 99, "+x")]
+    async with TopologyDriver(site.app, tmp_path) as driver:
+        await driver.feed("phone", "", key="bob", timestamp=START_S)
+        await driver.feed("web", "+", key="bob", timestamp=START_S)
+        await driver.settle()
+        for topic, at_s, script in records:
+            await driver.feed(topic, script, key="ann", timestamp=START_S + at_s)
+            if not is_backlog:
+                await driver.settle()
+        await driver.finish()
+        found = [json.loads(each.value) for each in driver.outputs("out") if each.key == b"ann"]
+        assert found == [[0, 10, [1]], [99, 109, [1]]]
 
 
 def compute_sessions(records):
@@ -204,6 +251,13 @@ async def test_a_failed_record_closes_nothing(tmp_path, is_backlog):
     site = Site(callback=lambda _, offsets: calls.append(offsets), retries_max=2)
     await play(site, tmp_path, [(0, "+"), (1, "+x!"), (2, "+x~!"), (3, "+")], is_backlog=is_backlog)
     assert calls == [[0, 3]]
+
+
+@in_both_modes
+async def test_records_that_keep_failing_neither_lose_nor_repeat_a_session(tmp_path, is_backlog):
+    scripts = ["!", "+", "x!", "+x", "+", "sx!", "+x+!", "x", "+x", "!", "+x"]
+    found = await play(Site(retries_max=0), tmp_path, [*enumerate(scripts)], is_backlog=is_backlog)
+    assert [offsets for *_, offsets in found] == [[1, 3], [4], [8], [10]]
 
 
 def create_failing_site(on_error):

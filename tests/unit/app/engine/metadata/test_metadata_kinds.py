@@ -55,6 +55,8 @@ EXAMPLES = {
     "TOPIC": ("a", TOPIC),
     "FIRST_TOPIC_ID": ("a", "id"),
     "GROWTH": (("a", 2), TOPIC),
+    "PATTERNS": (None, [("a.*", 32)]),
+    "PATTERN_TOPIC": ("a", values.PatternTopic("id", 5)),
     "REJECTED_START": (None, values.StartRejection(8, {"b": 1, "a": 2}, {"c": 3})),
     "RELEASED_TOPIC": (("a", TOPIC), True),
     "WORKER": ("w 1", values.WorkerRecord("i", "", "http://w", ("log",))),
@@ -72,6 +74,7 @@ EXAMPLES = {
     "HORIZON": ((WatermarkLink("my table", "a"), 3), 5),
     "CLOSE_DELAY": (("t", 1), CloseDelay(2, 1, 500, 9)),
     "OTHER_KEYS": ("t", 1),
+    "CLOSED_ON_REQUEST": ("t", 1),
     "RESUMED_EMPTY": (P, 5),
     "INITIAL_LOAD": (P, 0),
     "LOAD_SOURCES": (P, [(1, 2)]),
@@ -183,8 +186,15 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
     ("empties_tables", "is_standby", "also"),
     [
         (False, True, ""),
-        (True, False, "CORRECTION HORIZON CLOSE_DELAY"),
-        (True, True, "CORRECTION HORIZON CLOSE_DELAY STANDBY_PLAN DEACTIVATION COPY_POSITION"),
+        (True, False, "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST"),
+        (
+            True,
+            True,
+            (
+                "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST STANDBY_PLAN "
+                "DEACTIVATION COPY_POSITION"
+            ),
+        ),
     ],
 )
 def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
