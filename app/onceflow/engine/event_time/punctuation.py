@@ -309,13 +309,9 @@ class DueCallbackPunctuator:
         A table is known to be used in this way only from the first call on. So its watermark may
         have yet to advance to the record.
         """
-        store, name = self.backup.store, table.name
-        if not (
-            store.has_put(kinds.CLOSED_ON_REQUEST, name) or store.get(kinds.CLOSED_ON_REQUEST, name)
-        ):
-            store.put(kinds.CLOSED_ON_REQUEST, name, 1)
-        if name not in self._closed_on_request:
-            self._closed_on_request.add(name)
+        if table.name not in self._closed_on_request:
+            self._closed_on_request.add(table.name)
+            self.backup.store.put(kinds.CLOSED_ON_REQUEST, table.name, 1)
             self.on_graph_changed()
             self._schedules = {p: each for p, each in self._schedules.items() if each is not None}
         run, index = record.batch.run, record.index
