@@ -182,7 +182,8 @@ def list_records(
     """
     from onceflow.cli.dead_letter_formatting import print_dead_letters, summarize_dead_letter
 
-    dlq = _open_dlq(load_connected_app(app_path, broker), chosen.of)
+    application = load_connected_app(app_path, broker)
+    dlq = _open_dlq(application, chosen.of)
     newest: deque[DeadLetter] = deque(maxlen=limit)
     total = 0
     for dead_letter in _read_dead_letters(dlq, None):
@@ -203,6 +204,19 @@ def list_records(
         print_message(
             f"showing the newest {len(newest)} of {total}; use --limit or --until to see older "
             "records"
+        )
+    if not total and chosen.topic is not None:
+        _explain_late_topic(application, app_path, chosen.topic)
+
+
+def _explain_late_topic(application: Any, app_path: str, topic: str) -> None:
+    from onceflow.engine.runtime.runtime import get_runtime
+
+    sources = get_runtime(application).state_registry.list_state_sources()
+    if any(each.late == topic for each in sources):
+        print_message(
+            f"{topic} is a late topic. Late records are not dead letters, and --topic selects the "
+            f"input that a dead letter came from. Use 'onceflow topic read {app_path} {topic}'."
         )
 
 

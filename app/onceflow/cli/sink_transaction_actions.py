@@ -207,7 +207,7 @@ def print_transactions(document: dict[str, Any]) -> None:
         {
             "id": row["id"],
             "app": row["app"],
-            "age": "?" if row["age_s"] is None else f"{row['age_s']:g} s",
+            "age": "?" if row["age_s"] is None else f"{row['age_s']:.15g} s",
             "state": row["state"],
             "decision": f"{row['decision']} (proven)" if row["is_proven"] else row["decision"],
             "sinks": ", ".join(row["participants"]),

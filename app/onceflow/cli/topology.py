@@ -106,6 +106,8 @@ def topology(
             print_topology(described)
     for note in described.notes:
         print_message(note)
+    for each in described.patterns if resources else ():
+        print_message(f"Future topics that match {each.pattern} need the ACLs of an input too.")
 
 
 def _load_observed_edges(runtime: EngineRuntime) -> None:
@@ -180,19 +182,7 @@ def print_topology(topology: Topology) -> None:
         if e.kind in ("uses", "sends")
     )
     print_table(edges, title="edges")
-    joins = (
-        {
-            "join": j.name,
-            "left": _format_node_names(j.left),
-            "right": _format_node_names(j.right),
-            "how": j.how,
-            "by": j.by,
-        }
-        for j in topology.joins
-    )
-    print_table(joins, title="joins")
-    patterns = ({"pattern": e.pattern, "reads": ", ".join(e.topics)} for e in topology.patterns)
-    print_table(patterns, title="patterns")
+    _print_joins_and_patterns(topology)
     _print_topics(topology.topics)
     print_table(
         (
@@ -212,6 +202,24 @@ def print_topology(topology: Topology) -> None:
         for each in topology.sinks
     )
     print_table(sinks, title="sinks")
+
+
+def _print_joins_and_patterns(topology: Topology) -> None:
+    joins = (
+        {
+            "join": j.name,
+            "left": _format_node_names(j.left),
+            "right": _format_node_names(j.right),
+            "how": j.how,
+            "by": j.by,
+        }
+        for j in topology.joins
+    )
+    print_table(joins, title="joins")
+    patterns = (
+        {"pattern": e.pattern, "reads": ", ".join(e.topics) or "nothing"} for e in topology.patterns
+    )
+    print_table(patterns, title="patterns")
 
 
 def print_resources(resources: KafkaResources) -> None:
@@ -265,10 +273,10 @@ def _format_windows(table: TableNode) -> str:
     if table.windows is None:
         return ""
     shape = table.windows
-    step = "" if shape.step_s == shape.size_s else f" every {shape.step_s:g} s"
-    retention = "forever" if shape.expires_s is None else f"{shape.expires_s:g} s"
+    step = "" if shape.step_s == shape.size_s else f" every {shape.step_s:.15g} s"
+    retention = "forever" if shape.expires_s is None else f"{shape.expires_s:.15g} s past the end"
     unit, zone, offset_s = (getattr(shape, each, None) for each in ("unit", "zone", "offset_s"))
-    size = f"1 {unit} in {zone}" if unit else f"{shape.size_s:g} s"
+    size = f"1 {unit} in {zone}" if unit else f"{shape.size_s:.15g} s"
     offset = f", offset {offset_s:.15g} s" if offset_s else ""
     return f"{size}{step}{offset}, kept {retention}"
 

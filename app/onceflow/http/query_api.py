@@ -124,7 +124,8 @@ class StateQuery(NamedTuple):
             try:
                 fields |= _PARAM_PARSERS[name](text)
             except ValueError:
-                raise Unanswered(400, f"Invalid value for query parameter {name}=.") from None
+                hint = f" Use {_PARAM_FORMATS[name]}." if name in _PARAM_FORMATS else ""
+                raise Unanswered(400, f"Invalid value for query parameter {name}=.{hint}") from None
         return cls(table, key, **fields)
 
     def to_url_path(self) -> str:
@@ -188,6 +189,19 @@ _PARAM_PARSERS: dict[str, Callable[[str], dict[str, Any]]] = {
     "encoded": lambda text: {"is_encoded": bool(text)},
 }
 """Maps each URL parameter to a function that converts it to `StateQuery` fields."""
+
+_PARAM_FORMATS = {
+    **dict.fromkeys(
+        ("at", "window", "from", "to"),
+        "milliseconds since 1970, or a time with a zone, such as 2026-01-31T15:00:00Z (write + as "
+        "%2B)",
+    ),
+    "read": f"one of {', '.join(each.value for each in ReadConsistency)}",
+    "after": "TOPIC:PARTITION:OFFSET, or several with commas",
+    "wait": f"seconds from 0 to {STATE_WAIT_S_MAX:g}",
+    "limit": f"a number from 1 to {STATE_ROWS_MAX}",
+    "partition": "a partition number, or several with commas",
+}
 
 
 class QueryClient:

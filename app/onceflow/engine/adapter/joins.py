@@ -363,7 +363,7 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
             left_nodes,
             right_nodes,
             kind.value,
-            f"key, {interval.first_ms / 1000:g} to {interval.last_ms / 1000:g} s later",
+            f"key, {interval.first_ms / 1000:.15g} to {interval.last_ms / 1000:.15g} s later",
             (f"agent:{name}-join", f"topic:{pairs}", f"table:{name}", f"table:{name}-alone"),
         )
     )

@@ -349,6 +349,8 @@ class OffsetBackup:
             changed = self.topics.items() - self.known_topics.items()
             derived += [kinds.TOPIC.encode(*each) for each in changed]
             derived += self._build_pattern_records()
+            if self.store.get(kinds.STORED_TABLES) is not None:
+                derived.append(kinds.STORED_TABLES.encode(None, None))
         yield from self.store.collect_writes(derived, claimant)
 
     def _build_pattern_records(self) -> Iterator[MetadataRecord]:

@@ -45,11 +45,20 @@ def parse_calendar(size: Any, step: Any, zone: Any, offset_ms: int) -> CalendarG
     """Return the calendar that the arguments of a window declare; None for a fixed size."""
     if size in [*UNITS] and step is None:
         return CalendarGrid(size, _parse_zone(zone), offset_ms)
+    if step is not None and (size in [*UNITS] or step in [*UNITS] or zone is not None):
+        raise ConfigError(
+            "calendar windows cannot hop. Give the size and the step in seconds or as timedeltas, "
+            "without zone=, or use a calendar unit as the size of tumbling windows."
+        )
     for each in (size, step):
         if isinstance(each, str) and each.strip()[-1:].isalpha() and "/" not in each:
+            calendar = (
+                f", or one of {', '.join(map(repr, UNITS))}. To align a fixed size with local "
+                "time, use offset=, as in 3600 with offset=1800 for the hours of India"
+            )
             raise ConfigError(
-                f"{each!r} is not a valid size or step here. Use seconds or a timedelta, or one of "
-                f"{', '.join(map(repr, UNITS))} as the size of tumbling windows."
+                f"{each!r} is not a valid size or step. Use seconds or a timedelta"
+                f"{calendar if step is None else ''}."
             )
     if zone is not None:
         raise ConfigError(

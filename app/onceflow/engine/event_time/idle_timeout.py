@@ -69,7 +69,7 @@ def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: 
     def register(name: str) -> None:
         known = context.topology.idle_timeouts.setdefault(name, idle_timeout)
         if known != idle_timeout:
-            both = f"{known.idle_after_ms / 1000:g} and {idle_timeout.idle_after_ms / 1000:g}"
+            both = " and ".join(f"{e.idle_after_ms / 1000:.15g}" for e in (known, idle_timeout))
             raise ConfigError(
                 f"The topic {name} is declared twice with different values of idle_after: {both} "
                 "seconds. No records were processed. Use the same value in both declarations, or "

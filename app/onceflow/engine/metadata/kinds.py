@@ -156,6 +156,12 @@ MANIFEST = Kind(
 )
 """The main record of the manifest. It describes the deployed code, and every claim replaces it."""
 
+STORED_TABLES = Kind(
+    "manifest stored tables ", keys.SINGLE, values.json(Manifest),
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
+)
+"""Describes the state that a command has left in changelogs without `TOPIC`, until a claim."""
+
 SCATTERED_TABLE = Kind(
     "table ", keys.NAME, values.FLAG,
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_table,

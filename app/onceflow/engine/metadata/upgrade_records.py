@@ -10,7 +10,7 @@ add have keys of their own: the release, each edge, and each horizon.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -51,6 +51,23 @@ def find_manifest(metadata: MetadataRecords) -> Manifest | None:
     main, stored = metadata.get(kinds.MANIFEST), metadata.get(kinds.RELEASE)
     release = stored.release if stored else ""
     return main and replace(main, edges=find_stored_edges(metadata), release=release)
+
+
+def describe_stored_tables(metadata: MetadataRecords) -> Manifest:
+    """Return the definitions under which the present state was written, by workers or commands."""
+    known = metadata.scan(kinds.TOPIC)
+    main, left = (metadata.get(e) or Manifest() for e in (kinds.MANIFEST, kinds.STORED_TABLES))
+    tables = {name: each for name, each in main.tables.items() if each.changelog in known}
+    tables |= {name: each for name, each in left.tables.items() if each.changelog not in known}
+    return Manifest(tables, program=main.program if known else left.program)
+
+
+def iter_stored_tables_records(
+    metadata: MetadataRecords, *, empties_tables: bool
+) -> Iterator[MetadataRecord]:
+    """Yield what preserves `describe_stored_tables` when a reset forgets the topics."""
+    if (stored := describe_stored_tables(metadata)).tables:
+        yield kinds.STORED_TABLES.encode(None, None if empties_tables else stored)
 
 
 def infer_manifest(app_id: str, topics: Mapping[str, RecordedTopicIdentity]) -> Manifest:

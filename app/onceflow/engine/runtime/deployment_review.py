@@ -32,7 +32,11 @@ from onceflow.decisions.upgrade.table_manifest import (
 )
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.upgrade_records import find_manifest, infer_manifest
+from onceflow.engine.metadata.upgrade_records import (
+    describe_stored_tables,
+    find_manifest,
+    infer_manifest,
+)
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.upgrade.manifest import build_table_definitions
@@ -60,6 +64,7 @@ class DeploymentReview:
 
     Attributes:
         known: The topics that the application uses. A reset forgets them, but not the manifest.
+        left: The changelogs whose state a reset, restore or import has left for the next start.
         running: The stored manifest. If there is none, it is inferred from the topics.
     """
 
@@ -71,6 +76,11 @@ class DeploymentReview:
         self.app_id = app_id or str(components.app.conf.id)
         self.known = metadata.scan(kinds.TOPIC)
         self.running = find_manifest(metadata) or infer_manifest(self.app_id, self.known)
+        stored = describe_stored_tables(metadata)
+        self.left = {each.changelog for each in stored.tables.values()} - self.known.keys()
+        if self.left:
+            tables, program = self.running.tables | stored.tables, self.running.program
+            self.running = replace(self.running, tables=tables, program=stored.program or program)
 
     @cached_property
     def program(self) -> ProgramDefinition:
@@ -150,7 +160,7 @@ class DeploymentReview:
     def state_changes(self) -> list[Change]:
         """The changes of tables, which are matched by their changelog topics."""
         old, new = ({each.definition.changelog: each for each in e} for e in self.list_tables())
-        return [e for e in compare_state(old, new) if not e.topic or e.topic in self.known]
+        return [e for e in compare_state(old, new) if e.topic in {"", *self.known, *self.left}]
 
     async def find_topology_changes(self) -> list[Change]:
         before, now = self.before, self.program
@@ -216,13 +226,15 @@ class DeploymentReview:
 
 async def report_unsafe_changes(components: EngineComponents, review: DeploymentReview) -> None:
     """Report the changes whose method was not followed, unless another diagnostic covers them."""
-    if not review.known or review.running == Manifest():
+    if not (review.known or review.left) or review.running == Manifest():
         return
     with suppress(OnceflowError):  # Advice stops nothing. The next request reports the cause.
         changes = [
             e for e in review.state_changes if e.rule.diagnostic == LogEvent.UNSAFE_DEPLOYMENT
         ]
-        if review.running.program is not None:  # An inferred program has stale topics.
+        if (
+            review.known and review.running.program is not None
+        ):  # An inferred program has stale topics.
             changes += await review.find_topology_changes()
         for change in [each for each in changes if not each.rule.method.is_rolling]:
             if cause := await _find_cause(review, change):

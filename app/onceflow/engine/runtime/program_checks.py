@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -112,7 +113,7 @@ async def check_stored_state(components: EngineComponents) -> DeploymentReview:
     """
     review = DeploymentReview(components, components.offset_backup.store.snapshot)
     stored = {e.changelog: e for e in review.running.tables.values() if e.changelog in review.known}
-    if not stored:
+    if not (stored or review.left):
         return review
     for table in components.state_registry.list_tables():
         before = stored.get(str(table.changelog_topic_name))
@@ -123,6 +124,8 @@ async def check_stored_state(components: EngineComponents) -> DeploymentReview:
         if change.kind in _REPORTED_CHANGES and await review.has_records(change.topic):
             is_undone = is_rollback and change.kind is ChangeKind.TABLE_REMOVED
             report = _report_rollback if is_undone else _report_change
+            if change.topic in review.left and not (is_undone or _has_other_grid(review, change)):
+                report = _advise_of_change
             report(components.context.diagnostics, change)
     return review
 
@@ -141,6 +144,32 @@ async def check_pending_records(components: EngineComponents) -> None:
                 "them. See "
                 "'onceflow docs key-order#finish-pending-records'."
             )
+
+
+def _has_other_grid(review: DeploymentReview, change: Change) -> bool:
+    """Return whether a changed definition has, or had, calendar windows or an offset."""
+    return change.kind is ChangeKind.DEFINITION_CHANGED and any(
+        not re.fullmatch(r"\d+ ms", table.traits.get("window step", "0 ms"))
+        for manifest in (review.running, review.new)
+        for table in manifest.tables.values()
+        if table.changelog == change.topic
+    )
+
+
+def _advise_of_change(diagnostics: DiagnosticReporter, change: Change) -> None:
+    """Report a change after a command, with which strict workers of 0.5.0 and earlier start."""
+    if change.kind is ChangeKind.FIELD_REMOVED:
+        return  # It is safe, and the plan of a check lists it.
+    name = change.old[0] if change.kind is ChangeKind.TABLE_RENAMED else change.subject
+    if diagnostics.is_wanted(LogEvent(change.rule.diagnostic or LogEvent.STATE_ABANDONED), name):
+        diagnostics.report(
+            LogEvent.UNSAFE_DEPLOYMENT,
+            table=change.subject,
+            meaning=f"the code does not match the state that a reset, restore or import has left "
+            f"({change.detail}). {change.rule.effect.removesuffix('.')}",
+            action="stop the workers, restore the state again, and start the code that wrote it. "
+            "Then run 'onceflow check' on the new code, and follow its plan",
+        )
 
 
 def _report_rollback(diagnostics: DiagnosticReporter, change: Change) -> None:

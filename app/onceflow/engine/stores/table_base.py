@@ -27,6 +27,7 @@ from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
 from onceflow.decisions.dataflow import Access
+from onceflow.decisions.event_time.calendar_grid import UNITS
 from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
 from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.worker_context import WorkerContext, get_context
@@ -93,10 +94,11 @@ def parse_duration_ms(table: str, **argument: Any) -> int:
     [(name, value)] = argument.items()
     try:
         return round(want_seconds(value) * 1000)
-    except (TypeError, ValueError, OverflowError) as error:
+    except (TypeError, ValueError, OverflowError, KeyError) as error:
+        hint = " Only the size of tumbling windows can be a calendar unit." * (value in [*UNITS])
         raise ConfigError(
             f"Table {table}: {name}={value!r} is not a valid duration. No records were processed. "
-            "Pass seconds or a timedelta."
+            f"Pass seconds or a timedelta.{hint}"
         ) from error
 
 

@@ -30,7 +30,7 @@ from onceflow.engine.event_time.windowed_table import (
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
 from onceflow.engine.stores.lookup_timing import LookupTimingDetector
-from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
+from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior, parse_duration_ms
 from onceflow.engine.stores.table_lookup import LookupMixin
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.topic_materialization import materialize_topic, write_latest_values
@@ -212,6 +212,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         key_index: bool = False,  # noqa: FBT001, FBT002 - Faust's argument
         *,
         grace: Duration | None = None,
+        zone: None = None,
         offset: Duration = 0,
     ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with hopping windows, which may overlap.
@@ -230,6 +231,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
                 called once, and late records go to the table's `late` topic. `grace` cannot be
                 combined with `expires`, `key_index`, set tables, global tables, or updates from
                 `Stream.take` or `Stream.batches`.
+            zone: Must be None, because calendar windows cannot hop.
             offset: Shifts the window boundaries, by whole seconds or a `timedelta`. Windows end at
                 multiples of `step` plus `offset`.
 
@@ -237,7 +239,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             A `WindowWrapper`.
         """
         return self._create_window_wrapper(
-            self._declare_window(size, step, expires, None, offset), grace, key_index=key_index
+            self._declare_window(size, step, expires, zone, offset), grace, key_index=key_index
         )
 
     def sliding(
@@ -259,6 +261,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             A windowed table that is used like a `WindowWrapper`, except that keys cannot be
             deleted.
         """
+        parse_duration_ms(self.name, size=size)
         self.using_window(TumblingWindow(size))
         return configure_sliding_windows(self, merge, grace)
 

@@ -544,7 +544,12 @@ class AggregateRegistry(list[WindowedAggregate]):
 
 
 def _to_ms(seconds: Any) -> int:
-    return round(want_seconds(seconds) * 1000)
+    try:
+        return round(want_seconds(seconds) * 1000)
+    except (TypeError, ValueError, OverflowError, KeyError) as error:
+        raise ConfigError(
+            f"{seconds!r} is not a valid duration for an aggregate. Pass seconds or a timedelta."
+        ) from error
 
 
 def _build_aggregate_spec(

@@ -100,7 +100,7 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
     review = DeploymentReview(runtime, metadata)
     if not review.known and settings.predecessor:
         return await _plan_declared_upgrade(runtime, situation)
-    if not (review.known or review.running.agents):
+    if not (review.known or review.running.agents or any(e.topic for e in review.state_changes)):
         return plan_deployment((), replace(situation, has_run=False), ())
     is_running = await review.is_running()
     changes = await review.find_topology_changes()
@@ -245,7 +245,7 @@ def _iter_unknown(review: DeploymentReview, changes: Sequence[Change]) -> Iterat
             "which inputs it still reads: release 0.5.0 and earlier do not store them. Deploy the "
             "unchanged code on this release first."
         )
-    if not review.known:
+    if not (review.known or review.left):
         yield "Whether the state suits the new code: a reset or restore has replaced it."
     for name in review.opaque_agents:
         yield (

@@ -280,7 +280,7 @@ def _check_offsets_retention(
 
 
 def _format_days(days: float) -> str:
-    return "1 day" if days == 1 else f"{days:g} days"
+    return "1 day" if days == 1 else f"{round(days, 4):.15g} days"
 
 
 def check_poll_interval(settings: Settings) -> Finding:
@@ -631,10 +631,10 @@ def _check_windowed_input_topics(facts: AppKafkaState, table: TableNode) -> Iter
         retention_ms = _get_retention_ms(facts, source)
         if retention_ms is not None and retention_ms < needed_s * 1000:
             yield CheckFindingFactory("retention", source).warning(
-                f"the topic retains records for {retention_ms / 1000:g} s, but a window of "
-                f"{table.name} is kept for {needed_s:g} s: deleted records cannot be reprocessed, "
-                "or read by a worker that lags behind",
-                f"Raise the topic's retention.ms above {needed_s:g} s.",
+                f"the topic retains records for {retention_ms} ms, but a window of "
+                f"{table.name} is kept for {needed_s * 1000:.0f} ms: deleted records cannot be "
+                "reprocessed, or read by a worker that lags behind",
+                f"Raise the topic's retention.ms above {needed_s * 1000:.0f}.",
             )
 
 
@@ -660,7 +660,7 @@ def _check_source_retention(facts: AppKafkaState, name: str) -> Iterator[Finding
     retention_ms = _get_retention_ms(facts, name)
     if retention_ms is not None and retention_ms < _DAY_MS:
         yield report.warning(
-            f"the topic retains records for {retention_ms / 1000:g} s: an application that is "
+            f"the topic retains records for {retention_ms} ms: an application that is "
             "stopped for longer loses records",
             "Raise retention.ms above the longest expected outage.",
         )
@@ -679,7 +679,7 @@ def _check_materialized_topic_retention(
     if retention_ms is not None:
         return report.warning(
             f"the topic is materialized into {tables}, but retains records for only "
-            f"{retention_ms / 1000:g} s: keys that were last updated before then are missing from "
+            f"{retention_ms} ms: keys that were last updated before then are missing from "
             "a new table, and after a reset",
             "Use cleanup.policy=compact, or retention.ms=-1 if other consumers need every record.",
         )

@@ -32,6 +32,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
+from onceflow.engine.metadata.upgrade_records import iter_stored_tables_records
 from onceflow.engine.runtime.topology_description import EdgeKind, SinkNode, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Partition
@@ -191,6 +192,11 @@ def plan_reset(
         ),
         uncertain=sorted({p.topic for p, to in resumed.items() if _may_be_processed(p, to, state)}),
         skipped=sorted({p.topic for p, to in resumed.items() if to > known.get(p, to)}),
+        table_records=[
+            *iter_stored_tables_records(
+                state.metadata, empties_tables=request.tables is TableResetMode.EMPTIED
+            )
+        ],
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],

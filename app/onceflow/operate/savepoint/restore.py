@@ -50,7 +50,10 @@ from onceflow.operate.savepoint.idempotency_keys import (
     iter_earlier_offset_rows,
 )
 from onceflow.operate.savepoint.manifest import InputKind
-from onceflow.operate.savepoint.restore_matching import match_tables_and_topics
+from onceflow.operate.savepoint.restore_matching import (
+    describe_restored_tables,
+    match_tables_and_topics,
+)
 from onceflow.operate.savepoint.restore_metadata import (
     build_offset_metadata,
     build_rescale_state,
@@ -243,11 +246,12 @@ def _write_state(runtime: EngineRuntime, plan: RestorePlan, report: PrintLine) -
         reset, starts = plan.reset, {p: at.offset for p, at in plan.inputs.items()}
         stays = {p: build_offset_metadata(plan, at) for p, at in plan.inputs.items()}
         choices = build_choice_records(runtime.compatibility.get_choices_for_restore())
+        tables = kinds.STORED_TABLES.encode(None, describe_restored_tables(runtime, plan))
         writer.plan = plan.reset = replace(
             reset,
             moves=[e._replace(after=starts.get(e.partition, e.after)) for e in reset.moves],
             stays={**reset.stays, **stays},
-            notes=[*reset.notes, *iter_metadata_records(plan, load_ends), *choices],
+            notes=[*reset.notes, *iter_metadata_records(plan, load_ends), *choices, tables],
             rescale=None if rescale else reset.rescale,
         )
 

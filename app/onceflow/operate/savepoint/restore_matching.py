@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec import structs
 
 from onceflow.decisions.dataflow import Access
-from onceflow.decisions.upgrade.table_manifest import TableDefinition
+from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition
 from onceflow.engine.adapter.key_order import shorten_agent_name
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
@@ -22,6 +22,7 @@ from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.topology.code_hints import may_call
 from onceflow.engine.upgrade.manifest import build_table_definitions
+from onceflow.engine.upgrade.program_definition import describe_program
 from onceflow.errors import ConfigError
 from onceflow.ids import EMPTY_TOPIC_SUFFIXES
 from onceflow.operate.savepoint.manifest import InputKind
@@ -212,6 +213,16 @@ def _check_definition(plan: RestorePlan, name: str, own: TableDefinition) -> Non
             f"the table {plan.tables[name]} has {difference}: declare it as it was, or give it "
             f"a new name and discard its entries with --drop {saved.owner or name}"
         )
+
+
+def describe_restored_tables(runtime: EngineRuntime, plan: RestorePlan) -> Manifest:
+    """Describe the restored state. The code fits it, but its classes may have other fields."""
+    tables = build_table_definitions(runtime.context, runtime.state_registry)
+    for old, new in plan.tables.items():
+        saved = plan.savepoint.manifest.tables[old].definition
+        tables[new] = structs.replace(tables[new], fields=saved.fields, key_fields=saved.key_fields)
+    program = describe_program(runtime.context, runtime.state_registry, runtime.graph)
+    return Manifest(tables, program=program)
 
 
 def _is_global(runtime: EngineRuntime, table: str) -> bool:

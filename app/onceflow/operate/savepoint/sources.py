@@ -15,7 +15,11 @@ from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
-from onceflow.engine.metadata.upgrade_records import find_manifest, find_role
+from onceflow.engine.metadata.upgrade_records import (
+    describe_stored_tables,
+    find_manifest,
+    find_role,
+)
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.errors import ConfigError, DataAtRisk
@@ -91,6 +95,8 @@ async def find_sources(runtime: EngineRuntime, metadata: MetadataRecords) -> Sav
             "Wait for any cutover to end, and save the active version",
         )
     stored = find_manifest(metadata) or Manifest()
+    written = describe_stored_tables(metadata).tables  # A restore may have replaced the state.
+    stored = replace(stored, tables={n: written.get(n, e) for n, e in stored.tables.items()})
     runtime.graph.add_stored_edges(stored.edges)
     topology, partitions = describe_topology(runtime), await admin.list_partitions()
     existing = {each.topic for each in partitions}

@@ -12,17 +12,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.compatibility_records import (
     find_release_history,
 )
-from onceflow.engine.metadata.upgrade_records import find_role
+from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.upgrade_records import describe_stored_tables, find_role
 from onceflow.engine.metadata.values import StateCorrection
 from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
+from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.kafka.changelog_reader import open_reader_pool
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
@@ -280,7 +283,8 @@ class TableImport:
         self.plan = self._plan_offsets(state)
         self.check_allowed()
         self._store_compatibility(state)
-        plan = replace(self.plan, notes=[*self.plan.notes, *self._iter_corrections(state)])
+        notes = [*self.plan.notes, *self._iter_corrections(state), *self._iter_definition(state)]
+        plan = replace(self.plan, notes=notes, table_records=())
         with lock_out_workers(self._app, plan, self._report) as guarded:
             writer = ChangelogRowWriter(self._rows, guarded.write, self._report)
             report = throttle_lines(self._report)
@@ -289,6 +293,18 @@ class TableImport:
                 surplus = self.staged.deletions[number].iter_batches()
                 writer.merge(number, ((keys, [None] * len(keys)) for keys, _ in surplus))
                 report(f"wrote {number + 1} of {pluralize(self._count, 'partition')}")
+
+    def _iter_definition(self, state: StoppedAppState) -> Iterator[MetadataRecord]:
+        """Record the table's definition, unless it has state that was written under another."""
+        stored, name, runtime = (
+            describe_stored_tables(state.metadata),
+            self._table.name,
+            self._runtime,
+        )
+        if name not in stored.tables:
+            own = build_table_definitions(runtime.context, runtime.state_registry)[name]
+            described = Manifest({**stored.tables, name: own}, program=stored.program)
+            yield kinds.STORED_TABLES.encode(None, described)
 
     def _count_writes(self, state: StoppedAppState) -> int:
         return sum(each.offsets for each in state.changelogs if each.topic == self._rows.topic)

@@ -212,7 +212,7 @@ def build_offset_backup_records(
         yield OutgoingRecord(
             replay_checkpoint_topic(plan.app_id), 0, None, encode_reset_checkpoint(wall_ms())
         )
-    for record in plan.first_id_records:
+    for record in (*plan.first_id_records, *plan.table_records):
         yield OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *record)
     # Delete the saved metadata about topics, so that the next worker accepts them as they are.
     for name in sorted(plan.known_topics):

@@ -378,7 +378,8 @@ def test_a_deployment_notices_each_change_of_the_windows(kind):
     definitions = []
     for text, windows in declared.items():
         runtime = get_runtime(billing(kind, grace=5, **windows))
-        assert _format_windows(describe_topology(runtime).tables[0]) == f"{text}, kept 5 s"
+        shown = _format_windows(describe_topology(runtime).tables[0])
+        assert shown == f"{text}, kept 5 s past the end"
         definitions.append(build_table_definitions(runtime.context, runtime.state_registry)["sums"])
     for one in definitions:
         assert [each for each in definitions if not one.describe_difference(each)] == [one]
@@ -393,7 +394,10 @@ def test_a_deployment_notices_each_change_of_the_windows(kind):
         ({"size": "day", "zone": ""}, "Unknown zone"),
         ({"size": "day", "zone": timezone(timedelta(hours=2))}, "has no IANA name"),
         ({"size": "days"}, "one of 'day', 'week', 'month', 'year'"),
-        ({"size": "week", "step": "day"}, "size of tumbling windows"),
+        ({"size": "week", "step": "day"}, "cannot hop"),
+        ({"size": "week", "step": "day", "zone": "UTC"}, "cannot hop"),
+        ({"size": "day", "step": 3600}, "cannot hop"),
+        ({"size": "hour", "zone": "Asia/Kolkata"}, "offset="),
         ({"size": 86_400, "zone": "Europe/Berlin"}, "only to calendar windows"),
         ({"size": "month", "offset": timedelta(days=28)}, "fits into every month"),
         ({"size": "day", "offset": 0.5}, "whole seconds"),
@@ -404,6 +408,12 @@ def test_a_deployment_notices_each_change_of_the_windows(kind):
 def test_a_wrong_declaration_is_explained(kind, windows, why):
     with pytest.raises(ConfigError, match=f"sums: .*{why}"):
         billing(kind, **windows)
+
+
+@pytest.mark.parametrize("method", ["sliding", "session"])
+def test_only_tumbling_windows_take_a_calendar_unit(method):
+    with pytest.raises(ConfigError, match="Only the size of tumbling windows"):
+        getattr(onceflow.App("shop").Table("sums"), method)("day", merge=max)
 
 
 def test_only_utc_works_without_a_time_zone_database(monkeypatch):

@@ -23,6 +23,7 @@ from onceflow.decisions.upgrade.cutover import (
     Windows,
 )
 from onceflow.decisions.upgrade.table_manifest import (
+    Manifest,
     StandbyPlan,
     StandbyTablePlan,
     StoredEdge,
@@ -65,6 +66,7 @@ EXAMPLES = {
     "KEY_FORMAT": (None, values.KeyFormatRecord(is_quoted=True, is_inherited=False)),
     "RELEASE": (None, values.StoredRelease("0.2.0", is_assumption=True)),
     "AGENT_BEHAVIOR": ("key_order_ignored shop.book", True),
+    "STORED_TABLES": (None, Manifest({"t": TableDefinition("c", 2)})),
     "SCATTERED_TABLE": ("my table", True),
     "PARTITION_ACCESS": ((values.PartitionAccess("a", Access.USES, "t"), "agent:x"), True),
     "FIRST_OFFSET": (P, 7),

@@ -237,7 +237,8 @@ def test_a_window_longer_than_the_source_retention_is_reported():
     topology = dataclasses.replace(SHOP, tables=(dataclasses.replace(TABLE, windows=windows),))
     finding = found(facts_of(topology), "retention")
     assert (finding.level, finding.subject) == (FindingLevel.WARNING, "in")
-    assert "window of t is kept for 691200 s" in finding.message
+    assert "window of t is kept for 691200000 ms" in finding.message
+    assert finding.action.endswith("retention.ms above 691200000.")
 
 
 @pytest.mark.parametrize(
