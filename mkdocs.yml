@@ -71,6 +71,7 @@ nav:
           - record-order.md
           - keys.md
           - event-types.md
+          - topic-patterns.md
           - table-values.md
           - timers.md
           - state-ttl.md

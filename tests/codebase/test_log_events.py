@@ -53,7 +53,7 @@ LEVELS_KEPT = {
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
         django_connection_lost
         size_limit_not_inherited warm_up_timed_out standby_unavailable standby_misplaced
-        join_postponed
+        join_postponed pattern_topic_deleted pattern_topic_rejected pattern_records_lost
         agent_replaced callback_never_called web_server_exposed value_not_assigned
         windows_never_close topic_misspelt outage_not_awaited idempotency_key_shared
         response_before_commit history_skipped added_table_missing unsafe_deployment
@@ -69,7 +69,7 @@ LEVELS_KEPT = {
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """
-        partitions_added
+        partitions_added pattern_topic_joined pattern_topic_excluded
         epoch_size_limited task_deferred warming_up store_deleted
         compatibility_kept calls_draining
         topic_released iceberg_table_created iceberg_columns_added

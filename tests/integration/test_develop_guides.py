@@ -192,9 +192,8 @@ async def test_a_straggler_corrects_its_window_until_that_closes(tmp_path, is_ba
         assert driver.diagnostics == driver.advice == []
 
 
-async def test_all_listed_topics_feed_one_table(tmp_path, monkeypatch):
-    monkeypatch.setenv("ORDER_TOPICS", "orders.de\norders.fr")
-    async with TopologyDriver(app_of("recipes.md", "ORDER_TOPICS"), tmp_path) as driver:
+async def test_all_topics_of_a_pattern_feed_one_table(tmp_path):
+    async with TopologyDriver(app_of("topic-patterns.md", "pattern="), tmp_path) as driver:
         await feed(driver, "orders.de", ("ann", {"cents": 3}, 0))
         await feed(driver, "orders.fr", ("ann", {"cents": 4}, 1))
         assert driver.table("spent") == {"ann": 7}

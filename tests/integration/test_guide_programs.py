@@ -61,7 +61,6 @@ PROGRAMS = {
 async def test_a_program_of_the_guides_runs(name, tmp_path, monkeypatch):
     module = ModuleType(f"guide_{name.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    monkeypatch.setenv("ORDER_TOPICS", "orders.de orders.fr")  # for the recipe on patterns
     registry = 'schema_registry="mock://tests", schema_registration="allow"'
     program = UPGRADE.sub(r"\1after=None", REGISTRY.sub(registry, PROGRAMS[name]))
     source = tmp_path / f"{module.__name__}.py"  # deduplicate() is found in the source file.

@@ -222,6 +222,51 @@ def test_a_worker_works_with_certificates_and_a_password_from_the_environment(pl
     assert TOKEN not in worker.log()
 
 
+@pytest.mark.long
+def test_a_topic_joins_its_pattern_when_it_may_be_read(place, unique, tmp_path):
+    admin, app_id = AdminClient({"bootstrap.servers": place[0]}), unique("tenants")
+    german, french = topics = [f"of-{app_id}.{each}" for each in ("de", "fr")]
+    for each in admin.create_topics([NewTopic(name, 1, 1) for name in topics]).values():
+        each.result()
+
+    def grant(kind, name, operation):
+        right = {"resource": kind, "name": name, "pattern": "prefixed", "operations": [operation]}
+        allow(admin, "clerk", [right])
+
+    for kind in ("topic", "group", "transactional-id"):
+        grant(kind, app_id, "ALL")
+    grant("topic", f"of-{app_id}", "DESCRIBE_CONFIGS")
+    grant("topic", f"of-{app_id}", "DESCRIBE")
+    grant("topic", german, "READ")
+    source = SOURCE.replace('os.environ.get("IN", "in")', f'pattern="of-{app_id}"')
+    program = Program(tmp_path, source, bootstrap=place[0], app_id=app_id)
+    for topic, value in ((german, b"1"), (french, b"10")):
+        program.send(topic, [(b"a", value, 0, None)])
+    environ = {"OUT": f"{app_id}-sums", "ONCEFLOW_KAFKA__SASL_USERNAME": "clerk"}
+    try:
+        worker = start(program, place[1], PASSWORD, **environ)
+        worker.wait_log("pattern_topic_rejected.*Read ACL")
+        program.wait_values(environ["OUT"], 1)
+        grant("topic", french, "READ")
+        assert [value for *_, value in program.wait_values(environ["OUT"], 2)] == [b"1", b"11"]
+        rules = AclBindingFilter(
+            ResourceType.TOPIC,
+            french,
+            ResourcePatternType.PREFIXED,
+            None,
+            None,
+            AclOperation.ANY,
+            AclPermissionType.ANY,
+        )
+        admin.delete_acls([rules])[rules].result()
+        for topic in (french, german):
+            program.send(topic, [(b"a", b"100", 0, None)])
+        assert program.wait_values(environ["OUT"], 3)[-1][-1] == b"111"
+        assert worker.stop() == 0, worker.tail()
+    finally:
+        program.stop_all()
+
+
 def settled_document(worker) -> dict:
     """Return what the worker shows once its statistics tell that nothing waits."""
     listening = re.search(r'"url":"(http://[^"]+)"', worker.log())

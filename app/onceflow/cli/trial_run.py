@@ -173,8 +173,8 @@ def parse_topic_file_argument(
             read = [*topics, *(f"the topics that match {each}" for each in patterns)]
             raise ConfigError(
                 f"{text} does not specify a topic, and the application reads "
-                f"{', '.join(read) or 'no topic'}. No records were processed. Use TOPIC=FILE, "
-                f"such as {(topics or ['TOPIC'])[0]}={text}."
+                f"{', '.join(read) or 'no topic by name'}. No records were processed. Use "
+                f"TOPIC=FILE, such as {(topics or ['TOPIC'])[0]}={text}."
             )
         topic, file = topics[0], text
     if file != _STDIN and not Path(file).is_file():

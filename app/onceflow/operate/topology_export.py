@@ -214,14 +214,15 @@ _HISTORY_OPERATIONS: _OperationsByRole = {
 
 
 def _list_topic_acls(topic: TopicNode, operations_of: _OperationsByRole) -> Iterator[RequiredAcl]:
-    needs = [operations_of[role] for role in topic.roles]
+    roles = (TopicRole.PATTERN,) if TopicRole.PATTERN in topic.roles else topic.roles
+    needs = [operations_of[role] for role in roles]
     operations = {"DESCRIBE", "DESCRIBE_CONFIGS"}.union(*(each for each, _ in needs))
     user = AclNeededBy.COMMANDS if TopicRole.REPLAYED in topic.roles else AclNeededBy.WORKERS
     kind, name, literal = AclResourceType.TOPIC, topic.name, AclPatternType.LITERAL
     yield RequiredAcl(
         kind, name, literal, tuple(sorted(operations)), "; ".join(w for _, w in needs), user
     )
-    if TopicRole.SOURCE in topic.roles and "WRITE" not in operations:
+    if TopicRole.SOURCE in roles and "WRITE" not in operations:
         why = "'onceflow dlq replay' writes to the input topic"
         yield RequiredAcl(kind, name, literal, ("WRITE",), why, AclNeededBy.COMMANDS)
 

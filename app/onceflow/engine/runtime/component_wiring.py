@@ -325,6 +325,12 @@ class EngineComponents:
             sends=sends,
         )
 
+    def _create_pattern_resolver(self) -> PatternResolver:
+        self.dependence = PartitionDependence(
+            self.context, self.state_registry, self.graph, self.offset_backup
+        )
+        return PatternResolver(self.dependence, self.clients, self.topic_creator)
+
     def _create_tasks(self) -> None:
         """Create the task manager, the group membership, and the components that use task state."""
         context, state_registry, clients = self.context, self.state_registry, self.clients
@@ -357,10 +363,7 @@ class EngineComponents:
             skipped=FailedCallbackTracker(self._paused.callbacks),
         )
         self.edge_observer = EdgeObserver(context, self.graph, self.offset_backup)
-        self.dependence = PartitionDependence(
-            context, state_registry, self.graph, self.offset_backup
-        )
-        self._resolver = PatternResolver(self.dependence, clients, self.topic_creator)
+        self._resolver = self._create_pattern_resolver()
         self.edge_guard = EdgeGuard(
             context=context,
             clients=clients,

@@ -227,8 +227,8 @@ class PatternResolver:
                 f"The pattern {pattern.regex.pattern} now feeds tables, which need "
                 f"{max(fitting)} partitions, but its placeholder topic {name} has {count}. No "
                 f"records were processed. Give the pattern a new partitions=, such as "
-                f"{max(fitting)}, so that it gets another placeholder. See 'onceflow docs "
-                "reference/operators#topic-patterns'."
+                f"{max(fitting)}, so that it gets another placeholder. See "
+                "'onceflow docs reference/operators#topic-patterns'."
             )
 
     def check_placeholders(self) -> None:

@@ -16,8 +16,10 @@ def check_schema_compatibility(runtime: EngineRuntime) -> list[Finding]:
 
     This call makes blocking requests to the schema registry.
     """
-    if not runtime.topic_registry.schema_topics:
+    codecs, placeholders = runtime.topic_registry.schema_topics, runtime.context.topology.patterns
+    if not codecs:
         return []
+    codecs = {name: each for name, each in codecs.items() if name not in placeholders}
     try:
         registry = runtime.context.schemas.registry
         registry.check_connection()
@@ -25,9 +27,7 @@ def check_schema_compatibility(runtime: EngineRuntime) -> list[Finding]:
             CheckFindingFactory("schemas", registry.address).ok("the schema registry is reachable"),
             *(
                 _check_subject_schema(runtime.context.schemas, *serde)
-                for serde in iter_schema_uses(
-                    runtime.app, runtime.graph, runtime.topic_registry.schema_topics
-                )
+                for serde in iter_schema_uses(runtime.app, runtime.graph, codecs)
             ),
         ]
     except OnceflowError as error:

@@ -237,7 +237,9 @@ def test_an_application_never_ran_only_without_a_group_and_without_any_offset():
 def test_lag_of_a_materialized_topic_counts_from_its_first_record():
     runtime = SimpleNamespace(
         state_registry=SimpleNamespace(materialized_topics={"prices"}),
-        context=SimpleNamespace(reset_policy=OffsetResetPolicy.LATEST),
+        context=SimpleNamespace(
+            reset_policy=OffsetResetPolicy.LATEST, topology=SimpleNamespace(joined_ms={})
+        ),
     )
     target = CommandTarget(None, None, runtime)
     policies = [target.get_reset_policy(topic) for topic in ("orders", "prices")]

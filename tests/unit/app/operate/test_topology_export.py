@@ -250,7 +250,7 @@ def test_an_explicit_broker_overrides_the_applications_broker(shop):
 @pytest.mark.parametrize(
     ("arguments", "fields"),
     [
-        ([], ["app", "topics", "agents", "tables", "sinks", "edges", "notes", "joins"]),
+        ([], ["app", "topics", "agents", "tables", "sinks", "edges", "notes", "joins", "patterns"]),
         (
             ["--resources"],
             ["topics", "group", "transactional_ids", "transaction_timeout_ms", "rights", "past"],

@@ -1,0 +1,345 @@
+"""Scenarios in which the topics of a pattern come and go, under workers and commands."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+import faust
+import pytest
+
+from onceflow.ids import PATTERN_SUFFIX
+from onceflow.simulation.runner import temporary_run_directory
+from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
+from simulation.advice.refusals import RESET
+from simulation.advice.restores import save
+from simulation.advice.shop import CARDS, Shop, topic
+from simulation.advice.upgrades import CUTOVER, FINISH
+
+SCENARIOS = {}
+JOIN_S = 25
+
+
+def scenario(function):
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+def balances(app, *, pattern="pay", names=(), is_grouped=False, copy=None):
+    balance, totals = app.Table("balance", default=int), topic(app, "totals")
+    source = {} if names else {"pattern": pattern}
+
+    async def book(stream):
+        async for event in stream.events():
+            balance[event.key] += event.value
+            await totals.send(key=event.key, value=balance[event.key])
+            if copy and event.value < 0:
+                await topic(app, copy()).send(key=event.key, value=event.value)
+
+    payments = app.topic(*names, key_type=str, value_serializer="json", **source)
+    if is_grouped:
+        payments = app.group_by(payments, lambda _: current_key(), name="by-card")
+    app.agent(payments, name="book")(book)
+
+
+def current_key():
+
+    return faust.current_event().key
+
+
+def add_topic(shop, name, count=2):
+    """Create a topic that already has records when a worker first sees it."""
+    shop.kafka.create_topic(name, count, {"retention.ms": "-1"})
+    return shop.pay(name)
+
+
+def expect_balances(shop, rounds=None):
+    """The last balance of each card must be right, and no record may have two results."""
+    shop.sleep(JOIN_S)
+    found = shop.read("totals")
+    assert dict(found) == shop.expected, (dict(found), shop.expected, shop.worker.exits)
+    assert rounds is None or len(found) == rounds * len(CARDS), len(found)
+
+
+def list_reports(shop):
+    context = shop.worker.runtime.context
+    return [str(each) for each in context.diagnostics.found if "pattern_" in repr(each)]
+
+
+def read_topology(shop):
+    shop.run("topology MODULE:APP -o json")
+    return [each["topics"] for each in json.loads(shop.output)["patterns"]]
+
+
+def start_two(shop):
+    return shop.start(), shop.start(shop.add_machine())
+
+
+@scenario
+def topics_join_two_workers(shop):
+    shop.pay()
+    shop.deploy(balances, consumer_auto_offset_reset="latest")
+    shop.expected.clear()  # The policy applies to the first start.
+    first, second = start_two(shop)
+    add_topic(shop, "pay.de")
+    expect_balances(shop, 1)
+    shop.stop(first)
+    shop.stop(second)
+    add_topic(shop, "pay.fr")
+    shop.run("lag MODULE:APP -o json")
+    assert sum(each["lag"] for each in json.loads(shop.output)["partitions"]) == len(CARDS)
+    shop.start()
+    expect_balances(shop, 2)
+    assert read_topology(shop) == [["pay.de", "pay.fr", "payments"]]
+    shop.run("check MODULE:APP --no-probe")
+
+
+@scenario
+def nothing_matches_at_first(shop):
+    shop.kafka.delete_topic("payments")
+    shop.run("check MODULE:APP --no-probe")
+    start_two(shop)
+    assert read_topology(shop) == [[]]
+    add_topic(shop, "pay.de")
+    expect_balances(shop, 1)
+    shop.kafka.delete_topic("pay.de")
+    add_topic(shop, "pay.fr")
+    expect_balances(shop, 2)
+
+
+@scenario
+def tables_get_the_count_of_the_matches(shop):
+    shop.kafka.delete_topic("payments")
+    add_topic(shop, "pay.de", 3)
+    add_topic(shop, "pay.fr", 3)
+    shop.start()
+    expect_balances(shop, 2)
+
+
+@scenario
+def another_count_is_reported_until_it_is_corrected(shop):
+    shop.start()
+    shop.expected -= add_topic(shop, "pay.de", 3)
+    shop.pay()
+    expect_balances(shop, 1)
+    (report,) = list_reports(shop)
+    assert "it has 3 partitions, and the tables have 2" in report
+    shop.stop()
+    shop.run("check MODULE:APP --no-probe")
+    assert "pay.de" in shop.output, shop.output
+    shop.start()
+    shop.kafka.delete_topic("pay.de")
+    add_topic(shop, "pay.de")
+    expect_balances(shop, 2)
+
+
+@scenario
+def any_count_joins_before_a_repartition(shop):
+    shop.deploy(partial(balances, is_grouped=True))
+    start_two(shop)
+    add_topic(shop, "pay.de", 3)
+    add_topic(shop, "pay.fr", 1)
+    expect_balances(shop, 2)
+    shop.kafka.add_partitions("pay.fr", 4)
+    shop.pay("pay.fr")
+    shop.sleep(60)
+    expect_balances(shop, 3)
+
+
+def replace_a_topic(shop, *, is_running, pause_s):
+    add_topic(shop, "pay.de")
+    workers = start_two(shop)
+    shop.pay("pay.de")
+    expect_balances(shop, 2)
+    for worker in () if is_running else workers:
+        shop.stop(worker)
+    shop.kafka.delete_topic("pay.de")
+    shop.pay()
+    shop.sleep(pause_s)
+    add_topic(shop, "pay.de")
+    for _ in range(2):
+        shop.pay("pay.de")
+    for worker in () if is_running else workers:
+        shop.start(worker)
+    expect_balances(shop, 6)
+    assert not list_reports(shop)
+
+
+for _is_running, _pause_s in ((True, 0), (True, 90), (False, 0)):
+    SCENARIOS[f"replace_a_topic_{_is_running}_{_pause_s}"] = partial(
+        replace_a_topic, is_running=_is_running, pause_s=_pause_s
+    )
+
+
+@scenario
+def commands_work_after_a_deletion(shop):
+    add_topic(shop, "pay.de")
+    shop.stop(shop.start())
+    shop.kafka.delete_topic("pay.de")
+    for command in ("check MODULE:APP --no-probe", "lag MODULE:APP", save(shop)):
+        shop.run(command)
+    shop.work()
+
+
+@scenario
+def deleted_records_are_reported(shop):
+    add_topic(shop, "pay.de")
+    shop.start()
+    shop.run("agent pause MODULE:APP book")
+    shop.sleep(JOIN_S)
+    shop.expected -= shop.pay("pay.de")
+    shop.sleep(JOIN_S)
+    shop.kafka.delete_topic("pay.de")
+    shop.sleep(JOIN_S)
+    (report,) = list_reports(shop)
+    assert "was deleted before the offsets" in report
+    shop.run("agent resume MODULE:APP book")
+    shop.sleep(JOIN_S)
+    shop.expect_exact()
+
+
+@scenario
+def a_topic_leaves_when_it_becomes_an_output(shop):
+    shop.deploy(partial(balances, copy=lambda: "pay" + ".out".lower()))
+    shop.kafka.create_topic("pay.out", 2)
+    workers = start_two(shop)
+    shop.pay()
+    shop.kafka.append("payments", b"card0", b"-1")
+    shop.expected["card0"] -= 1
+    expect_balances(shop)
+    for worker in workers:
+        shop.stop(worker)
+    shop.work()
+    assert shop.read("pay.out") == [("card0", -1)]
+    assert read_topology(shop) == [["payments"]]
+
+
+@scenario
+def offsets_outlast_changes_of_the_declaration(shop):
+    shop.deploy(partial(balances, names=["payments"]), consumer_auto_offset_reset="latest")
+    shop.work()
+    add_topic(shop, "pay.de")
+    for change in ({}, {"pattern": r"pay(ments|\.)"}, {"names": ["payments", "pay.de"]}):
+        shop.deploy(partial(balances, **change), consumer_auto_offset_reset="latest")
+        shop.pay()
+        shop.try_to_run("check MODULE:APP --no-probe")
+        assert "stop" in shop.output.lower(), shop.output
+        shop.start()
+        expect_balances(shop)
+        shop.stop()
+    expect_balances(shop, 5)
+
+
+@scenario
+def reset_reads_all_topics_again(shop):
+    add_topic(shop, "pay.de")
+    shop.stop(shop.start())
+    add_topic(shop, "pay.fr")
+    shop.run(f"{RESET} --keep-tables --to kept")
+    shop.stop(shop.start())
+    expect_balances(shop, 2)
+    shop.run(RESET)
+    shop.start()
+    expect_balances(shop, 4)
+
+
+@scenario
+def rescale_changes_the_count_that_joins(shop):
+    add_topic(shop, "pay.de")
+    shop.stop(shop.start())
+    shop.run(
+        "rescale MODULE:APP payments=4 --execute --producers-stopped --record-key balance=same"
+    )
+    assert {n for e, n in shop.kafka.topics().items() if e.endswith(PATTERN_SUFFIX)} == {4}
+    shop.start()
+    shop.pay("pay.de")
+    add_topic(shop, "pay.fr", 4)
+    expect_balances(shop, 3)
+
+
+@scenario
+def a_restore_reads_newer_topics_from_their_start(shop):
+    shop.deploy(balances, consumer_auto_offset_reset="latest")
+    shop.start()
+    add_topic(shop, "pay.de")
+    expect_balances(shop, 1)
+    shop.stop()
+    restore = save(shop)
+    add_topic(shop, "pay.fr")
+    shop.run(restore)
+    shop.start()
+    expect_balances(shop, 2)
+
+
+@scenario
+def topics_join_during_an_upgrade(shop):
+    shop.deploy(balances, 2, upgrade_from="shop")
+    add_topic(shop, "pay.de")
+    old, new = shop.start(), shop.start(shop.add_machine(2))
+    add_topic(shop, "pay.fr")
+    expect_balances(shop, 2)
+    add_topic(shop, "pay.it")
+    shop.run(CUTOVER)
+    add_topic(shop, "pay.es")
+    shop.pay()
+    expect_balances(shop, 5)
+    shop.stop(old)
+    shop.run(FINISH, on=new)
+    assert sum(each.endswith(PATTERN_SUFFIX) for each in shop.kafka.topics()) == 1
+    add_topic(shop, "pay.nl")
+    expect_balances(shop, 6)
+
+
+@scenario
+def dead_letters_return_to_their_topics(shop):
+    def fail(app):
+        @app.agent(app.topic(pattern="pay"), name="book", on_error="dead_letter")
+        async def book(stream):
+            async for _ in stream:
+                raise ValueError("a bug")
+
+    shop.deploy(fail)
+    add_topic(shop, "pay.de")
+    shop.stop(shop.start())
+    shop.deploy(balances)
+    shop.start()
+    shop.run("dlq replay MODULE:APP --all --execute")
+    expect_balances(shop, 1)
+
+
+@scenario
+def an_outbox_outlasts_its_inputs(shop):
+    database = SimulatedDatabase(shop.simulation.scheduler)
+
+    def declare(app):
+        sink = SimulatedOutboxSink(database, "db")
+
+        @app.agent(app.topic(pattern="pay", key_type=str), name="copy", sink=[sink])
+        async def copy(stream):
+            async for card, cents in stream.items():
+                yield {"card": card, "cents": cents}
+
+    shop.deploy(declare)
+    start_two(shop)
+    add_topic(shop, "pay.de", 5)
+    shop.sleep(JOIN_S)
+    shop.kafka.delete_topic("payments")
+    add_topic(shop, "pay.fr", 1)
+    shop.sleep(JOIN_S)
+    assert len(database.rows) == 2 * len(CARDS)
+
+
+def run_scenario(case: list) -> None:
+    name, seed = case
+
+    def run():
+        shop = Shop(simulation, patch)
+        simulation.is_expected_exit = lambda _: False
+        shop.deploy(balances)
+        SCENARIOS[name](shop)
+
+    with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
+        simulation = Simulation(seed, directory)
+        simulation.run(run)
+        assert not simulation.problems, simulation.problems
