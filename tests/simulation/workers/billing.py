@@ -47,7 +47,8 @@ class Run:
         self.unreported = set[str]()
         """The topics that cannot join, and that no worker has logged yet."""
         self.inputs = list[str]()
-        for name in ("log", "late", *(each.name for each in design.windows if each.is_aggregate)):
+        late = ["late"] if design.has_tables else []
+        for name in ("log", *late, *(each.name for each in design.windows if each.is_aggregate)):
             self.kafka.create_topic(design.name_output(name), design.partitions)
         for topic in design.first_topics:
             self.create_topic(Step(0, "create", topic))

@@ -138,13 +138,17 @@ class Design:
         return self.has("close by count", "close by logout", "close by both")
 
     @property
+    def has_tables(self) -> bool:
+        return bool(self.windows) or self.has_visits
+
+    @property
     def has_group_by(self) -> bool:
         return self.has("group_by", "sorted group_by")
 
     @property
     def accepts_misfits(self) -> bool:
         """Whether no table depends on the partition count of the input."""
-        return self.has_group_by or not (self.windows or self.has_visits)
+        return self.has_group_by or not self.has_tables
 
     def name_output(self, name: str) -> str:
         return f"orders.{name}" if self.has("outputs match") else name

@@ -45,7 +45,8 @@ def encode(event: Event) -> dict:
 def make_app(design: Design, failures: Failures) -> onceflow.App:
     app = onceflow.App(APP_ID, topic_partitions=design.partitions, **design.settings)
     orders, log = _declare_input(app, design), app.topic(design.name_output("log"), **_JSON)
-    late = app.topic(design.name_output("late"), **_JSON)
+    # Workers create a declared topic, and a pattern reads it unless the program writes to it.
+    late = app.topic(design.name_output("late"), **_JSON) if design.has_tables else None
     tables = [_declare_table(app, e, log, late) for e in design.windows if not e.is_aggregate]
     visit = _declare_visits(app, design, failures, log, late) if design.has_visits else None
     order = "time" if design.has("sorted group_by") else None
