@@ -193,7 +193,7 @@ def deleted_records_are_reported(shop):
     shop.kafka.delete_topic("pay.de")
     shop.sleep(JOIN_S)
     (report,) = list_reports(shop)
-    assert "was deleted before the offsets" in report
+    assert "disappeared before the offsets" in report
     shop.run("agent resume MODULE:APP book")
     shop.sleep(JOIN_S)
     shop.expect_exact()
@@ -306,6 +306,87 @@ def dead_letters_return_to_their_topics(shop):
     shop.start()
     shop.run("dlq replay MODULE:APP --all --execute")
     expect_balances(shop, 1)
+
+
+def reject_negative(app, **source):
+    balance, totals = app.Table("balance", default=int), topic(app, "totals")
+    names = () if source else ("payments", "pay.de")
+    payments = app.topic(*names, key_type=str, value_serializer="json", **source)
+
+    @app.agent(payments, name="book", on_error="dead_letter")
+    async def book(stream):
+        async for card, cents in stream.items():
+            if cents < 0:
+                raise ValueError("a bug")
+            balance[card] += cents
+            await totals.send(key=card, value=balance[card])
+
+
+def fail_on_a_refund(shop):
+    shop.kafka.append("pay.de", b"card0", b"-1")
+    shop.expected["card0"] -= 1
+    shop.stop(shop.start())
+
+
+@scenario
+def a_dead_letter_outlasts_its_topic(shop):
+    shop.deploy(partial(reject_negative, pattern="pay"))
+    add_topic(shop, "pay.de")
+    fail_on_a_refund(shop)
+    restore = save(shop)
+    shop.recreate("pay.de")
+    for _ in range(2):
+        shop.pay("pay.de")
+    shop.stop(shop.start())
+    messages = shop.run("reset MODULE:APP")
+    assert "dead-letter record" not in messages, messages
+    assert "pay.de was deleted or recreated" in messages, messages
+    assert "--drop pay.de" in shop.run(restore, 4)
+    shop.run(f"{restore} --offset pay.de:0=0 --offset pay.de:1=0")
+    shop.deploy(balances)
+    shop.start()
+    shop.run("dlq replay MODULE:APP --all --execute")
+    expect_balances(shop)
+
+
+@scenario
+def only_dead_letters_of_the_present_topic_are_reprocessed(shop):
+    shop.deploy(reject_negative)
+    add_topic(shop, "pay.de")
+    fail_on_a_refund(shop)
+    shop.recreate("pay.de")
+    shop.run(RESET)
+    for _ in range(2):
+        shop.pay("pay.de")
+    fail_on_a_refund(shop)
+    assert "1 dead-letter record can no longer" in shop.run("reset MODULE:APP")
+
+
+@scenario
+def commands_name_what_a_deletion_has_lost(shop):
+    shop.deploy(partial(reject_negative, pattern="pay"))
+    shop.work()
+    restore = save(shop)
+    add_topic(shop, "pay.de")
+    fail_on_a_refund(shop)
+    shop.kafka.delete_topic("pay.de")
+    shop.stop(shop.start())
+    assert "pay.de was deleted or recreated" in shop.run("reset MODULE:APP")
+    assert "can no longer be replayed" not in shop.run(restore) + shop.output
+    _, messages = shop.try_to_run("dlq replay MODULE:APP --all --execute")
+    assert "no_partition" in shop.output or "exist" in messages + shop.output, messages
+
+
+@scenario
+def commands_say_what_a_pattern_reads(shop):
+    shop.stop(shop.start())
+    add_topic(shop, "pay.de", 3)
+    assert "warning: pattern_topic_rejected:pay.de" in shop.run("lag MODULE:APP")
+    assert "pattern_topic_rejected" not in shop.run("check MODULE:APP --no-probe")
+    assert "patterns (pay): reads payments" in shop.output, shop.output
+    shop.deploy(partial(balances, pattern="pay-*-eu"))
+    shop.try_to_run("check MODULE:APP --no-probe")
+    assert "matches no topic" in shop.output, shop.output
 
 
 @scenario

@@ -89,7 +89,7 @@ def check(
     request = PlanRequest(app_path or "", broker, requires_rolling_restart)
     wanted = {OptionalPreflightCheck.TRANSACTION: probe, OptionalPreflightCheck.SINKS: sinks}
     probes = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
-    target = options.resolve_app_and_cluster(app_path, options.timeout_s)
+    target = options.resolve_app_and_cluster(app_path, options.timeout_s, warns=False)
     if target.runtime is not None:
         adopt_repartition_names(target.runtime)
     report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s, request))

@@ -61,18 +61,25 @@ class KafkaConnectionOptions:
     ] = 10.0
 
     def resolve_app_and_cluster(
-        self, app_path: str | None, offline_after_s: float | None = None
+        self, app_path: str | None, offline_after_s: float | None = None, *, warns: bool = True
     ) -> CommandTarget:
         """Return the Kafka cluster and the application that a command should operate on.
 
         The application is imported from ``app_path``. If ``app_path`` is None, the result has no
-        application. See `build_app_target` for ``offline_after_s``.
+        application. See `build_app_target` for ``offline_after_s``. With ``warns``, print why
+        topics that match a pattern are not read.
         """
+        from onceflow.cli.console_output import print_message
         from onceflow.engine.adapter.worker import import_app
+        from onceflow.observe.log_events import LogEvent
         from onceflow.operate.target_app import build_app_target, build_broker_target
 
         if app_path is not None:
-            return build_app_target(import_app(app_path), self.broker, offline_after_s)
+            target = build_app_target(import_app(app_path), self.broker, offline_after_s)
+            for each in target.runtime.context.diagnostics.found if target.runtime else ():
+                if warns and each.name == LogEvent.PATTERN_TOPIC_REJECTED:
+                    print_message(f"warning: {each}")
+            return target
         broker = self.broker or os.environ.get("ONCEFLOW_BROKER")
         return build_broker_target(broker, load_effective_settings())
 

@@ -170,16 +170,20 @@ def parse_topic_file_argument(
     topic, equals, file = text.partition("=")
     if not equals or (topic not in topics and Path(text).exists()):
         if len(topics) != 1 or patterns:
-            read = [*topics, *(f"the topics that match {each}" for each in patterns)]
             raise ConfigError(
                 f"{text} does not specify a topic, and the application reads "
-                f"{', '.join(read) or 'no topic by name'}. No records were processed. Use "
+                f"{_describe_inputs(topics, patterns)}. No records were processed. Use "
                 f"TOPIC=FILE, such as {(topics or ['TOPIC'])[0]}={text}."
             )
         topic, file = topics[0], text
     if file != _STDIN and not Path(file).is_file():
         raise ConfigError(f"There is no file {file}. No records were processed.")
     return topic, file
+
+
+def _describe_inputs(topics: Sequence[str], patterns: Sequence[str]) -> str:
+    read = [*topics, *(f"the topics that match {each}" for each in patterns)]
+    return ", ".join(read) or "no topic by name"
 
 
 async def _run_app_on_input_files(
@@ -191,6 +195,9 @@ async def _run_app_on_input_files(
         await trial.finish()
         printer.print_results(trial.take_new_results())
         printer.print_tables(trial, PRINTED_ENTRIES_MAX)
+        for topic in trial.list_unread_topics():
+            read = _describe_inputs(trial.inputs, trial.patterns)
+            print_message(f"warning: Nothing reads {topic}. The application reads {read}.")
 
 
 async def _process_input_file(

@@ -196,7 +196,9 @@ _MEANING: dict[type[OnceflowError], str] = {
         "nothing was committed. Create the topic, or correct its name or partition count"
     ),
     NameRefused: (
-        "nothing was created. Kafka treats '.' and '_' in topic names as the same character. "
+        "nothing was created. A topic name has only letters, digits, '.', '_' and '-'; to read "
+        "the topics that match a regular expression, use app.topic(pattern=...). If the name is "
+        "valid, it collides: Kafka treats '.' and '_' in topic names as the same character. "
         "Rename the topic, or the app, table or agent from which its name is derived"
     ),
     DataAtRisk: (
@@ -486,6 +488,8 @@ class DisconnectTrackingLogger:
         if is_disconnect:
             self.disconnects += 1
             self.last_disconnect_s = env.monotonic()
+        if level > logging.WARNING and any("fenced by a newer instance" in e for e in names):
+            level = logging.WARNING  # It is fatal only for the producer, which is replaced.
         if level >= self._level and (self._logs_disconnects or not is_disconnect):
             self._logger.log(level, text, facility, *names)
 

@@ -133,12 +133,14 @@ class DiagnosticReporter:
 
     Attributes:
         found: One diagnostic per name and subject, including advice. Any thread may read it.
+        is_logged: False in a command, which prints ``found`` itself.
         unfinished_records: Grows when a record fails or is interrupted, so that its code may not
             have finished its work.
     """
 
     def __init__(self, get_settings: Callable[[], Settings], metrics: WorkerMetrics) -> None:
         self.found: tuple[Diagnostic, ...] = ()
+        self.is_logged = True
         self.unfinished_records = 0
         self._get_settings = get_settings
         self._metrics = metrics
@@ -180,7 +182,8 @@ class DiagnosticReporter:
         place = None if line is None else str(line)
         self.found += (Diagnostic(name.value, subject, place, meaning, action),)
         self._metrics.update(metric_definitions.DIAGNOSTICS, 1, name.value, subject)
-        log.warning(name, **keys, code=place, meaning=meaning, action=action)
+        if self.is_logged:
+            log.warning(name, **keys, code=place, meaning=meaning, action=action)
 
     def is_error(self, diagnostic: Diagnostic) -> bool:
         return self._get_settings().strict and diagnostic.is_error_if_strict

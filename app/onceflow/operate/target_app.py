@@ -89,7 +89,11 @@ async def _resolve_patterns(runtime: EngineRuntime) -> None:
     resolver = PatternResolver(dependence, clients, creator)
     if rescale := await backup.read_rescale_state():
         clients.admin.counts = rescale.old_partition_counts_in_use
-    await resolver.resolve()
+    runtime.context.diagnostics.is_logged = False
+    try:
+        await resolver.resolve()
+    finally:
+        runtime.context.diagnostics.is_logged = True
     runtime.context.declaration_checks.append(resolver.check_placeholders)
 
 

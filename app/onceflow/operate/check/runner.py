@@ -62,6 +62,7 @@ from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.memory_budget import check_memory_budget
 from onceflow.operate.check.outbox_history import check_outbox_history
 from onceflow.operate.check.partition_growth import check_partition_growth, follows_from_growth
+from onceflow.operate.check.patterns import report_patterns
 from onceflow.operate.check.rules import (
     AppKafkaState,
     CheckFindingFactory,
@@ -450,6 +451,7 @@ class _PreflightCheckRunner:
             frozenset(runtime.topic_registry.time_extractors),
         )
         self.findings += rules.check_app_kafka_resources(facts)
+        self.findings += report_patterns(topology)
         self.findings += await check_committed_offsets(self.target.config, topology, self.timeout_s)
         running = len(facts.group.members) if facts.group else 0
         self.findings += check_worker_count(runtime, topology, running)

@@ -220,6 +220,11 @@ def recover_original_record(config: ClientConfig, dead_letter: DeadLetter) -> Ou
         return None
     if run is None or run.offsets[0] != offset:
         return None
+    if dead_letter.log_offset is None and origin.timestamp_ms not in (
+        None,
+        run.kafka_timestamps[0],
+    ):
+        return None  # A recreated topic has another record at this offset.
     stored = run.headers[0] if run.headers else None
     headers = [each for each in stored or () if each[0] != SORT_HEADER]
     return OutgoingRecord(*partition, run.keys[0], run.values[0], run.kafka_timestamps[0], headers)

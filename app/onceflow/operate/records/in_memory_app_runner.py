@@ -108,6 +108,7 @@ class InMemoryAppRun:
         self._hidden_topics = {topic.name for topic in topology.topics if topic.is_own}
         self._driver = _TryDriver(app, directory, settle_s=_SETTLE_TIMEOUT_S)
         self._exit_stack = AsyncExitStack()
+        self._fed: set[str] = set()
         self._seen = 0
         self._unbatched_left = _UNBATCHED_LINES
 
@@ -131,6 +132,7 @@ class InMemoryAppRun:
             WorkerFailed: an error occurred that would have stopped a real worker.
         """
         self._hidden_topics.add(topic)
+        self._fed.add(topic)
         encoder = LineToRecordEncoder(self._app, topic, self._line_format)
         for line in lines:
             key, value, time_s, headers = await encoder.encode_line(line)
@@ -156,6 +158,12 @@ class InMemoryAppRun:
     def diagnostics(self) -> list[Diagnostic]:
         """All diagnostics, with the advice last."""
         return [*self._driver.diagnostics, *self._driver.advice]
+
+    def list_unread_topics(self) -> list[str]:
+        """Return the topics that were fed, and that the application does not read."""
+        runtime = get_runtime(self._app)
+        read = {*describe_topology(runtime).read_topics, *runtime.context.topology.partition_counts}
+        return sorted(self._fed - read)
 
     def take_new_results(self) -> Iterator[DecodedOutputRecord | DecodedDeadLetter]:
         """Yield the records that were sent or dead-lettered since the last call, in order."""

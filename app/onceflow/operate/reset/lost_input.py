@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.decisions.topic_patterns import is_internal_topic
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS, find_first_topic_ids
 from onceflow.engine.metadata.upgrade_records import find_version_info
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
-from onceflow.ids import Partition
+from onceflow.ids import Partition, is_same_topic
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest
 from onceflow.operate.stopped_app.state import StoppedAppState
 
@@ -54,13 +57,33 @@ def iter_lost_input(
     edges = [edge for edge in state.topology.edges if edge.kind is not EdgeKind.LOGS]
     used = {edge.end for edge in edges}
     emptied = {f"table:{each.table}": each.table for each in plan.changelogs}
-    for topic in sorted(state.topology.read_topics - state.between - request.at_end):
+    deleted = _find_deleted_matches(plan.app_id, state)
+    for topic in sorted({*state.topology.read_topics, *deleted} - state.between - request.at_end):
+        starts = [f"topic:{each}" for each in (topic, *deleted.get(topic, ()))]
         # If inspection has found no user of a table, any input may have built it.
-        fed = find_reachable_nodes([f"topic:{topic}"], edges) | (emptied.keys() - used)
+        fed = find_reachable_nodes(starts, edges) | (emptied.keys() - used)
         tables = [table for node, table in emptied.items() if node in fed]
         cause = None if topic.endswith(REPARTITION_SUFFIX) else _find_cause(topic, state)
+        cause = InputLossCause.RECREATED if topic in deleted else cause
         if tables and cause:
             yield LostInput(topic, cause, tables)
+
+
+def _find_deleted_matches(app_id: str, state: StoppedAppState) -> dict[str, list[str]]:
+    """Return the deleted or recreated topics of patterns, each with its patterns' present topics.
+
+    Workers continue without such a topic, so only its first topic id remains of it.
+    """
+    flags = dict(state.metadata.get(kinds.PATTERNS) or ())
+    found: dict[str, list[str]] = {}
+    for name, first_id in find_first_topic_ids(state.metadata).items():
+        is_intact = name in state.topic_ids and is_same_topic(first_id, state.topic_ids[name])
+        if is_intact or name == OTHER_TOPICS or is_internal_topic(name, [app_id]):
+            continue
+        for each in state.topology.patterns if state.topology else ():
+            if re.match(each.pattern, name, flags.get(each.pattern, 0)):
+                found.setdefault(name, []).extend(each.all_topics)
+    return found
 
 
 def _find_cause(topic: str, state: StoppedAppState) -> InputLossCause | None:

@@ -146,13 +146,14 @@ class StartOffsetChooser:
                 f"{saved.topic}"
             )
         else:
-            cause = "it lacks the records at the cut, as a mirror that lags does"
+            cause = "it lacks the records at the cut, as a recreated topic or a lagging mirror does"
             if found:
                 cause = f"both offset {found[0]} and offset {found[1]} fit the records at the cut"
             self.plan.refuse(
                 f"{_format(partition)} is not the saved topic, and {cause}: use an older "
                 f"savepoint, or give the first unprocessed record with --offset "
-                f"{_format_option(partition)}=OFFSET"
+                f"{_format_option(partition)}=OFFSET. If the topic has only new records, treat it "
+                f"as a new input with --drop {saved.topic}"
             )
         return low
 

@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.rescale_plan import RescaledTopic
 from onceflow.engine.clients.rescale_state_storage import decode_rescale_state
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.failures.dead_letters import is_for_other_app
 from onceflow.engine.intake.misrouted_records import compute_correct_partition
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.values import DeadLetterLocation
+from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import ReaderPool, read_to_end
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
@@ -65,6 +67,8 @@ async def plan_resent_records(
             return failure.source not in plan.state.made_again and (
                 failure.offset >= at.offset or is_undone
             )
+        if _is_from_deleted_input(plan, failure):
+            return False
         is_read_again = failure.offset >= starts.get(failure.source, failure.offset + 1)
         return is_read_again or not (plan.request.start_at or _failed_before_cut(plan, failure))
 
@@ -94,6 +98,15 @@ async def plan_resent_records(
     elif copies:
         plan.warnings.append(f"The agents must skip {copies}.")
     await _withdraw_receipts(runtime, plan, family)
+
+
+def _is_from_deleted_input(plan: RestorePlan, failure: DeadLetterLocation) -> bool:
+    """Return whether a record's topic is gone, and no other topic replaces it."""
+    topic = failure.source.topic
+    is_internal = may_be_internal_topic(topic, f"{failure.version}-")
+    is_internal |= topic in plan.state.between or topic.endswith(REPARTITION_SUFFIX)
+    exists = topic in plan.topic_ids or topic in plan.state.topic_ids
+    return not (is_internal or exists or topic in plan.topics)
 
 
 def _is_copy_read_again(plan: RestorePlan, failure: DeadLetterLocation) -> bool:

@@ -42,6 +42,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
+from onceflow.operate.dlq.lost_originals import find_lost_originals
 from onceflow.operate.reset.planning import ResetPlan
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -173,6 +174,9 @@ async def add_version_effects_to_reset_plan(
     # A standby leaves out the records that failed in an active version, also after a reset.
     has_modes = is_standby and family.was_active(own)
     affected = [each for each in failures if each.is_shadow or not has_modes]
+    inputs = [e for e in affected if e.offset < NO_OFFSET and not _is_from_internal_topic(e, state)]
+    lost = await find_lost_originals(runtime, family, state, inputs)
+    affected = [each for each in affected if each not in lost]
     reprocessed = _find_reprocessed_failures(affected, plan, state)
     if is_reprocessed is not None:
         reprocessed = [e for e in affected if e.offset < NO_OFFSET and is_reprocessed(e)]

@@ -199,3 +199,16 @@ def test_keys_and_times_are_those_of_the_file(run):
         [None, noon + 2],
     ]
     assert [each["key"] for each in shown if "table" in each] == ["7", None]
+
+
+@pytest.mark.parametrize("source", ['"pay-eu"', 'pattern="pay-"'])
+def test_a_topic_that_nothing_reads_is_reported(run, source):
+    program = (
+        'import onceflow\napp = onceflow.App("shop", broker="onceflow://localhost:1")\n'
+        f"@app.agent(app.topic({source}))\n"
+        "async def read(stream):\n    async for _ in stream:\n        pass\n"
+    )
+    code, _, talk = run(program, "pay-eu=typed", "pai-eu=typed", typed="1\n")
+    assert code == 0
+    assert "Nothing reads pai-eu" in talk
+    assert "Nothing reads pay-eu" not in talk
