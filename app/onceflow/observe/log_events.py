@@ -115,10 +115,11 @@ class LogEvent(StrEnum):
 
     PARTITIONS_LOST = "partitions_lost"
     """warning: The worker lost its partitions because Kafka received no heartbeat for
-    ``session_timeout_ms``. Their new owners reprocess the uncommitted records.
+    ``session_timeout_ms``, or a topic of a pattern was deleted. Their new owners reprocess the
+    uncommitted records.
 
-    Action: If it repeats, look for CPU starvation, a slow network, or agents that block the event
-    loop."""
+    Action: If it repeats without a deletion, look for CPU starvation, a slow network, or agents
+    that block the event loop."""
 
     PARTITIONS_ADDED = "partitions_added"
     """info: The input ``topic`` has grown from ``before`` to ``partitions`` partitions. No state
@@ -137,7 +138,9 @@ class LogEvent(StrEnum):
     without it. The records before ``offsets``, which is keyed by partition, were processed. Kafka
     does not show whether there were later ones.
 
-    Action: None if the topic had no lag when it was deleted. Otherwise send those records again."""
+    Action: None if the topic had no lag when it was deleted. Otherwise compare the results with
+    the source of the records. Later records may have been processed too, so do not send all records
+    from ``offsets`` again."""
 
     PARTITIONS_SETTLING = "partitions_settling"
     """warning: A rescale is not finished. The new partitions of ``topics`` are not consumed yet,
@@ -1254,8 +1257,9 @@ class LogEvent(StrEnum):
     """warning: A topic of a pattern was deleted while it had unprocessed offsets. Their records are
     lost, unless the offsets held only transaction markers and aborted records.
 
-    Action: Send the records again. Delete a topic only when ``onceflow lag`` shows no lag for
-    it."""
+    Action: If only the topic's ACLs were revoked, grant them again. Otherwise compare the results
+    with the source of the records to find the missing ones; a processed record that is sent again
+    counts twice. Delete a topic only when ``onceflow lag`` shows no lag for it."""
 
     HISTORY_SKIPPED = "history_skipped"
     """warning: An agent was added for a topic that the application already reads. It starts at the

@@ -222,7 +222,7 @@ class KafkaTransactionRunner:
         has_records = pending is not None and pending.kind is TransactionPurpose.RECORDS
         # This comes first, because the client retries the offsets of a deleted topic for long.
         if self.context.topology.matched_ids and not await self.patterns.confirm_topics(
-            effect.commit_epoch, has_records=has_records
+            effect.commit_epoch, effect.offsets, has_records=has_records
         ):
             return ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
         # These are built on the event loop, because outbox delivery continues during the commit.

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.metadata import kinds
 from onceflow.engine.serde.structured_value_encoder import iter_input_topics
@@ -32,6 +32,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
+    from onceflow.decisions.commit.state_machine_effects import PositionToCommit
     from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
     from onceflow.engine.topology.pattern_resolver import PatternResolver, PatternScan
 
@@ -39,9 +40,6 @@ log = EventLogger(__name__)
 
 SCAN_INTERVAL_S = 10.0
 """How often a worker lists the cluster's topics, which is one metadata request."""
-
-_LAG_AGE_S_MAX: Final = 60.0
-"""For how long the lag of a partition is remembered, as a deletion often revokes it first."""
 
 
 @dataclass(eq=False)
@@ -59,8 +57,8 @@ class PatternWatcher:
         self._scanned_s = -math.inf
         self._last_error: BaseException | None = None
         self._logged: set[tuple[LogEvent, str, str]] = set()
-        self._lags: dict[Partition, tuple[int, int, float]] = {}
-        """The committed offset and the known end of each partition, and when that was true."""
+        self._lags: dict[Partition, tuple[int, int]] = {}
+        """The highest offset that this worker may have committed for a partition, and its end."""
 
     async def start(self) -> None:
         """Resolve the patterns, before anything is derived from the topics that agents read."""
@@ -74,7 +72,6 @@ class PatternWatcher:
         """Called about once a second. Any Kafka error may be the first sign of a deletion."""
         if not (self._topology.patterns and self._membership.has_subscribed):
             return
-        self._sample_lags(now_s)
         error = self._context.transient_errors.get_recent_error()
         is_due = now_s - self._scanned_s >= SCAN_INTERVAL_S or error not in (None, self._last_error)
         if not self._lock.locked() and (is_due or self.resolver.is_outdated()):
@@ -95,8 +92,11 @@ class PatternWatcher:
     async def _scan(self) -> PatternScan:
         self._scanned_s = env.monotonic()
         self._last_error = self._context.transient_errors.get_recent_error()
+        ends = self._get_ends()
         await self._backup.refresh()
-        return await self.resolver.scan()
+        scan = await self.resolver.scan()
+        self._remember_lags(ends, {}, self.resolver.list_departures(scan))
+        return scan
 
     async def _scan_and_adopt(self) -> None:
         async with self._lock:
@@ -113,10 +113,10 @@ class PatternWatcher:
 
     async def _adopt(self, scan: PatternScan, departed: Collection[str]) -> None:
         membership, conductor = self._membership, self._get_conductor()
-        self._sample_lags(env.monotonic())
         self._context.transient_errors.restart_denial_period()
         # Kafka accepts no offset for a deleted topic, so nothing can be committed or released.
         await membership.release_all(finishes_calls=not departed, can_commit=not departed)
+        await self._keep_certain_lags(departed)
         async with conductor.subscribing:
             if self._context.is_stopping:
                 return
@@ -137,6 +137,7 @@ class PatternWatcher:
     def _forget_topic(self, name: str) -> None:
         intake, creator = self._membership.intake, self.resolver.topic_creator
         self._topology.remove_topic(name)
+        self._lags = {p: lag for p, lag in self._lags.items() if p.topic != name}
         self.growth.forget_topic(name)
         self._context.record_id_prefixes.pop(name, None)
         intake.inputs.drop_partitions([each for each in intake.inputs if each.topic == name])
@@ -156,11 +157,15 @@ class PatternWatcher:
                 return name
         return ""
 
-    async def confirm_topics(self, epoch: int, *, has_records: bool) -> bool:
+    async def confirm_topics(
+        self, epoch: int, offsets: Mapping[Partition, PositionToCommit], *, has_records: bool
+    ) -> bool:
         """Return whether the topics still exist, so that a transaction may send its offsets."""
+        ends = self._get_ends()
         try:
             name = await asyncio.wait_for(self._find_missing_topic(), SEND_OFFSETS_S_MAX)
             if not name:
+                self._remember_lags(ends, {p: at.offset for p, at in offsets.items()})
                 return True
             cause = f"the brokers do not report the topic {name} with its known id"
             if not has_records:  # A release or claim would be repeated until its timeout.
@@ -204,14 +209,53 @@ class PatternWatcher:
 
     # -- reports --
 
-    def _sample_lags(self, now_s: float) -> None:
+    def _get_ends(self) -> dict[Partition, int]:
+        """Return the ends that the consumer has seen. They may be those of a recreated topic."""
         inputs = self._membership.intake.inputs
-        self._lags = {p: e for p, e in self._lags.items() if now_s - e[2] < _LAG_AGE_S_MAX}
-        for partition, offset in self._membership.inbox.machine.committed_offsets.items():
-            if partition.topic in self.resolver.joined and (at := inputs.get(partition)):
-                seen = self._lags[partition][1] if partition in self._lags else 0
-                end = max(seen, at.end_offset or 0, at.progress.reached, at.progress.polled_to)
-                self._lags[partition] = offset, end, now_s
+        return {
+            partition: max(at.end_offset or 0, at.progress.reached, at.progress.polled_to)
+            for partition in self._membership.inbox.machine.committed_offsets
+            if partition.topic in self.resolver.joined and (at := inputs.get(partition))
+        }
+
+    def _remember_lags(
+        self,
+        ends: Mapping[Partition, int],
+        sent: Mapping[Partition, int],
+        departed: Collection[str] = (),
+    ) -> None:
+        """Accept ``ends``, which were taken before the brokers confirmed the ids of their topics.
+
+        The offsets in ``sent`` count as committed, because the outcome may never be known.
+        """
+        before, owned = self._lags, self._membership.inbox.machine.committed_offsets
+        self._lags = {p: lag for p, lag in before.items() if p.topic in departed}
+        for partition, end in ends.items():
+            if partition in owned and partition.topic not in departed:
+                offset, seen = before.get(partition, (0, 0))
+                offset = max(offset, owned[partition], sent.get(partition, 0))
+                self._lags[partition] = offset, max(seen, end)
+
+    async def _keep_certain_lags(self, departed: Collection[str]) -> None:
+        """Forget the lags of departed partitions, unless this worker was their last owner.
+
+        Their markers are deleted with them, but the placeholder's show who last claimed the task.
+        """
+        counts, witnesses = self._topology.partition_counts, dict[Partition, Partition]()
+        lags = {p: self._lags.pop(p) for p in [*self._lags] if p.topic in departed}
+        for partition in [p for p, (offset, end) in lags.items() if offset < end]:
+            for pattern in self._topology.find_patterns(partition.topic):
+                if counts.get(pattern.placeholder) == counts.get(partition.topic):
+                    witnesses[partition] = Partition(pattern.placeholder, partition.number)
+        if not witnesses or self._context.has_other_version:
+            return
+        found = await self._clients.retry_transient_errors(
+            lambda: self._clients.read_offsets({*witnesses.values()}, OffsetReadConsistency.LATEST)
+        )
+        for partition, witness in witnesses.items():
+            marker = found[witness].marker
+            if marker is not None and marker.incarnation == self._context.incarnation:
+                self._lags[partition] = lags[partition]
 
     def _is_unlogged(self, event: LogEvent, name: str, topic_id: str) -> bool:
         is_new = (event, name, topic_id) not in self._logged
@@ -239,24 +283,27 @@ class PatternWatcher:
             for partition, at in self._backup.store.scan(kinds.POSITION).items()
             if partition.topic == name and is_same_topic(at.topic_id, topic_id)
         }
-        unread: list[str] = []
-        for partition in sorted(each for each in self._lags if each.topic == name):
-            offset, end, _ = self._lags.pop(partition)
-            offset = offsets[partition.number] = max(offset, offsets.get(partition.number, 0))
-            if offset < end:
-                unread.append(f"{offset} to {end - 1} of partition {partition.number}")
+        lags = {p.number: self._lags.pop(p) for p in sorted(self._lags) if p.topic == name}
+        unread = [
+            f"{start} to {end - 1} of partition {number}"
+            for number, (offset, end) in lags.items()
+            if (start := max(offset, offsets.get(number, 0))) < end
+        ]
         log.warning(
             LogEvent.PATTERN_TOPIC_DELETED,
             topic=name,
             offsets={str(number): offset for number, offset in sorted(offsets.items())},
             meaning="the topic was deleted, or its ACLs were revoked. The records before these "
-            "offsets were processed; any later ones may be lost",
+            "offsets were processed; later ones may have been processed too",
         )
         if unread:
             self._context.diagnostics.report(
                 LogEvent.PATTERN_RECORDS_LOST,
                 topic=name,
-                meaning=f"the topic was deleted before the offsets {', '.join(unread)} were "
-                "processed. Their records are lost, unless they held only transaction markers",
-                action="send the records again. Delete a topic only when its lag is 0",
+                meaning=f"the topic disappeared before the offsets {', '.join(unread)} were "
+                "processed. If it was deleted, their records are lost, unless they held only "
+                "transaction markers",
+                action="if only its ACLs were revoked, grant them again. Otherwise compare the "
+                "results with the source of the records to find the missing ones; a processed "
+                "record that is sent again counts twice",
             )
