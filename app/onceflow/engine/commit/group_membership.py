@@ -15,7 +15,7 @@ from onceflow.decisions.commit.prepared_txn_recovery import find_owners_that_may
 from onceflow.engine.clients.memory_warnings import find_shrunk_fetches
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
-from onceflow.errors import OnceflowError, Unreachable
+from onceflow.errors import OnceflowError, TopologyError, Unreachable
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId, is_same_topic
 from onceflow.kafka.backlog import BacklogReader
 from onceflow.kafka.cluster_inspection import fetch_api_versions
@@ -287,6 +287,10 @@ class GroupMembership:
     def _on_client_failed(self, error: BaseException) -> None:
         if isinstance(error, OffsetOutOfRange):
             self.inbox.spawn(self._handle_offset_out_of_range(error))
+        elif isinstance(error, TopologyError) and any(
+            str(error).startswith(f"consume {name}[") for name in self.context.topology.matched_ids
+        ):
+            self.context.transient_errors.record(error)  # The pattern watcher reports a deletion.
         else:
             self.failures.on_client_error(error)
 
@@ -589,12 +593,16 @@ class GroupMembership:
         ):
             return  # `release_all` has released them.
         left = self._remove_from_assignment(partitions)
+        cause = "Kafka received no heartbeat from this worker for session_timeout_ms"
+        condition = "if this repeats"
+        if any(each.topic in self.context.topology.matched_ids for each in partitions):
+            cause = f"a topic of a pattern was deleted, or {cause}"
+            condition += " without pattern_topic_deleted"
         log.warning(
             LogEvent.PARTITIONS_LOST,
             partitions=[f"{p.topic}-{p.number}" for p in sorted(partitions)],
-            meaning="Kafka received no heartbeat from this worker for session_timeout_ms; other "
-            "workers take over its partitions",
-            action="if this repeats, check for CPU starvation, a slow network or blocking agents",
+            meaning=f"{cause}; other workers take over its partitions",
+            action=f"{condition}, check for CPU starvation, a slow network or blocking agents",
         )
         self._has_lost_session = True
         self.inbox.post(ev.PartitionsLost(left))
