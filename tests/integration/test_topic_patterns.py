@@ -110,6 +110,8 @@ def test_two_workers_outlast_deleted_and_recreated_topics(orders, protocol):
     orders.expect_exact()
     assert [each.stop() for each in workers] == [0, 0], program.tails()
     assert all("pattern_topic_deleted" in each.log() for each in workers)
+    logs = "".join(each.log() for each in workers)
+    assert not re.findall(r'.*(?:pattern_records_lost|"critical"|Create the topic).*', logs)
 
 
 @pytest.mark.long
