@@ -54,14 +54,14 @@ def shop(tmp_path, kafka, unique, monkeypatch):
     made.forget()
 
 
-def letter(shop, n, number=1, error="ValueError: no", topic=None, stack=b"Traceback"):
+def letter(shop, n, number=1, error="ValueError: no", topic=None, stack=b"Traceback", at_ms=None):
     """What a worker sends for the record n."""
     headers = [
         ("trace", b"t%d" % n),
         ("onceflow-topic", (topic or f"{shop.app_id}-in").encode()),
         ("onceflow-partition", b"%d" % number),
         ("onceflow-offset", b"%d" % n),
-        ("onceflow-timestamp", b"%d" % (1_700_000_000_000 + n)),
+        ("onceflow-timestamp", b"%d" % (at_ms or 1_700_000_000_000 + n)),
         ("onceflow-agent", b"work"),
         ("onceflow-error", error.encode()),
     ]
@@ -180,13 +180,16 @@ def test_late_dead_letters_are_flagged_before_replay_and_count_with_a_new_timest
 def test_an_unreplayable_dead_letter_is_reported_and_stays_in_the_queue(shop):
     kept = shop.topic(f"{shop.app_id}-kept")
     shop.send(kept, [(b"big", b"whole record", 0, [("h", b"1")])])
+    polls = read_to_end(ClientConfig(shop.bootstrap), Partition(kept, 0))
+    (at_ms,) = [each for runs, _ in polls for run in runs for each in run.kafka_timestamps]
     shop.send(
         f"{shop.app_id}-dead-letter",
         [
             (b"k", b"somebody's", 0, None),
             letter(shop, 1, 7),
-            letter(shop, 0, 0, topic=kept, stack=None),
+            letter(shop, 0, 0, topic=kept, stack=None, at_ms=at_ms),
             letter(shop, 5, 0, topic=kept, stack=None),
+            letter(shop, 0, 0, topic=kept, stack=None),  # of an earlier topic with this name
         ],
     )
     done = shop.build_document("dlq", "replay", "APP", "--all", "--execute", code=1)
@@ -196,8 +199,9 @@ def test_an_unreplayable_dead_letter_is_reported_and_stays_in_the_queue(shop):
         "0:1": "no_partition",
         "0:2": "ready",
         "0:3": "record_gone",
+        "0:4": "record_gone",
     }
-    assert (done["sent"], done["refused"]) == (1, 3)
+    assert (done["sent"], done["refused"]) == (1, 4)
     assert committed_values(shop.bootstrap, kept) == [b"whole record"] * 2
 
     code, _, err = shop.run("dlq", "replay", "APP")
