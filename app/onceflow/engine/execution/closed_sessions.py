@@ -8,11 +8,9 @@ together with its deletion.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
-    from onceflow.ids import TaskId
+from onceflow.ids import TaskId
 
 
 @dataclass(slots=True, eq=False)
@@ -21,12 +19,12 @@ class ClosedSessions:
 
     Fields:
         waiting: The table, table partition and `DueCall` of each session, in the order of closing.
-        closers: The subscriptions whose records have closed them, each with the record's task.
+        closers: The cursors whose records have closed them, each with the record's task.
             They remain until the last callback has ended.
     """
 
     waiting: list[tuple[Any, Any, Any]] = field(default_factory=list[Any])
-    closers: dict[tuple[SubscriptionCursor, TaskId], None] = field(default_factory=dict[Any, None])
+    closers: dict[tuple[Any, TaskId], None] = field(default_factory=dict[Any, None])
 
     def clear(self) -> None:
         self.waiting.clear()
