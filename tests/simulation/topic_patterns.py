@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from functools import partial
 
@@ -360,6 +361,154 @@ def only_dead_letters_of_the_present_topic_are_reprocessed(shop):
         shop.pay("pay.de")
     fail_on_a_refund(shop)
     assert "1 dead-letter record can no longer" in shop.run("reset MODULE:APP")
+
+
+def skip_only_the_original(shop, *, when):
+    """A standby must not skip the payment that has the offset of an earlier topic's dead letter."""
+    shop.deploy(partial(reject_negative, pattern="pay"))
+    shop.expected -= add_topic(shop, "pay.de")
+    shop.kafka.append("pay.de", b"card0", b"-1")
+    shop.kafka.append("payments", b"card0", b"-1")  # This one must still be skipped.
+    old, version, predecessor = shop.start(), 2, "shop"
+    if when == "retired":
+        shop.deploy(balances, 2, upgrade_from="shop")
+        new = shop.start(shop.add_machine(2))
+        shop.sleep(JOIN_S)
+        shop.run(CUTOVER)
+        shop.stop(old)
+        shop.run(f"{FINISH} --accept", on=new)
+        version, predecessor = 3, "shop-v2"
+    if when == "shadow":
+        shop.deploy(balances, 2, upgrade_from="shop", rebuild=["balance"])
+        shop.start(shop.add_machine(2))
+        shop.sleep(JOIN_S)
+        shop.expected.update(dict.fromkeys(CARDS, 10))
+    shop.recreate("pay.de")
+    for _ in range(2):
+        shop.pay("pay.de")
+    shop.sleep(JOIN_S)
+    if when != "shadow":
+        shop.deploy(balances, version, upgrade_from=predecessor, rebuild=["balance"])
+        shop.start(shop.add_machine(version))
+        shop.sleep(JOIN_S)
+    # A rebuilt table differs from the active one by the records of the deleted topic.
+    shop.run(CUTOVER if when == "shadow" else f"{CUTOVER} --accept")
+    shop.sleep(3)
+    shop.expect_exact()
+
+
+for _when in ("rebuild", "shadow", "retired"):
+    SCENARIOS[f"skip_only_the_original_{_when}"] = partial(skip_only_the_original, when=_when)
+
+
+@scenario
+def a_standby_awaits_the_active_version_after_a_recreation(shop):
+    shop.deploy(partial(reject_negative, pattern="pay"))
+    add_topic(shop, "pay.de")
+    old = shop.start()
+    shop.deploy(balances, 2, upgrade_from="shop", rebuild=["balance"])
+    new = shop.start(shop.add_machine(2))
+    shop.sleep(JOIN_S)
+    shop.stop(old)
+    shop.pay()
+    shop.recreate("pay.de")
+    shop.kafka.append("pay.de", b"card0", b"-1")
+    shop.sleep(JOIN_S)
+    shop.start(old)
+    shop.sleep(JOIN_S)
+    shop.run(CUTOVER, on=new)
+    shop.sleep(3)
+    shop.expect_exact()
+
+
+@scenario
+def a_refilled_topic_has_the_originals(shop):
+    shop.deploy(partial(reject_negative, pattern="pay"))
+    shop.kafka.create_topic("pay.de", 2)
+    fail_on_a_refund(shop)
+    shop.recreate("pay.de")
+    shop.kafka.append("pay.de", b"card0", b"-1")
+    assert "1 dead-letter record can no longer" in shop.run("reset MODULE:APP")
+    shop.stop(shop.start())
+    assert "2 dead-letter records can no longer" in shop.run("reset MODULE:APP")
+
+
+@scenario
+def results_of_calls_do_not_outlast_their_topic(shop):
+    def declare(app):
+        totals = topic(app, "totals")
+
+        async def look_up(cents):
+            await asyncio.sleep(20 if cents < 0 else 0)
+            return cents
+
+        payments = app.topic(pattern="pay", key_type=str, value_serializer="json")
+
+        @app.agent(payments, name="book", ahead=look_up)
+        async def book(stream):
+            async for _, result in stream:
+                await totals.send(key="card0", value=result)
+
+    shop.deploy(declare)
+    shop.kafka.create_topic("pay.de", 2)
+    shop.start()
+    for number in range(2):
+        for cents in (-1, -2, 7):
+            shop.kafka.append("pay.de", b"card0", b"%d" % cents, partition=number)
+    shop.sleep(1)
+    shop.start(shop.add_machine())
+    shop.recreate("pay.de")
+    for number in range(2):
+        for cents in (1, 2, 3):
+            shop.kafka.append("pay.de", b"card0", b"%d" % cents, partition=number)
+    shop.sleep(JOIN_S)
+    shop.stop()
+    shop.sleep(JOIN_S)
+    found = sorted(cents for _, cents in shop.read("totals"))
+    assert found == [1, 1, 2, 2, 3, 3], found
+
+
+@scenario
+def a_recreated_topic_gets_new_keys_and_rows(shop):
+    database = SimulatedDatabase(shop.simulation.scheduler)
+
+    def declare(app):
+        keys, sink = topic(app, "totals"), SimulatedOutboxSink(database, "db")
+
+        @app.agent(app.topic(pattern="pay", key_type=str), name="copy", sink=[sink])
+        async def copy(stream):
+            async for event in stream.events():
+                await keys.send(key=event.idempotency_key(), value=0)
+                yield {"card": event.key, "cents": event.value}
+
+    shop.deploy(declare)
+    add_topic(shop, "pay.de")
+    start_two(shop)
+    for _ in range(2):
+        shop.sleep(JOIN_S)
+        shop.recreate("pay.de")
+        shop.pay("pay.de")
+    shop.sleep(JOIN_S)
+    assert len(dict(shop.read("totals"))) == len(database.rows) == 3 * len(CARDS)
+
+
+@scenario
+def an_audit_skips_only_the_original(shop):
+    history = {"state_history": "24h", "verify_state_history": "off"}
+    shop.deploy(partial(reject_negative, pattern="pay"), **history)
+    shop.kafka.create_topic("pay.de", 2)
+    shop.start()
+    for _ in range(3):
+        shop.kafka.append("pay.de", b"card0", b"-1")
+    shop.sleep(5)
+    shop.recreate("pay.de")
+    shop.sleep(JOIN_S)
+    for _ in range(2):
+        shop.pay("pay.de")
+    shop.kafka.append("pay.de", b"card0", b"-1")
+    expect_balances(shop, 2)
+    shop.stop()
+    shop.run("audit MODULE:APP")
 
 
 @scenario

@@ -24,7 +24,7 @@ from onceflow.decisions.upgrade.cutover import (
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition, Manifest, StandbyPlan
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
-from onceflow.engine.metadata.values import AppVersionInfo, WorkerUpgradeReport
+from onceflow.engine.metadata.values import AppVersionInfo, Fingerprint, WorkerUpgradeReport
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.idempotent_producer import DeliveryReport
 
@@ -125,8 +125,8 @@ class UpgradeState:
         lineage: The versions that were active earlier. This version processes their replayed
             dead-letter records.
         left_out: The input records that the other version dead-lettered, as
-            ``{partition: {offset: agents}}``. In this version, the listed agents skip each
-            record until it is replayed from the dead-letter queue.
+            ``{partition: {offset: {(agent, fingerprint)}}}``. In this version, the listed agents
+            skip each record until it is replayed from the dead-letter queue.
     """
 
     def __init__(self, repartition_topics: Collection[str]) -> None:
@@ -150,7 +150,7 @@ class UpgradeState:
         self.outputs_while_draining = 0
         self.on_adopted: list[Callable[[], None]] = []
         self.lineage = VersionLineage()
-        self.left_out: dict[Partition, dict[int, set[str]]] = {}
+        self.left_out: dict[Partition, dict[int, set[tuple[str, Fingerprint | None]]]] = {}
         self._repartition_topics = repartition_topics
 
     @property

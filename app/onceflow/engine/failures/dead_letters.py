@@ -30,11 +30,12 @@ from onceflow.decisions.error_policy import STOP_ADVICE
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
+from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.failures.outage_advice import OutageAdvisor
 from onceflow.engine.failures.service_errors import find_failure_cause
 from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
-from onceflow.engine.metadata.values import DeadLetterLocation
+from onceflow.engine.metadata.values import DeadLetterLocation, Fingerprint
 from onceflow.errors import SerializationError
 from onceflow.ids import OnRetriesExhausted, Partition
 from onceflow.kafka.backlog import find_origin, get_original_headers
@@ -212,7 +213,7 @@ def iter_agent_dead_letters(
         queue_id: The Kafka topic id of that queue.
         run: Consecutive records from one partition of that queue.
     """
-    for offset, headers in zip(run.offsets, run.headers or (), strict=False):
+    for index, headers in enumerate(run.headers or ()):
         named = {name: (value or b"").decode(errors="replace") for name, value in headers or ()}
         topic, number, at = (named.get(each, "") for each in (TOPIC, PARTITION, OFFSET))
         if named.get(AGENT) and number.isdecimal() and at.isdecimal():
@@ -220,8 +221,12 @@ def iter_agent_dead_letters(
                 _parse_readers_header_value(topic, named.get(READERS))
             )
             origin = Partition(topic, int(number)), int(at), (*(agents or [named[AGENT]]),)
+            place, original = (run.number, run.offsets[index]), None
+            if (at_ms := named.get(TIMESTAMP, "")).removeprefix("-").isdecimal():
+                digest = hash_content(run.keys[index], run.values[index]) if STACK in named else ""
+                original = Fingerprint(int(at_ms), digest)
             yield DeadLetterLocation(
-                version, queue_id, (run.number, offset), *origin, "shadow" in fields
+                version, queue_id, place, *origin, "shadow" in fields, original=original
             )
 
 

@@ -24,6 +24,7 @@ from onceflow.engine.execution.record_event import (
 )
 from onceflow.engine.execution.uncommitted_writes import UncommittedRows
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
+from onceflow.engine.failures.fingerprints import find_skipping_agents
 from onceflow.engine.intake.misrouted_records import is_misrouted
 from onceflow.environment import env
 from onceflow.ids import MIN_OFFSET, Partition
@@ -249,7 +250,7 @@ class AsyncCallManager(EpochListener):
         if is_misrouted(self.context, run, index):
             return True
         left_out = self.context.upgrade.left_out.get(run.partition)
-        if left_out and agent in left_out.get(run.offsets[index], ()):
+        if left_out and agent in find_skipping_agents(self.context, run, index):
             return True
         if run.headers is None:
             return False

@@ -41,6 +41,7 @@ from onceflow.engine.failures.dead_letters import (
     pop_readers_header,
     resolve_recipients,
 )
+from onceflow.engine.failures.fingerprints import find_skipping_agents
 from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
 from onceflow.engine.intake.disorder_warning import DisorderWarner
 from onceflow.engine.intake.epoch_size_limit import EpochSizeLimiter
@@ -651,8 +652,8 @@ class RecordIntake(EpochListener):
         """
         upgrade = self.context.upgrade
         excluded = upgrade.policy.idle_agents
-        if left_out := upgrade.left_out.get(run.partition):
-            return excluded.union(left_out.get(run.offsets[0], ()))
+        if upgrade.left_out.get(run.partition):
+            return excluded.union(find_skipping_agents(self.context, run, 0))
         return excluded
 
     def _count_same_recipients(self, run: RecordRun) -> int:

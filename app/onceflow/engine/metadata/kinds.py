@@ -31,7 +31,6 @@ from onceflow.engine.metadata import value_codecs as values
 from onceflow.engine.metadata.records import Fate, Kind
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.values import (
-    DeadLetterLocation,
     Hold,
     IdleNotice,
     PatternTopic,
@@ -360,7 +359,7 @@ RETIRED_VERSION = Kind(
 """The version that was active when ``upgrade finish`` removed the version in the key."""
 
 RETIRED_DEAD_LETTERS = Kind(
-    "left out ", keys.NUMBERED, values.json(list[DeadLetterLocation]),
+    "left out ", keys.NUMBERED, values.DEAD_LETTERS,
     Fate.KEPT, Fate.KEPT, Fate.MERGED_AT_FINISH, Fate.KEPT,
 )
 """One part of the dead letters of a removed version. Their offsets apply only to this cluster."""

@@ -19,6 +19,7 @@ from onceflow.engine.metadata.records import ValueCodec
 from onceflow.engine.metadata.values import (
     AppVersionInfo,
     DeadLetterBitmap,
+    DeadLetterLocation,
     KeyFormatRecord,
     StoredRelease,
     WorkerRecord,
@@ -78,6 +79,11 @@ def _decode_report(at: OffsetBackupRecord) -> WorkerUpgradeReport:
     return WorkerUpgradeReport(at.topic_id, at.offset, is_done, tuple(between), closed)
 
 
+def _encode_dead_letters(failures: list[DeadLetterLocation]) -> OffsetBackupRecord:
+    rows = [msgspec.structs.astuple(each)[: None if each.original else -1] for each in failures]
+    return _pack(text=msgspec.json.encode(rows).decode())
+
+
 POSITION = ValueCodec[OffsetBackupRecord](lambda at: at, lambda at: at)
 FLAG = ValueCodec[bool](lambda _: _pack(), lambda _: True)
 """The value is always True: the key says it all."""
@@ -110,6 +116,9 @@ VERSION_INFO = ValueCodec[AppVersionInfo](
     _decode_version_info,
 )
 REPORT = ValueCodec(_encode_report, _decode_report)
+DEAD_LETTERS = ValueCodec[list[DeadLetterLocation]](
+    _encode_dead_letters, lambda at: msgspec.json.decode(at.metadata, type=list[DeadLetterLocation])
+)
 BITMAP = ValueCodec[DeadLetterBitmap](
     lambda block: _pack(block.topic_id, 0, f"{block.bits:x}"),
     lambda at: DeadLetterBitmap(at.topic_id, int(at.metadata, 16)),

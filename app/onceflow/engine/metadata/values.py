@@ -138,6 +138,13 @@ class StateCorrection(Struct, frozen=True):
     role_number: int = 0
 
 
+class Fingerprint(NamedTuple):
+    """A record's Kafka timestamp, and a hash of its key and value if a dead letter holds them."""
+
+    timestamp_ms: int
+    digest: str = ""
+
+
 class DeadLetterLocation(Struct, frozen=True, array_like=True):
     """A reference to a dead-letter record and its original, without the record's content.
 
@@ -151,6 +158,7 @@ class DeadLetterLocation(Struct, frozen=True, array_like=True):
         was_replayed: Whether the record has been replayed from the queue. Only CLI commands set
             this field.
         replayed_ms: The Unix time of that replay. It is 0 if 0.5.0 or earlier has stored this item.
+        original: Identifies the original if its topic is recreated. It is stored only if known.
     """
 
     version: str
@@ -162,6 +170,7 @@ class DeadLetterLocation(Struct, frozen=True, array_like=True):
     is_shadow: bool = False
     was_replayed: bool = False
     replayed_ms: int = 0
+    original: Fingerprint | None = None
 
 
 class SinkBaseline(Struct, frozen=True):

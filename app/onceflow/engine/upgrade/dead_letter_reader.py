@@ -277,5 +277,6 @@ class StandbySkippedRecordTracker:
         left_out, lineage = self._upgrade.left_out, self._upgrade.lineage
         for each in failures:
             if not each.is_shadow and each not in obsolete:
-                agents = left_out.setdefault(each.source, {}).setdefault(each.offset, set())
-                agents |= lineage.find_successor_agents(each.version, each.agents)
+                agents = lineage.find_successor_agents(each.version, each.agents)
+                skipping = left_out.setdefault(each.source, {}).setdefault(each.offset, set())
+                skipping.update((agent, each.original) for agent in agents)

@@ -10,19 +10,31 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS, find_first_topic_ids
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.records import RecordRun
 from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterQueue, open_dlq_of_version
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.operate.stopped_app.state import StoppedAppState
     from onceflow.operate.upgrade_version_history import AppVersionFamily
+
+
+class _Suspect(NamedTuple):
+    failure: DeadLetterLocation
+    timestamp_ms: int
+    digest: str | None
+
+    def matches(self, run: RecordRun, index: int) -> bool:
+        digest = hash_content(run.keys[index], run.values[index])
+        return self.timestamp_ms == run.kafka_timestamps[index] or self.digest == digest
 
 
 async def find_lost_originals(
@@ -52,7 +64,7 @@ def _compare_with_topics(
     queue: DeadLetterQueue, failures: Sequence[DeadLetterLocation], state: StoppedAppState
 ) -> set[DeadLetterLocation]:
     by_place = {each.place: each for each in failures}
-    expected: dict[Partition, dict[int, list[tuple[DeadLetterLocation, int]]]] = defaultdict(dict)
+    expected: dict[Partition, dict[int, list[_Suspect]]] = defaultdict(dict)
     lost: set[DeadLetterLocation] = set()
     for letter in queue.read_dead_letters(None, lambda _read, _left: None):
         failure, at_ms = by_place.get(letter.place), _get_timestamp_ms(letter)
@@ -62,7 +74,8 @@ def _compare_with_topics(
         offset = failure.offset if letter.log_offset is None else letter.log_offset
         bounds = state.bounds.get(failure.source)
         if bounds is not None and bounds.low <= offset < bounds.high:
-            expected[failure.source].setdefault(offset, []).append((failure, at_ms))
+            digest = hash_content(letter.key, letter.value) if letter.is_whole else None
+            expected[failure.source].setdefault(offset, []).append(_Suspect(failure, at_ms, digest))
     for partition, at in expected.items():
         lost.difference_update(_iter_present(queue.config, partition, at))
     return lost
@@ -75,13 +88,13 @@ def _get_timestamp_ms(letter: DeadLetter) -> int | None:
 def _iter_present(
     config: ClientConfig,
     partition: Partition,
-    expected: Mapping[int, Sequence[tuple[DeadLetterLocation, int]]],
+    expected: Mapping[int, Sequence[_Suspect]],
 ) -> Iterator[DeadLetterLocation]:
-    """Yield the failures for which the record at their offset has their timestamp."""
+    """Yield the failures for which the record at their offset has their timestamp or content."""
     last = max(expected)
     with closing(read_to_end(config, partition, min(expected))) as polls:
         for run in (run for runs, _ in polls for run in runs):
-            for offset, found_ms in zip(run.offsets, run.kafka_timestamps, strict=True):
-                yield from (each for each, at_ms in expected.get(offset, ()) if at_ms == found_ms)
+            for index, offset in enumerate(run.offsets):
+                yield from (e.failure for e in expected.get(offset, ()) if e.matches(run, index))
                 if offset >= last:
                     return

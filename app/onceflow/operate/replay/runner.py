@@ -43,9 +43,10 @@ from onceflow.engine.clients.run_mode import (
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
-from onceflow.engine.failures.dead_letters import NO_OFFSET
+from onceflow.engine.failures.dead_letters import NO_OFFSET, iter_agent_dead_letters
 from onceflow.engine.intake.initial_loads import read_initial_load
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
+from onceflow.engine.metadata.values import Fingerprint
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
@@ -364,24 +365,26 @@ class ReplayRunner:
         )
         self.log.set_replay_start(self.start, {**ends, **self.start.tables}, recomputed_topics)
 
-    def _find_dead_lettered_records(self) -> dict[Partition, dict[int, set[str]]]:
+    def _find_dead_lettered_records(
+        self,
+    ) -> dict[Partition, dict[int, set[tuple[str, Fingerprint | None]]]]:
         """Return the input records that were dead-lettered in the original run.
 
-        The result maps each partition and offset to the names of the agents that failed on that
-        record.
+        The result maps each partition and offset to the agents that failed; see `UpgradeState`.
         """
-        found = dict[Partition, dict[int, set[str]]]()
+        found = dict[Partition, dict[int, set[tuple[str, Fingerprint | None]]]]()
+        topology = get_runtime(self._app).context.topology
         for partition, first in asyncio.run(self._find_dlq_start_offsets()).items():
             for run in chain.from_iterable(
                 runs for runs, _ in read_to_end(self._config, partition, first)
             ):
-                for dead_letter in parse_dead_letters(run):
-                    if dead_letter.origin is not None and dead_letter.agent:
-                        source = Partition(dead_letter.origin.topic, dead_letter.origin.partition)
-                        agents = found.setdefault(source, {}).setdefault(
-                            dead_letter.origin.offset, set()
-                        )
-                        agents.add(dead_letter.agent)
+                originals = {e.place: e.original for e in iter_agent_dead_letters("", "", run)}
+                for letter in parse_dead_letters(run):
+                    if (origin := letter.origin) is not None and letter.agent:
+                        source = Partition(origin.topic, origin.partition)
+                        agents = found.setdefault(source, {}).setdefault(origin.offset, set())
+                        is_match = topology.find_patterns(origin.topic)
+                        agents.add((letter.agent, originals[letter.place] if is_match else None))
         return found
 
     async def _find_dlq_start_offsets(self) -> dict[Partition, int]:

@@ -24,6 +24,7 @@ from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_S
 from onceflow.engine.delivery.sink_baselines import build_baseline_requests
 from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks
 from onceflow.engine.failures.dead_letters import NO_OFFSET
+from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.cross_version_dead_letters import (
     ObsoleteDeadLetters,
     build_obsolete_dead_letter_records,
@@ -31,6 +32,7 @@ from onceflow.engine.metadata.cross_version_dead_letters import (
     iter_retired_dead_letters,
 )
 from onceflow.engine.metadata.fates import build_reset_tombstones
+from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_standby_plan
@@ -38,7 +40,7 @@ from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.upgrade.dead_letter_reader import DeadLetterReader
 from onceflow.environment import env
-from onceflow.ids import Partition
+from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
@@ -70,12 +72,32 @@ async def read_agent_failures(
     """Return the dead-letter records that one app version's agents wrote, in DLQ order."""
     failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
     receipts = await _read_redrive_receipts(runtime, family, version) if failures else {}
+    reused = _list_reusable_topics(family)
+    reused.update(
+        filter(runtime.context.topology.find_patterns, {e.source.topic for e in failures})
+    )
+    failures = [
+        each if each.source.topic in reused else structs.replace(each, original=None)
+        for each in failures
+    ]
     return [
         structs.replace(each, was_replayed=True, replayed_ms=receipt.unix_ms)
         if (receipt := receipts.get(DeadLetterId(*each.place)))
         else each
         for each in failures
     ]
+
+
+def _list_reusable_topics(family: AppVersionFamily) -> set[str]:
+    """Return the topics that were recreated, or that may be at any time because of a pattern."""
+    found, first_ids = set[str](), find_first_topic_ids(family.inherited_metadata)
+    for metadata in family.notes.values():
+        found.update(metadata.scan(kinds.PATTERN_TOPIC))
+        own_ids = first_ids | find_first_topic_ids(metadata)
+        for name, at in metadata.scan(kinds.TOPIC).items():
+            if not is_same_topic(own_ids.get(name, at.topic_id), at.topic_id):
+                found.add(name)
+    return found
 
 
 async def _read_redrive_receipts(
@@ -212,7 +234,7 @@ def _find_reprocessed_failures(
 
     Each failure is the original location of a dead-lettered record.
     """
-    starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
+    starts = {p: after for p, _, after in plan.moves}
     # A dead-letter record does not say which input produced an original in a repartition topic. Any
     # rewind may therefore produce that original again.
     is_rewound = any(at is None or state.is_rewind(p, at, to) for p, at, to in plan.moves)
@@ -221,6 +243,8 @@ def _find_reprocessed_failures(
         for each in failures
         if (
             NO_OFFSET > each.offset >= starts.get(each.source, each.offset + 1)
+            # `find_lost_originals` has found those with a fingerprint in the new topic.
+            and (each.source not in state.made_again or each.original is not None)
             and not _stays_marked(each, plan, state)
         )
         or (is_rewound and _is_from_internal_topic(each, state))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import orjson
 import pytest
+from msgspec import structs
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
@@ -25,7 +26,7 @@ from onceflow.engine.metadata.cross_version_dead_letters import (
     iter_retired_dead_letters,
 )
 from onceflow.engine.metadata.store import NO_METADATA
-from onceflow.engine.metadata.values import AppVersionInfo, DeadLetterLocation
+from onceflow.engine.metadata.values import AppVersionInfo, DeadLetterLocation, Fingerprint
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.upgrade.dead_letter_reader import read_version_history
 from onceflow.ids import Partition
@@ -126,10 +127,19 @@ async def test_a_record_that_the_other_version_dead_lettered_is_not_dead_lettere
             seen.append(number)
             await out.send(value=number)
             if len(seen) == attempts:
-                get_runtime(app).context.upgrade.left_out[ORDERS] = {0: {"book"}}
+                get_runtime(app).context.upgrade.left_out[ORDERS] = {0: {("book", None)}}
             raise ValueError(len(seen))
 
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 1)
         await driver.settle()
         assert (len(seen), driver.outputs("shop-dead-letter")) == (attempts, [])
+
+
+def test_a_retired_dead_letter_keeps_its_fingerprint():
+    plain = DeadLetterLocation("v1", "queue", (0, 0), ORDERS, 0, ("book",))
+    failures = [plain, structs.replace(plain, original=Fingerprint(5, "ab"))]
+    records = [*build_dead_letter_records("v1", failures)]
+    assert b"false,0]," in records[0][1]
+    assert b"false,0,[5," in records[0][1]
+    assert [*iter_retired_dead_letters(NO_METADATA.with_records(records))] == failures
