@@ -170,6 +170,8 @@ class GroupMembership:
     async def subscribe(self, topics: list[str]) -> None:
         """Subscribe to these topics; the first call joins the group."""
         intake, settings = self.intake, self.context.settings
+        if self._subscribed and self.context.is_stopping:
+            return
         if intake.poll is None and settings.group_protocol is GroupProtocol.CONSUMER:
             requested = self.clients.config
             check_consumer_protocol(
@@ -210,7 +212,11 @@ class GroupMembership:
         if self.context.topology.patterns:
             self.context.transient_errors.restart_denial_period()
         self._subscribed = {*topics}
-        await intake.poll.subscribe(topics)
+        try:
+            await intake.poll.subscribe(topics)
+        except Unreachable:
+            if not self.context.is_stopping:  # Otherwise the shutdown has ended the poll thread.
+                raise
 
     def _choose_fetch_size(self, *, inspects_code: bool) -> bool:
         """Decide whether fetches ignore the memory budget, and return whether that has changed.

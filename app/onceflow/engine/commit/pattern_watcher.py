@@ -128,7 +128,8 @@ class PatternWatcher:
                     self._forget_topic(name)
             membership.has_new_counts = True
             await conductor.subscribe_again()
-            membership.rejoin()
+            if not self._context.is_stopping:
+                membership.rejoin()
         self._context.transient_errors.restart_denial_period()
 
     def _get_conductor(self) -> Any:
