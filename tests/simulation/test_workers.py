@@ -149,7 +149,10 @@ def test_a_kafka_sink_delivers_each_record_once_and_in_order(seeds: int):
 def test_calendar_windows_closed_sessions_and_topic_patterns_give_exact_results():
     # The last seed is one of the ordinary sweep. 31, 58 and 69 find the features' mutations.
     # In 3000716, a worker is stopped while it subscribes to a new topic.
-    requests = [{"seed": seed, "scenario": "billing"} for seed in (31, 57, 58, 69, 3000716)]
+    # In 3000941, it asks for the end of a deleted topic just as an outage ends.
+    requests = [
+        {"seed": seed, "scenario": "billing"} for seed in (31, 57, 58, 69, 3000716, 3000941)
+    ]
     outcomes = [*run_requests([*requests, {"seed": 264}])]
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
     assert all(any(path.startswith("billing.") for path in each.paths) for each in outcomes)

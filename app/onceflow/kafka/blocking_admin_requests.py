@@ -388,9 +388,13 @@ def _list_offsets_with_retry(
             sent = _send_list_offsets_to_leaders(client, requests, left_s, isolation)
             return [_collect_list_offsets_results(client, futures, left_s) for futures in sent]
         except KafkaException as error:
-            if env.monotonic() + _RETRY_S > deadline or not _is_retriable(
-                client, error.args[0], requests[0], left_s
-            ):
+            is_over = env.monotonic() + _RETRY_S > deadline
+            if is_over and error.args[0].code() == KafkaError._NOENT:
+                raise Unreachable(
+                    "No leader is known for a partition whose offsets are needed. No data is "
+                    "lost. Check the brokers, and that the topic exists."
+                ) from error
+            if is_over or not _is_retriable(client, error.args[0], requests[0], left_s):
                 raise
         except Unreachable:
             if env.monotonic() + _RETRY_S > deadline:

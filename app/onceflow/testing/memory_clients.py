@@ -692,7 +692,7 @@ class MemoryConsumer:
         """
         subscribed = frozenset(each for topic in topics for each in self._log.partitions(topic))
         added = subscribed - self._subscribed
-        if subscribed == self._subscribed:
+        if subscribed == self._subscribed or not (added or self._intake.context.topology.patterns):
             return
         self._subscribed = subscribed
         owned = self.owned = (self.owned & subscribed) | added
