@@ -39,6 +39,11 @@ def reset_without_an_offset_backup(shop):
     shop.run(f"{RESET} --keep-tables --to latest")
 
 
+def reset_that_keeps_tables(shop):
+    run_briefly(shop)
+    shop.run(f"{RESET} --keep-tables --to latest")
+
+
 def shuffle_during_an_initial_load(shop):
     def declare(app):
         app.Table("last-payment").follow(topic(app, "payments"))
@@ -87,6 +92,7 @@ SCENARIOS = {
     for each in (
         reset_and_restore_after_losses,
         reset_without_an_offset_backup,
+        reset_that_keeps_tables,
         shuffle_during_an_initial_load,
         upgrade_with_a_sink,
         reset_of_a_standby,
