@@ -18,7 +18,8 @@ import org.apache.kafka.streams.kstream.Produced;
 
 /**
  * Counts the records of each key, and sends each count with the number of this process to the
- * partition that the key names. exactly_once_v2, commits every 100 ms.
+ * partition that the key names. exactly_once_v2 with transactional state stores, and a commit every
+ * 100 ms.
  *
  * <p>Arguments: broker, input, output, application id, state directory, and the name by which the
  * group knows this member again, or "" for none.
@@ -31,6 +32,8 @@ public final class Counting {
     settings.put(StreamsConfig.STATE_DIR_CONFIG, arguments[4]);
     settings.put(StreamsConfig.COMMIT_INTERVAL_MS_CONFIG, 100);
     settings.put(StreamsConfig.PROCESSING_GUARANTEE_CONFIG, StreamsConfig.EXACTLY_ONCE_V2);
+    // Otherwise an instance discards its stores after a crash, and restores them.
+    settings.put(StreamsConfig.TRANSACTIONAL_STATE_STORES_CONFIG, true);
     settings.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 0);
     settings.put(StreamsConfig.REPLICATION_FACTOR_CONFIG, 1);
     settings.put(
