@@ -51,6 +51,7 @@ WITHOUT_EXIT_CODE_4 = (
     "kafka.errors",
     "observe",
     "operate.check",
+    "operate.dlq.lost_originals.iter_warnings",
     "operate.records",
     "operate.replay.runner._iter_callback_row_warnings",
     "operate.replayed_copies",

@@ -433,6 +433,94 @@ def a_refilled_topic_has_the_originals(shop):
     assert "2 dead-letter records can no longer" in shop.run("reset MODULE:APP")
 
 
+def refill(shop, *, command, refund):
+    """The refund must count once, whether or not the new topic has it, and wherever it is."""
+    shop.deploy(reject_negative)
+    shop.kafka.create_topic("pay.de", 2)
+    shop.stop(shop.start())
+    restore = f"{save(shop)} --offset pay.de:0=0 --offset pay.de:1=0"
+    fail_on_a_refund(shop)
+    (original,) = shop.kafka.records("pay.de")
+    shop.deploy(partial(balances, names=["payments", "pay.de"]))
+    shop.recreate("pay.de")
+    if refund != "in place":
+        shop.pay("pay.de")
+    if refund != "absent":
+        at_ms = original.timestamp_ms if refund == "mirrored" else None
+        shop.kafka.append("pay.de", b"card0", b"-1", timestamp_ms=at_ms)
+    messages = shop.run(restore if command == "restore" else RESET)
+    if command == "second reset":
+        shop.stop(shop.start())
+        messages = shop.run(RESET)
+    is_uncertain = "1 replayable record from before pay.de was recreated (0:0)" in messages
+    assert is_uncertain == (refund in ("absent", "resent")), messages
+    if refund == "resent":
+        shop.run("dlq discard MODULE:APP 0:0 --execute")
+        assert "replayable" not in shop.run("reset MODULE:APP")
+    shop.start()
+    shop.run("dlq replay MODULE:APP --all --execute")
+    expect_balances(shop)
+
+
+for _command in ("reset", "second reset", "restore"):
+    for _refund in ("absent", "in place", "mirrored", "resent"):
+        SCENARIOS[f"refill_{_command}_{_refund}"] = partial(
+            refill, command=_command, refund=_refund
+        )
+
+
+def mirror_after_a_replay(shop, *, has_original):
+    shop.deploy(reject_negative)
+    shop.kafka.create_topic("pay.de", 2)
+    fail_on_a_refund(shop)
+    shop.run("dlq replay MODULE:APP --all --execute")
+    records = shop.kafka.records("pay.de")
+    shop.recreate("pay.de")
+    shop.pay("pay.de")
+    for each in records if has_original else records[1:]:
+        shop.kafka.append(
+            "pay.de", each.key, each.value, timestamp_ms=each.timestamp_ms, headers=each.headers
+        )
+    assert ("would count twice" in shop.run(RESET, 4 if has_original else 0)) == has_original
+
+
+for _has_original in (False, True):
+    SCENARIOS[f"mirror_after_a_replay_{_has_original}"] = partial(
+        mirror_after_a_replay, has_original=_has_original
+    )
+
+
+def repair_a_standby(shop, *, then):
+    """A cutover must not take an offset of the new topic for that of a replayed copy."""
+    add_topic(shop, "pay.de")
+    shop.start()
+    upgrade = {"version": 2, "upgrade_from": "shop", "rebuild": ["balance"]}
+    shop.deploy(partial(reject_negative, pattern="pay"), **upgrade)
+    shop.kafka.append("pay.de", b"card0", b"-1")
+    shop.start(shop.add_machine(2))
+    shop.sleep(JOIN_S)
+    shop.stop()
+    shop.deploy(balances, **upgrade)
+    shop.run("dlq replay MODULE:APP --all --execute")
+    if then != "overtaken":
+        shop.stop(shop.start())
+    if then == "deleted":
+        shop.kafka.delete_topic("pay.de")
+    elif then != "kept":
+        shop.recreate("pay.de")
+    for _ in range(3 if then == "overtaken" else 0):
+        shop.pay("pay.de")
+    shop.start()
+    shop.sleep(2 * JOIN_S)
+    messages = shop.run(CUTOVER, 0 if then == "kept" else 4)
+    assert ("deleted or recreated after the replay" in messages) == (then != "kept"), messages
+    assert "dlq replay" not in messages, messages
+
+
+for _then in ("kept", "deleted", "recreated", "overtaken"):
+    SCENARIOS[f"repair_a_standby_{_then}"] = partial(repair_a_standby, then=_then)
+
+
 @scenario
 def results_of_calls_do_not_outlast_their_topic(shop):
     def declare(app):

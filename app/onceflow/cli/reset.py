@@ -198,6 +198,7 @@ def reset(
         *asyncio.run(describe_separated_copies(runtime, plan, state, skips_copies=skips)),
         *iter_key_warnings(plan, request, state),
         *_iter_kept_table_warnings(plan, is_dry_run=not execute),
+        *plan.dead_letter_warnings,
     ]
     if plan.obsolete_letters:
         warnings.append(

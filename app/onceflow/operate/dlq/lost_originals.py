@@ -1,17 +1,24 @@
-"""Finds the dead letters whose original records were deleted with an earlier topic of that name.
+"""Finds the dead letters whose originals or replayed copies were deleted with their topic.
 
 A dead letter names its original by topic and offset, but has no topic id. In a recreated topic,
-only the record at that offset shows to which of the topics the dead letter refers.
+only the records show to which of the topics the dead letter refers:
+
+- The record at that offset is the original if it has the same timestamp, or the same key and value.
+- A record elsewhere is the original only if all three are equal, as in a mirrored topic. With
+  another timestamp, it may as well be a second, equal event.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec import structs
+
+from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS, find_first_topic_ids
 from onceflow.engine.metadata.values import DeadLetterLocation
@@ -19,16 +26,57 @@ from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterQueue, open_dlq_of_version
+from onceflow.operate.dlq.dead_letters import DeadLetterId, DeadLetterQueue, open_dlq_of_version
+from onceflow.operate.dlq.redrive import REPLAY_HEADER
+from onceflow.operate.progress_reporting import pluralize
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.operate.stopped_app.state import StoppedAppState
     from onceflow.operate.upgrade_version_history import AppVersionFamily
 
+_IDS_SHOWN_MAX: Final = 10
+"""So many dead letters fit into a line of a warning."""
+
+
+@dataclass
+class Originals:
+    """What has become of the originals of dead letters whose topics were recreated.
+
+    Attributes:
+        lost: The failures whose offset does not have the original.
+        read_again: The failures whose originals will be read although the topic or the offset is
+            new. Each value has the original's present partition and offset.
+        discarded: Those of ``lost`` that nobody intends to replay.
+    """
+
+    lost: set[DeadLetterLocation] = field(default_factory=set[DeadLetterLocation])
+    read_again: dict[DeadLetterLocation, DeadLetterLocation] = field(
+        default_factory=dict[DeadLetterLocation, DeadLetterLocation]
+    )
+    discarded: set[DeadLetterLocation] = field(default_factory=set[DeadLetterLocation])
+
+    def iter_warnings(self, waiting: Iterable[DeadLetterLocation]) -> Iterator[str]:
+        """Name those of ``waiting`` that stay replayable, although their topic may be refilled."""
+        unknown = self.lost - self.read_again.keys() - self.discarded
+        ids: dict[tuple[str, str], list[str]] = defaultdict(list)
+        for each in filter(unknown.__contains__, waiting):
+            ids[each.version, each.source.topic].append(str(DeadLetterId(*each.place)))
+        for (version, topic), found in ids.items():
+            shown = " ".join(found[:_IDS_SHOWN_MAX]) + " ..." * (len(found) > _IDS_SHOWN_MAX)
+            yield (
+                f"warning: The dead-letter queue of {version} has "
+                f"{pluralize(len(found), 'replayable record')} from before {topic} was recreated "
+                f"({shown}). If the application also processes their originals from the new "
+                "topic, as after a refill, a replay counts them twice: in that case, use "
+                "'onceflow dlq discard'. Otherwise replay them. "
+                "See 'onceflow docs error-handling#discard-records'."
+            )
+
 
 class _Suspect(NamedTuple):
     failure: DeadLetterLocation
+    offset: int
     timestamp_ms: int
     digest: str | None
 
@@ -37,13 +85,17 @@ class _Suspect(NamedTuple):
         return self.timestamp_ms == run.kafka_timestamps[index] or self.digest == digest
 
 
-async def find_lost_originals(
+async def find_originals(
     runtime: EngineRuntime,
     family: AppVersionFamily,
     state: StoppedAppState,
     failures: Sequence[DeadLetterLocation],
-) -> set[DeadLetterLocation]:
-    """Return those ``failures`` whose topic was recreated, and lacks the failed record."""
+    starts: Mapping[Partition, int],
+) -> Originals:
+    """Look for the originals of those ``failures`` whose topic was recreated.
+
+    ``starts`` has the offsets from which the application will read.
+    """
     first_ids = find_first_topic_ids(family.inherited_metadata)
     first_ids |= find_first_topic_ids(state.metadata)
     recreated = {
@@ -52,49 +104,121 @@ async def find_lost_originals(
         if not is_same_topic(first_ids.get(name, first_ids.get(OTHER_TOPICS, topic_id)), topic_id)
     }
     suspects = [each for each in failures if each.source.topic in recreated]
-    lost: set[DeadLetterLocation] = set()
+    found = Originals()
     for version in sorted({each.version for each in suspects}):
         queue = await open_dlq_of_version(runtime, family, version)
         own = [each for each in suspects if each.queue_id == queue.topic_id]
-        lost |= await asyncio.to_thread(_compare_with_topics, queue, own, state)
-    return lost
+        await asyncio.to_thread(_compare_with_topics, queue, own, state, starts, found)
+    return found
 
 
 def _compare_with_topics(
-    queue: DeadLetterQueue, failures: Sequence[DeadLetterLocation], state: StoppedAppState
-) -> set[DeadLetterLocation]:
-    by_place = {each.place: each for each in failures}
+    queue: DeadLetterQueue,
+    failures: Sequence[DeadLetterLocation],
+    state: StoppedAppState,
+    starts: Mapping[Partition, int],
+    found: Originals,
+) -> None:
+    suspects = [*_read_suspects(queue, failures)]
     expected: dict[Partition, dict[int, list[_Suspect]]] = defaultdict(dict)
-    lost: set[DeadLetterLocation] = set()
+    for each in suspects:
+        bounds = state.bounds.get(each.failure.source)
+        if bounds is not None and bounds.low <= each.offset < bounds.high:
+            expected[each.failure.source].setdefault(each.offset, []).append(each)
+    present = {e for p, at in expected.items() for e in _iter_present(queue.config, p, at)}
+    for failure, offset, *_ in present:
+        if failure.source in state.made_again and offset >= starts.get(failure.source, offset + 1):
+            found.read_again[failure] = structs.replace(failure, offset=offset)
+    lost = [each for each in suspects if each not in present]
+    for partition, start in starts.items():
+        wanted = [e for e in lost if e.failure.source.topic == partition.topic and e.digest]
+        # A negative position belongs to a sorted partition, and is no offset.
+        if wanted and 0 <= start < state.bounds[partition].high:
+            found.read_again.update(_iter_moved(queue.config, partition, start, wanted))
+    _, discards = queue.read_receipts_and_discards()
+    found.lost.update(each.failure for each in lost)
+    found.discarded.update(each.failure for each in lost if each.failure.place in discards)
+
+
+def _read_suspects(
+    queue: DeadLetterQueue, failures: Sequence[DeadLetterLocation]
+) -> Iterator[_Suspect]:
+    by_place = {each.place: each for each in failures}
     for letter in queue.read_dead_letters(None, lambda _read, _left: None):
-        failure, at_ms = by_place.get(letter.place), _get_timestamp_ms(letter)
-        if failure is None or at_ms is None:
-            continue
-        lost.add(failure)
-        offset = failure.offset if letter.log_offset is None else letter.log_offset
-        bounds = state.bounds.get(failure.source)
-        if bounds is not None and bounds.low <= offset < bounds.high:
+        failure, at_ms = by_place.get(letter.place), letter.origin and letter.origin.timestamp_ms
+        if failure is not None and at_ms is not None:
+            offset = failure.offset if letter.log_offset is None else letter.log_offset
             digest = hash_content(letter.key, letter.value) if letter.is_whole else None
-            expected[failure.source].setdefault(offset, []).append(_Suspect(failure, at_ms, digest))
-    for partition, at in expected.items():
-        lost.difference_update(_iter_present(queue.config, partition, at))
-    return lost
-
-
-def _get_timestamp_ms(letter: DeadLetter) -> int | None:
-    return None if letter.origin is None else letter.origin.timestamp_ms
+            yield _Suspect(failure, offset, at_ms, digest)
 
 
 def _iter_present(
     config: ClientConfig,
     partition: Partition,
     expected: Mapping[int, Sequence[_Suspect]],
-) -> Iterator[DeadLetterLocation]:
-    """Yield the failures for which the record at their offset has their timestamp or content."""
-    last = max(expected)
-    with closing(read_to_end(config, partition, min(expected))) as polls:
-        for run in (run for runs, _ in polls for run in runs):
-            for index, offset in enumerate(run.offsets):
-                yield from (e.failure for e in expected.get(offset, ()) if e.matches(run, index))
-                if offset >= last:
-                    return
+) -> Iterator[_Suspect]:
+    """Yield the suspects for which the record at their offset has their timestamp or content."""
+    for run, index in _iter_records(config, partition, min(expected), max(expected) + 1):
+        yield from (e for e in expected.get(run.offsets[index], ()) if e.matches(run, index))
+
+
+def _iter_moved(
+    config: ClientConfig, partition: Partition, start: int, suspects: Sequence[_Suspect]
+) -> Iterator[tuple[DeadLetterLocation, DeadLetterLocation]]:
+    """Yield each failure whose original is in ``partition``, with its location there."""
+    by_time: dict[int, list[_Suspect]] = defaultdict(list)
+    for each in suspects:
+        by_time[each.timestamp_ms].append(each)
+    for run, index in _iter_records(config, partition, start):
+        candidates = by_time.get(run.kafka_timestamps[index])
+        if candidates and _get_replay_tag(run, index) is None:
+            digest, offset = hash_content(run.keys[index], run.values[index]), run.offsets[index]
+            for failure in (each.failure for each in candidates if each.digest == digest):
+                yield failure, structs.replace(failure, source=partition, offset=offset)
+
+
+async def find_lost_copies(
+    runtime: EngineRuntime, copies: Mapping[DeadLetterLocation, tuple[Partition, int]]
+) -> set[DeadLetterLocation]:
+    """Return the failures whose replayed copies were deleted with their topic.
+
+    ``copies`` has the partition and offset to which each failed record was replayed.
+    """
+    if not copies:
+        return set()
+    admin, config = runtime.clients.admin, runtime.clients.config
+    existing = {partition for partition, _ in copies.values()} & await admin.list_partitions()
+    lows, ends = await admin.fetch_start_offsets(existing), await admin.fetch_end_offsets(existing)
+    tags: dict[tuple[Partition, int], bytes | None] = {}
+    for p in existing:
+        offsets = {at for each, at in copies.values() if each == p and lows[p] <= at < ends[p]}
+        if offsets:
+            tags |= await asyncio.to_thread(_read_replay_tags, config, p, offsets)
+    return {
+        each
+        for each, (partition, offset) in copies.items()
+        if offset >= lows.get(partition, 0)  # The others have expired.
+        and tags.get((partition, offset))
+        != f"{dead_letter_topic_name(each.version)}/{each.place[0]}/{each.place[1]}".encode()
+    }
+
+
+def _read_replay_tags(
+    config: ClientConfig, partition: Partition, offsets: Collection[int]
+) -> dict[tuple[Partition, int], bytes | None]:
+    return {
+        (partition, run.offsets[index]): _get_replay_tag(run, index)
+        for run, index in _iter_records(config, partition, min(offsets), max(offsets) + 1)
+        if run.offsets[index] in offsets
+    }
+
+
+def _get_replay_tag(run: RecordRun, index: int) -> bytes | None:
+    return dict(run.headers[index] or ()).get(REPLAY_HEADER) if run.headers else None
+
+
+def _iter_records(
+    config: ClientConfig, partition: Partition, start: int, until: int | None = None
+) -> Iterator[tuple[RecordRun, int]]:
+    for runs, _ in read_to_end(config, partition, start, until=until):
+        yield from ((run, index) for run in runs for index in range(len(run)))

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
@@ -44,7 +44,7 @@ from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
-from onceflow.operate.dlq.lost_originals import find_lost_originals
+from onceflow.operate.dlq.lost_originals import find_lost_copies, find_originals
 from onceflow.operate.reset.planning import ResetPlan
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -72,10 +72,7 @@ async def read_agent_failures(
     """Return the dead-letter records that one app version's agents wrote, in DLQ order."""
     failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
     receipts = await _read_redrive_receipts(runtime, family, version) if failures else {}
-    reused = _list_reusable_topics(family)
-    reused.update(
-        filter(runtime.context.topology.find_patterns, {e.source.topic for e in failures})
-    )
+    reused = _list_reusable_topics(runtime, family, failures)
     failures = [
         each if each.source.topic in reused else structs.replace(each, original=None)
         for each in failures
@@ -88,9 +85,12 @@ async def read_agent_failures(
     ]
 
 
-def _list_reusable_topics(family: AppVersionFamily) -> set[str]:
+def _list_reusable_topics(
+    runtime: EngineRuntime, family: AppVersionFamily, failures: Iterable[DeadLetterLocation]
+) -> set[str]:
     """Return the topics that were recreated, or that may be at any time because of a pattern."""
-    found, first_ids = set[str](), find_first_topic_ids(family.inherited_metadata)
+    found = set(filter(runtime.context.topology.find_patterns, {e.source.topic for e in failures}))
+    first_ids = find_first_topic_ids(family.inherited_metadata)
     for metadata in family.notes.values():
         found.update(metadata.scan(kinds.PATTERN_TOPIC))
         own_ids = first_ids | find_first_topic_ids(metadata)
@@ -108,7 +108,19 @@ async def _read_redrive_receipts(
     )
 
 
-async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
+class ShadowFailures(NamedTuple):
+    """The numbers of records that failed in a standby.
+
+    Fields:
+        missing: Those that its state lacks.
+        uncertain: Those whose replayed copies were deleted with their topic, processed or not.
+    """
+
+    missing: int = 0
+    uncertain: int = 0
+
+
+async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> ShadowFailures:
     """Count the records that are missing from a standby's state because they failed.
 
     ``standby`` is the inactive version in a blue/green upgrade. The failed records are read
@@ -119,7 +131,7 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
     """
     failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
     if not failures:
-        return 0
+        return ShadowFailures()
     family = await read_version_family(runtime, standby)
     metadata, obsolete = family.notes[standby], ObsoleteDeadLetters(family.inherited_metadata)
     skipped = (find_standby_plan(metadata) or StandbyPlan()).skipped
@@ -134,8 +146,8 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
     ]
     receipts = await _read_redrive_receipts(runtime, family, standby) if lacking else {}
     # The standby would drop a replayed copy if it became active before processing the copy.
-    copies = [
-        (
+    copies = {
+        each: (
             each.source
             if replay.partition is None
             else Partition(each.source.topic, replay.partition),
@@ -144,9 +156,16 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
         for each in lacking
         if (replay := receipts.get(DeadLetterId(*each.place)))
         and (offset := replay.offset) is not None
-    ]
+    }
+    # A committed offset says nothing about a copy in an earlier topic of the same name.
+    reused = _list_reusable_topics(runtime, family, copies)
+    lost = await find_lost_copies(
+        runtime, {each: at for each, at in copies.items() if each.source.topic in reused}
+    )
+    present = [at for each, at in copies.items() if each not in lost]
     not_replayed = sum(each.place not in receipts for each in lacking)
-    return not_replayed + await _count_unprocessed_records(runtime, standby, copies)
+    unprocessed = await _count_unprocessed_records(runtime, standby, present)
+    return ShadowFailures(not_replayed + unprocessed, len(lost))
 
 
 async def _count_unprocessed_records(
@@ -197,22 +216,30 @@ async def add_version_effects_to_reset_plan(
     has_modes = is_standby and family.was_active(own)
     affected = [each for each in failures if each.is_shadow or not has_modes]
     inputs = [e for e in affected if e.offset < NO_OFFSET and not _is_from_internal_topic(e, state)]
-    lost = await find_lost_originals(runtime, family, state, inputs)
-    affected = [each for each in affected if each not in lost]
+    starts = {partition: after for partition, _, after in plan.moves}
+    originals = await find_originals(runtime, family, state, inputs, starts)
+    affected = [e for e in affected if e not in originals.lost or e in originals.read_again]
     reprocessed = _find_reprocessed_failures(affected, plan, state)
     if is_reprocessed is not None:
         reprocessed = [e for e in affected if e.offset < NO_OFFSET and is_reprocessed(e)]
+    reprocessed += originals.read_again
     obsolete = {each for each in reprocessed if not each.was_replayed and each not in earlier}
     records = [*_build_lineage_reset_records(metadata, plan.tables)]
     records += build_obsolete_dead_letter_records(failures, obsolete)
     has_repairs = is_standby and plan.tables is TableResetMode.KEPT
     replayed = [
-        each
+        originals.read_again.get(each, each)
         for each in affected
         if each.was_replayed and each.offset < NO_OFFSET and (has_repairs or not each.is_shadow)
     ]
     blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
-    return replace(plan, notes=records, obsolete_letters=len(obsolete), refusals=blockers), replayed
+    warnings = originals.iter_warnings(
+        e
+        for e in inputs
+        if not e.was_replayed and e not in earlier and (is_standby or not e.is_shadow)
+    )
+    plan = replace(plan, obsolete_letters=len(obsolete), dead_letter_warnings=[*warnings])
+    return replace(plan, notes=records, refusals=blockers), replayed
 
 
 def _build_lineage_reset_records(
@@ -243,7 +270,7 @@ def _find_reprocessed_failures(
         for each in failures
         if (
             NO_OFFSET > each.offset >= starts.get(each.source, each.offset + 1)
-            # `find_lost_originals` has found those with a fingerprint in the new topic.
+            # `find_originals` has found those with a fingerprint in the new topic.
             and (each.source not in state.made_again or each.original is not None)
             and not _stays_marked(each, plan, state)
         )

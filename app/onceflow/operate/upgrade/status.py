@@ -37,6 +37,7 @@ from onceflow.engine.runtime.deployment_review import map_pending_topics
 from onceflow.errors import DataAtRisk
 from onceflow.ids import PATTERN_SUFFIX, Partition
 from onceflow.operate.lag import fetch_last_rescale
+from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.rescale_aftermath import iter_cutover_blockers
 from onceflow.operate.upgrade.cutover_readiness import (
     BacklogKind,
@@ -47,7 +48,7 @@ from onceflow.operate.upgrade.cutover_readiness import (
     find_shared_topics,
     pair_input_offsets,
 )
-from onceflow.operate.upgrade.dead_letter_impact import count_shadow_failures
+from onceflow.operate.upgrade.dead_letter_impact import ShadowFailures, count_shadow_failures
 from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, RebuiltTableReport
 from onceflow.operate.upgrade.version_state_reader import VersionPairReader, VersionSnapshot
 
@@ -312,7 +313,15 @@ class CutoverRiskChecker:
             clients = self._runtime.clients
             rescale = await fetch_last_rescale(clients.config, clients.admin, active.name)
             risks.blockers.extend(iter_cutover_blockers(rescale, active.committed))
-        if count := await self._count_shadow_failures(standby.name):
+        count, uncertain = await self._count_shadow_failures(standby.name)
+        if uncertain:
+            risks.blockers.append(
+                f"{standby.name} has dead-lettered {pluralize(uncertain, 'record')} whose topic "
+                "was deleted or recreated after the replay. Its state lacks such a record unless "
+                "it processed the copy before that. Check the affected keys, which the "
+                "dead-letter queue shows."
+            )
+        if count:
             # Failures from before the old version's own cutover look the same as new ones.
             may_be_old = progress.is_rollback and bool(standby.begun.after or not standby.manifest)
             (risks.warnings if may_be_old else risks.blockers).append(
@@ -331,7 +340,7 @@ class CutoverRiskChecker:
             risks.warnings.extend(table.warnings)
         return risks
 
-    async def _count_shadow_failures(self, standby: str) -> int:
+    async def _count_shadow_failures(self, standby: str) -> ShadowFailures:
         """Count the records that failed in the standby version of a blue/green upgrade.
 
         Counting reads the standby's dead-letter topic. If the count is zero, the topic is not
@@ -344,10 +353,10 @@ class CutoverRiskChecker:
         ]
         ends = await admin.fetch_end_offsets(partitions) if partitions else {}
         if not any(ends.values()) or ends == self._no_failures_until:
-            return 0
-        count = await count_shadow_failures(self._runtime, standby)
-        self._no_failures_until = None if count else ends
-        return count
+            return ShadowFailures()
+        counts = await count_shadow_failures(self._runtime, standby)
+        self._no_failures_until = None if any(counts) else ends
+        return counts
 
 
 def check_no_blockers(active: str, blockers: Iterable[str]) -> None:
