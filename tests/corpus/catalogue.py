@@ -38,7 +38,7 @@ class Program(NamedTuple):
 
     Attributes:
         declare: Declares topics, tables and agents on an app, and returns the input.
-        since: The first release that supports the program.
+        since: The first release that supports the program. It may be the next one.
         has_failures: Whether the program is meant to produce dead letters.
         module: The name of the module that defines the program.
     """
@@ -50,7 +50,7 @@ class Program(NamedTuple):
 
     @property
     def releases(self):
-        return RELEASES[RELEASES.index(self.since) :]
+        return RELEASES[RELEASES.index(self.since) :] if self.since in RELEASES else ()
 
 
 _PROGRAMS: dict[str, Program] = {}

@@ -11,6 +11,7 @@ from corpus.comparison import differences, later_output, observable_differences,
 from corpus.intended import INTENDED, Comparison
 from corpus.results import Part
 from corpus.runs import TREE, Runs, Step
+from onceflow.decisions.compatibility import CURRENT_RELEASE
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -25,6 +26,8 @@ def runs(tmp_path_factory):
 
 def comparisons(runs, name):
     """Yield each comparison of a program with its release, differences, and the run in question."""
+    if not programs()[name].releases:
+        return
     for release in programs()[name].releases:
         # Workers of the last release read the working tree's internal data, so that must match too.
         compare = differences if release == LAST else observable_differences
@@ -73,6 +76,7 @@ def test_a_program_is_compatible_with_every_release(runs, name):
     assert not any(row.key is None for rows in tables.values() for row in rows), tables
     assert sum(map(bool, later_output(whole).values())) > 1, "there is nothing but the input"
     assert not differences(later_output(whole), later_output(restarted))
+    assert programs()[name].since in (*RELEASES, CURRENT_RELEASE)
     report = []
     for comparison, release, found, result in comparisons(runs, name):
         if lines := surprises(name, comparison, release, found):
