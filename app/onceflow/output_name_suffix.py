@@ -9,6 +9,8 @@ application in a separate process.
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Iterable
 from typing import Final
 
 SUFFIX_VARIABLE: Final = "ONCEFLOW_INTO"
@@ -29,6 +31,21 @@ def has_name_suffix() -> bool:
 def add_name_suffix(name: str) -> str:
     """Append the ``--into`` suffix, if set, to an application, table or directory name."""
     return name + os.environ.get(SUFFIX_VARIABLE, "")
+
+
+def remove_name_suffix(name: str) -> str:
+    """Return a name as it was before ``--into`` appended its suffix, if it did."""
+    return name.removesuffix(os.environ.get(SUFFIX_VARIABLE, ""))
+
+
+def list_name_suffixes(name: str, app_ids: Iterable[str]) -> set[str]:
+    """Return the suffixes that the copies of an application may have, and "" for the original.
+
+    ``name`` is the original's id without its version. The version follows the suffix, as in
+    ``shop_copy-v2``, but a suffix may look like a version too.
+    """
+    endings = {each.removeprefix(name) for each in app_ids if each.startswith(name)}
+    return {"", *endings, *(re.sub(r"-v\d+$", "", each) for each in endings)}
 
 
 def get_original_app_id(app_id: str) -> str:

@@ -1,11 +1,19 @@
 """The topics of a pattern come and go, under running workers and under commands."""
 
 from onceflow.simulation.runner import CrashedRunResult, run_in_subprocesses
+from simulation import suffixed_copies
 from simulation.topic_patterns import SCENARIOS
 
 
 def test_each_record_of_a_pattern_is_processed_once():
     cases = [(name, 0) for name in SCENARIOS]
     results = run_in_subprocesses("simulation.topic_patterns:run_scenario", cases)
+    failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]
+    assert not failed, "\n".join(failed)
+
+
+def test_no_copy_reads_the_outputs_of_another():
+    target, names = "simulation.suffixed_copies:run_scenario", [*suffixed_copies.SCENARIOS]
+    results = run_in_subprocesses(target, names)
     failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]
     assert not failed, "\n".join(failed)

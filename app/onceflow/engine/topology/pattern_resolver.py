@@ -29,7 +29,7 @@ from onceflow.engine.metadata.values import PatternTopic
 from onceflow.errors import ConfigError
 from onceflow.ids import is_same_topic
 from onceflow.observe.log_events import LogEvent
-from onceflow.output_name_suffix import get_original_app_id
+from onceflow.output_name_suffix import has_name_suffix, list_name_suffixes, remove_name_suffix
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -109,7 +109,8 @@ class PatternResolver:
         found, app_ids = await self._find_topics({*(known | listed).items()} - self._deleted)
         deleted = {n: at for n, at in (*listed.items(), *known.items()) if not _has(found, n, at)}
         peer, is_active = await self._read_peer(metadata, app_ids, is_start=is_start)
-        written = self._list_outputs(metadata, app_ids) | _list_outputs_of_version(peer)
+        written = self._list_outputs(metadata) | _list_outputs_of_version(peer)
+        written |= self._list_outputs_of_copies(written, app_ids)
         written |= {n for n, e in stored.items() if e.is_output and _has(found, n, e.topic_id)}
         outputs = {name: found.pop(name) for name in written & found.keys()}
         members = {n for n, at in (*listed.items(), *known.items()) if _has(found, n, at)}
@@ -153,7 +154,7 @@ class PatternResolver:
     ) -> tuple[MetadataRecords, bool]:
         """Return the metadata of the other version, and whether this one is the active one."""
         role, predecessor = find_role(metadata), self.context.settings.predecessor
-        other = role.other or predecessor or get_original_app_id(str(self.context.app.conf.id))
+        other = role.other or predecessor or self._find_original_id()
         is_active = (
             not predecessor if role is STANDALONE_ROLE else role.stage is UpgradeStage.ACTIVE
         )
@@ -170,14 +171,20 @@ class PatternResolver:
                     raise
         return self._peer.store.snapshot, is_active
 
-    def _list_outputs(self, metadata: MetadataRecords, app_ids: Collection[str] = ()) -> set[str]:
+    def _find_original_id(self) -> str:
+        """Return the id of the application that ``--into`` copies, or "" if this is no copy."""
+        name, app_id = str(self.context.app.conf.name), str(self.context.app.conf.id)
+        return app_id.replace(name, remove_name_suffix(name), 1) if has_name_suffix() else ""
+
+    def _list_outputs(self, metadata: MetadataRecords) -> set[str]:
         edges = [each.edge for each in (*self._graph.stored, *find_stored_edges(metadata))]
         found = {each.target for each in edges if each.access is Access.SENDS}
-        found |= self._graph.get_all_output_topics() | self._topology.late_topics
-        own = str(self.context.app.conf.id)
-        # A copy that runs with --into has the same suffix in its id and in its outputs.
-        suffixes = {each.removeprefix(own) for each in app_ids if each.startswith(own)}
-        return found.union(name + suffix for name in found for suffix in suffixes)
+        return found | self._graph.get_all_output_topics() | self._topology.late_topics
+
+    def _list_outputs_of_copies(self, outputs: set[str], app_ids: Collection[str]) -> set[str]:
+        """Return the names that outputs have in the original, and in each copy (``--into``)."""
+        suffixes = list_name_suffixes(remove_name_suffix(str(self.context.app.conf.name)), app_ids)
+        return {remove_name_suffix(name) + suffix for name in outputs for suffix in suffixes}
 
     def _must_wait(self, topic: TopicDescription) -> bool:
         """Return whether a new topic joins only later, without anyone having to act."""

@@ -1,0 +1,163 @@
+"""Copies (``--into``) of an application whose pattern also matches the names of its outputs."""
+
+from __future__ import annotations
+
+import io
+import sys
+from collections import Counter
+from contextlib import contextmanager, redirect_stdout
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from onceflow.engine.adapter.worker import print_inputs
+from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE
+from onceflow.simulation.runner import temporary_run_directory
+from onceflow.simulation.simulation import Simulation
+from simulation.advice.restores import save
+from simulation.advice.shop import Shop, topic
+from simulation.topic_patterns import JOIN_S, add_topic
+from simulation.workers.actions import run_until_end
+
+SCENARIOS = {}
+
+
+def scenario(function):
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+def forward(app, *, names=(), is_computed=False):
+    source = {} if names else {"pattern": "pay"}
+    booked = None if is_computed else topic(app, "pay.booked")
+
+    @app.agent(app.topic(*names, key_type=str, value_serializer="json", **source), name="forward")
+    async def _(stream):
+        async for card, cents in stream.items():
+            await (booked or topic(app, "pay." + "BOOKED".lower())).send(key=card, value=cents)
+
+
+@contextmanager
+def into(shop, suffix, version=1):
+    """Set the environment as ``--into`` does. No other worker may run meanwhile."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "MODULE", SimpleNamespace(APP=shop.make_app(version)))
+        with redirect_stdout(io.StringIO()) as output:
+            print_inputs("MODULE:APP")
+        patch.setenv(INPUT_TOPICS_VARIABLE, output.getvalue().strip())
+        patch.setenv(SUFFIX_VARIABLE, suffix)
+        yield
+
+
+def expect_forwarded(shop, suffix="", since=()):
+    found = Counter()
+    for card, cents in shop.read(f"pay.booked{suffix}"):
+        found[card] += cents
+    assert found == shop.expected - Counter(since), (suffix, found["card0"], shop.expected["card0"])
+
+
+def run(shop, suffix="", version=1, since=()):
+    shop.start(shop.add_machine(version))
+    shop.sleep(JOIN_S)
+    shop.stop()
+    expect_forwarded(shop, suffix, since)
+
+
+def run_copy(shop, suffix="_v2", version=1):
+    with into(shop, suffix, version):
+        run(shop, suffix, version)
+
+
+@scenario
+def original_and_copy(shop, version=1):
+    run(shop, version=version)
+    run_copy(shop, version=version)
+    add_topic(shop, "pay.fr")
+    run(shop, version=version)
+    run_copy(shop, version=version)
+
+
+@scenario
+def a_computed_output(shop):
+    shop.deploy(partial(forward, is_computed=True))
+    original_and_copy(shop)
+
+
+@scenario
+def a_later_version(shop):
+    shop.deploy(partial(forward, is_computed=True), 2)
+    original_and_copy(shop, version=2)
+
+
+@scenario
+def a_copy_tries_the_next_version(shop):
+    shop.deploy(forward, 2)
+    run(shop)
+    run_copy(shop, version=2)
+    run(shop)
+
+
+@scenario
+def two_copies(shop):
+    shop.deploy(partial(forward, is_computed=True))
+    run(shop)
+    run_copy(shop)
+    run_copy(shop, "_v3")
+    run_copy(shop)
+
+
+@scenario
+def the_original_has_named_topics(shop):
+    shop.deploy(partial(forward, names=["payments", "pay.de"]))
+    run(shop)
+    shop.deploy(forward)
+    run_copy(shop)
+
+
+@scenario
+def the_original_runs_on_faust(shop):
+    shop.kafka.create_topic("pay.booked", 2)
+    shop.kafka.append("pay.booked", b"card0", b"1")
+    run_copy(shop)
+
+
+@scenario
+def a_bounded_copy(shop):
+    run(shop)
+    for name in ("pay.fr", "pay.it"):
+        add_topic(shop, name)
+        with into(shop, "_v2"):
+            worker = shop.add_machine()
+            worker.start()
+            worker.restart_s = None
+            assert run_until_end(shop.simulation, worker)
+            shop.stop(worker)
+        expect_forwarded(shop, "_v2")
+
+
+@scenario
+def a_restored_copy(shop):
+    run(shop)
+    restore, before = save(shop), Counter(shop.expected)
+    add_topic(shop, "pay.fr")
+    shop.pay("pay.de")
+    with into(shop, "_v2"):
+        shop.run(f"{restore} --into _v2")
+        run(shop, "_v2", since=before)
+    run(shop)
+
+
+def run_scenario(name: str) -> None:
+    def play():
+        shop = Shop(simulation, patch)
+        simulation.is_expected_exit = lambda ended: not ended.code
+        shop.deploy(forward)
+        shop.pay()
+        add_topic(shop, "pay.de")
+        SCENARIOS[name](shop)
+
+    with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
+        simulation = Simulation(0, directory)
+        simulation.run(play)
+        assert not simulation.problems, simulation.problems
