@@ -47,3 +47,10 @@ def test_entries_close_as_fast_as_they_become_due(kind):
     [(_, result)] = run_in_subprocesses("simulation.many_due_entries:play", [case])
     assert result["problems"] == []
     assert 0 <= result["delay_s"] <= 10
+
+
+@pytest.mark.parametrize("kind", ["streams", "tables"])
+def test_a_join_does_not_fall_further_and_further_behind(kind):
+    [(_, result)] = run_in_subprocesses("simulation.busy_joins:run_scenario", [kind])
+    assert result["problems"] == []
+    assert 0 <= result["delay_s"] <= 25

@@ -61,7 +61,7 @@ write, and shorter rows are slower to look up.
 """
 
 JOINED_ROWS_PER_EPOCH: Final = 20_000
-"""The maximum number of expired join buffer rows that one transaction deletes.
+"""The number of expired join buffer rows that one transaction deletes, unless commits are slow.
 
 Deleting that many rows takes about 40 ms. In the worst case, each buffered record has a separate
 row.
@@ -558,7 +558,7 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
 
     @property
     def _rows_max(self) -> int:
-        return JOINED_ROWS_PER_EPOCH
+        return JOINED_ROWS_PER_EPOCH + self.part.expiry.extra_rows
 
 
 def _check_join_sides_unchanged(
