@@ -33,3 +33,9 @@ def test_an_application_gives_the_right_results_in_time(cell, simulate):
     assert find_surprises(cell, symptoms) == [], describe(symptoms)
     if symptoms:
         pytest.xfail("; ".join(list_reasons(cell)))
+
+
+def test_the_scan_for_orphaned_transactions_does_not_wait_for_healthy_workers():
+    """With this seed, the scan finds a prepared transaction of the other worker."""
+    [(_, result)] = run_in_subprocesses(TARGET, [{"cell": "devices-slow_commits", "seed": 3}])
+    assert result["symptoms"] == {}

@@ -21,6 +21,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, assert_never
 
+from msgspec import structs
+
 from onceflow.decisions.commit import prepared_txn_recovery as bs
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.offset_metadata_codec import (
@@ -46,6 +48,7 @@ from onceflow.errors import (
 )
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.kafka.blocking_call_thread import BlockingCallThread
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import FENCE_S_MAX
 from onceflow.observe import metric_definitions
@@ -239,11 +242,34 @@ async def resolve_orphaned_sink_txns(resolver: InDoubtTransactionResolver) -> in
     effect = next(scan)
     while not isinstance(effect, bs.OrphanedSinkTxnScanFinished):
         event = await resolver.perform(effect)
-        if isinstance(event, bs.AllCommitMarkersRead):
+        if effect == bs.ListPreparedSinkTxns(None):
+            listed = bs.check_response_type(event, bs.PreparedSinkTxnsListed)
+            event = await _omit_other_owners(resolver, listed)
+        elif isinstance(event, bs.AllCommitMarkersRead):
             recorded = find_recorded_commits(await resolver.losses.read_metadata())
             event = bs.AllCommitMarkersRead(event.markers, recorded)
         effect = scan.send(event)
     return effect.rolled_back
+
+
+async def _omit_other_owners(
+    resolver: InDoubtTransactionResolver, listed: bs.PreparedSinkTxnsListed
+) -> bs.PreparedSinkTxnsListed:
+    """Omit the prepared transactions of other workers that own partitions, which a scan leaves.
+
+    The scan's own read of the owners waits for open transactions, and a healthy worker whose
+    commits are slow always has one. An outdated result here only defers work to the next scan.
+    """
+    others = {branch.incarnation for _, branch in listed.branches} - {resolver.context.incarnation}
+    if not others:
+        return listed
+    clients, partitions = resolver.clients, resolver.context.topology.subscribed_partitions
+    markers = await clients.retry_transient_errors(
+        lambda: clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
+    )
+    owners = others & find_owners_that_may_still_write(markers)
+    kept = frozenset(at for at in listed.branches if at[1].incarnation not in owners)
+    return structs.replace(listed, branches=kept)
 
 
 async def close_abandoned_transactions(

@@ -275,6 +275,7 @@ _SINKS = (
     Mutation(
         "scan-of-living-owners",
         "The scan rolls back the prepared transactions of living owners, without fencing them.",
+        Edit(RESOLUTION, "event = await _omit_other_owners(resolver, listed)", "pass"),
         Edit(BRANCHES, _EXCLUDE_OWNERS, "pass"),
         Edit(
             BRANCHES,
