@@ -16,6 +16,7 @@ from onceflow.observe.metric_definitions import (
     MEMBER_CATALOGUE,
 )
 from onceflow.settings import SETTING_NAMES
+from reference.log_events import RETIRED
 
 GUIDES = ROOT / "app" / "docs"
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(GUIDES.rglob("*.md"))]
@@ -66,8 +67,7 @@ def test_log_events_in_documents_exist():
 
 def test_every_log_event_is_logged_somewhere():
     logged = {name for m in production() for name in re.findall(r"LogEvent\.([A-Z_]+)", m.text)}
-    retired = {"GRACE_SHORTENED"}  # Programs may have it in ignore_diagnostics.
-    expect_none({event.name for event in LogEvent} - logged - retired)
+    expect_none({event.name for event in LogEvent if event not in RETIRED} - logged)
 
 
 def test_variables_in_documents_are_read():
