@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
 from contextlib import ExitStack
+from urllib.parse import urlencode
 
 import pytest
 
 from codebase.sources import ROOT
-from harness.programs.docker_engine import KAFKA, Docker, engines, ensure_base_images
+from harness.programs.docker_engine import BASE_IMAGES, Docker, engines, ensure_base_images
 from harness.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # images are built first
@@ -35,7 +37,7 @@ def docker(tmp_path_factory):
         building(*build, "--target=demo", "--tag=onceflow-demo", ".", cwd=ROOT)
         running.take = lambda *images: hand_over(building, running, images)
         running.building = building
-        running.take("onceflow-demo", KAFKA)
+        running.take("onceflow-demo", *BASE_IMAGES.values())
         yield running
 
 
@@ -49,10 +51,11 @@ def hand_over(building, running, images):
 
 
 class Services:
-    """The services of a compose file."""
+    """The services of some Compose files, except Grafana."""
 
-    def __init__(self, docker, file):
-        project = {"COMPOSE_FILE": str(file), "COMPOSE_PROJECT_NAME": PROJECT}
+    def __init__(self, docker, files):
+        paths = os.pathsep.join(map(str, files))
+        project = {"COMPOSE_FILE": paths, "COMPOSE_PROJECT_NAME": PROJECT}
         self.docker = Docker({**docker.environ, **project})
 
     def __call__(self, *arguments, **options):
@@ -63,7 +66,8 @@ class Services:
         return self("exec", "-T", service, *command.split(), **options)
 
     def up(self):
-        self("up", "--detach", "--no-build")
+        names = {*self("config", "--services").split()} - {"grafana"}
+        self("up", "--detach", "--no-build", *sorted(names))
 
     def is_ready(self, worker):
         tried = self.docker.attempt("compose", "exec", "-T", worker, "python", "-c", IS_READY)
@@ -79,8 +83,8 @@ def services(docker, tmp_path):
     del tmp_path
     with ExitStack() as ending:
 
-        def start(file):
-            made = Services(docker, file)
+        def start(*files):
+            made = Services(docker, files)
             ending.callback(made, "down", "--volumes", "--timeout=40")
             made.up()
             return made
@@ -101,16 +105,29 @@ def flights_committed(cluster):
     return sum(row["committed"] or 0 for row in rows if row["topic"] == "flights")
 
 
+def query_prometheus(cluster, expression):
+    """Return the values of a query's series."""
+    url = f"http://127.0.0.1:9090/api/v1/query?{urlencode({'query': expression})}"
+    response = json.loads(cluster.run("prometheus", f"wget --quiet --output-document=- {url}"))
+    return [float(each["value"][1]) for each in response["data"]["result"]]
+
+
 def test_the_cluster_continues_when_parts_of_it_are_killed(services):
-    cluster = services(ROOT / "docker/compose.yaml")
+    cluster = services(ROOT / "docker/compose.yaml", ROOT / "docker/compose.observability.yaml")
     cluster.wait_ready(*WORKERS)
     until(lambda: flights_committed(cluster) >= 200)
+    # The targets are two workers, three coordinator nodes and the exporter of exit codes.
+    until(lambda: query_prometheus(cluster, "up") == [1] * 6)
+    until(lambda: query_prometheus(cluster, "app:onceflow_workers:count") == [2])
+    until(lambda: query_prometheus(cluster, "cluster:onceflow_meta_leaders:sum") == [1])
+    until(lambda: query_prometheus(cluster, "app:onceflow_records_consumed:rate1m > 0"))
     cluster.run("worker-1", f"onceflow txn list --app {DEMO}")
     cluster.run("worker-1", "onceflow meta status --endpoints meta-1:7401")
     before = flights_committed(cluster)
     cluster("kill", "worker-1", "kafka-2", "meta-3")
     until(lambda: flights_committed(cluster) >= before + 200)
-    cluster.up()  # mends it
+    until(lambda: query_prometheus(cluster, "cluster:onceflow_meta_members:count") == [2])
+    cluster.up()  # restarts the killed containers
     cluster.wait_ready(*WORKERS)
     cluster("stop", "worker-1")
     [stopped] = cluster("ps", "--all", "--quiet", "worker-1").split()

@@ -20,8 +20,13 @@ from harness.waiting import until
 from onceflow.localkafka.jars import find_java, prepare_classpath
 
 STAND_INS = Path(__file__).parents[2] / "containers"
-PYTHON, KAFKA = "python:3.11.14-slim-bookworm", "apache/kafka:4.4.0"
-"""The base images that ``docker/`` names."""
+BASE_IMAGES = {
+    "python": "python:3.11.14-slim-bookworm",
+    "kafka": "apache/kafka:4.4.0",
+    "prometheus": "prom/prometheus:v3.5.0",
+    "node-exporter": "prom/node-exporter:v1.9.1",
+}
+"""The upstream images of ``docker/`` that tests run, by the directory of their stand-in."""
 
 ENGINE = ("docker.io", "docker-cli", "docker-compose", "docker-buildx", "containerd", "tini")
 WITH_COMPOSE = "trixie"
@@ -139,7 +144,7 @@ def _engine(folder, environ, command):
 
 def ensure_base_images(docker, folder):
     """Pull the base images that ``docker/`` uses, or build stand-ins if that fails."""
-    if all(docker.attempt("pull", each).returncode == 0 for each in (PYTHON, KAFKA)):
+    if all(docker.attempt("pull", each).returncode == 0 for each in BASE_IMAGES.values()):
         return
     root = folder / "debian.tar"
     source = f"deb {mirror()} bookworm main"
@@ -147,12 +152,12 @@ def ensure_base_images(docker, folder):
     making = ["mmdebstrap", *options, "bookworm", root, source]
     subprocess.run(making, env=docker.environ, check=True)
     docker("import", root, "onceflow-tests/debian")
-    for name, tag in (("python", PYTHON), ("kafka", KAFKA)):
+    for name, tag in BASE_IMAGES.items():
         place = folder / name
         shutil.copytree(STAND_INS / name, place)
         if name == "python":
             shutil.copy("/etc/ssl/certs/ca-certificates.crt", place)
-        else:
+        elif name == "kafka":
             jars = Path(prepare_classpath(find_java(), lambda _: None)).parent
             shutil.copytree(jars, place / "libs")
         docker("build", "--network=host", f"--tag={tag}", place)
