@@ -148,7 +148,6 @@ def reset(
     Example: onceflow reset shop:app --to earliest --execute
     """
     from onceflow.engine.runtime.runtime import get_runtime
-    from onceflow.operate.progress_reporting import pluralize
     from onceflow.operate.repair.changelog_check import (
         add_repairs_to_reset_plan,
         block_reset_if_kept_tables_are_lost,
@@ -198,13 +197,8 @@ def reset(
         *asyncio.run(describe_separated_copies(runtime, plan, state, skips_copies=skips)),
         *iter_key_warnings(plan, request, state),
         *_iter_kept_table_warnings(plan, is_dry_run=not execute),
-        *plan.dead_letter_warnings,
+        *_iter_dead_letter_warnings(plan),
     ]
-    if plan.obsolete_letters:
-        warnings.append(
-            f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
-            "after the reset, because the original input is processed again."
-        )
     for line in warnings:
         print_message(line)
     emptied = execute_reset(application, plan, print_message) if execute else None
@@ -226,6 +220,17 @@ def _print_end_of_dry_run(plan: ResetPlan) -> None:
             "An earlier reset was interrupted. Workers cannot start until a reset has finished."
         )
     print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
+
+
+def _iter_dead_letter_warnings(plan: ResetPlan) -> Iterator[str]:
+    from onceflow.operate.progress_reporting import pluralize
+
+    yield from plan.dead_letter_warnings
+    if plan.obsolete_letters:
+        yield (
+            f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
+            "after the reset, because the original input is processed again."
+        )
 
 
 def _iter_kept_table_warnings(plan: ResetPlan, *, is_dry_run: bool) -> Iterator[str]:
