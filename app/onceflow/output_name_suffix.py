@@ -48,12 +48,12 @@ def list_name_suffixes(name: str, app_ids: Iterable[str]) -> set[str]:
     return {"", *endings, *(re.sub(r"-v\d+$", "", each) for each in endings)}
 
 
-def get_original_app_id(app_id: str) -> str:
-    """Return the application id as it was before ``--into`` appended its suffix.
+def get_original_app_id(app_id: str, name: str) -> str:
+    """Return the id of the application that ``--into`` copies, or "" without ``--into``.
 
-    For example, ``shop_v2`` gives ``shop`` with ``--into _v2``. Without ``--into``, return "".
+    ``name`` is ``app_id`` without its version. With ``--into _b``, ``shop_b-v2`` gives ``shop-v2``.
     """
-    return app_id.removesuffix(os.environ[SUFFIX_VARIABLE]) if has_name_suffix() else ""
+    return app_id.replace(name, remove_name_suffix(name), 1) if has_name_suffix() else ""
 
 
 def add_topic_suffix(name: str, app_id: str) -> str:

@@ -1,4 +1,4 @@
-"""Copies (``--into``) of an application whose pattern also matches the names of its outputs."""
+"""Copies (``--into``), mostly of an application whose pattern also matches its outputs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from onceflow.decisions.compatibility import list_behaviors
 from onceflow.engine.adapter.worker import print_inputs
+from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
+from simulation.advice.rescales import STOPPED
 from simulation.advice.restores import save
-from simulation.advice.shop import Shop, topic
+from simulation.advice.shop import Shop, balances, topic
 from simulation.topic_patterns import JOIN_S, add_topic
 from simulation.workers.actions import run_until_end
 
@@ -146,6 +149,58 @@ def a_restored_copy(shop):
         shop.run(f"{restore} --into _v2")
         run(shop, "_v2", since=before)
     run(shop)
+
+
+@scenario
+def a_copy_of_a_later_version_keeps_its_behaviour(shop):
+    declare = partial(forward, names=["payments", "pay.de"])
+    shop.deploy(declare, 2, compatibility="0.3.0")
+    run(shop, version=2)
+    shop.deploy(declare, 2)
+
+    async def read_kept(app):
+        return get_compatibility(app).kept
+
+    with into(shop, "_b", 2):
+        kept = shop.start(shop.add_machine(2)).call(read_kept, 10)
+    assert kept == list_behaviors("0.3.0")
+
+
+def _rescale(shop, version):
+    shop.deploy(balances, version)
+    shop.start(shop.add_machine(version))
+    shop.pay()
+    shop.stop()
+    shop.run(STOPPED)
+    shop.start()
+    shop.stop()
+
+
+@scenario
+def a_restored_copy_of_a_rescaled_application(shop, version=1):
+    _rescale(shop, version)
+    restore = save(shop)
+    with into(shop, "_b", version):
+        shop.run(f"{restore} --into _b")
+        shop.start(shop.add_machine(version))
+        shop.pay()
+        shop.sleep(10)
+    expected = {card: cents - 100 for card, cents in shop.expected.items()}  # without pay.de
+    assert dict(shop.read("totals_b")) == expected, (shop.read("totals_b"), shop.worker.exits)
+
+
+@scenario
+def a_restored_copy_of_a_rescaled_later_version(shop):
+    a_restored_copy_of_a_rescaled_application(shop, 2)
+
+
+@scenario
+def a_copy_cannot_rebuild_from_before_a_rescale(shop):
+    _rescale(shop, 2)
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    with into(shop, "_b", 2):
+        [ended] = shop.start(shop.add_machine(2)).exits
+    assert "from before the rescale remain in payments" in str(ended.error)
 
 
 def run_scenario(name: str) -> None:

@@ -12,7 +12,7 @@ def test_each_record_of_a_pattern_is_processed_once():
     assert not failed, "\n".join(failed)
 
 
-def test_no_copy_reads_the_outputs_of_another():
+def test_copies_give_the_results_of_their_original():
     target, names = "simulation.suffixed_copies:run_scenario", [*suffixed_copies.SCENARIOS]
     results = run_in_subprocesses(target, names)
     failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]

@@ -52,7 +52,6 @@ from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPendi
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.output_name_suffix import get_original_app_id
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -206,18 +205,16 @@ class CompatibilityResolver:
     async def _load_history(self) -> None:
         backup, app_id = self._backup, str(self._context.app.conf.id)
         own = backup.store.snapshot if backup.has_read_topic else await self._read_metadata(app_id)
-        history = find_release_history(own or NO_METADATA) or await self._read_inherited_history(
-            app_id
-        )
+        history = find_release_history(own or NO_METADATA) or await self._read_inherited_history()
         if not self._is_loaded:  # A send from another thread may finish after the worker started.
             self.loaded_metadata = own or NO_METADATA
             self.last_worker = next(reversed(list_worker_releases(own or NO_METADATA)), None)
             self._adopt(history or (_NO_BACKUP if own is None else _NEW))
             self._is_loaded = True
 
-    async def _read_inherited_history(self, app_id: str) -> ReleaseHistory | None:
+    async def _read_inherited_history(self) -> ReleaseHistory | None:
         predecessor = self._context.settings.predecessor
-        other = predecessor or get_original_app_id(app_id)
+        other = predecessor or self._context.original_app_id
         self.inherited_metadata = (
             (await self._read_metadata(other) or NO_METADATA) if other else NO_METADATA
         )
@@ -282,7 +279,7 @@ class CompatibilityResolver:
         app_id, behavior = str(self._context.app.conf.id), KeptBehavior.KEY_ORDER_IGNORED
         own = await self._read_metadata(app_id) or NO_METADATA
         if find_release_history(own) is None:
-            await self._read_inherited_history(app_id)
+            await self._read_inherited_history()
         deployments, declared = self._list_deployments(own, behavior), self._describe_agent(agent)
         history = find_release_history(deployments[0].metadata) if deployments else None
         is_kept = is_kept_by_agent(behavior, declared, deployments)
@@ -337,7 +334,7 @@ class CompatibilityResolver:
         app_id, settings = str(self._context.app.conf.id), self._context.settings
         latest = EarlierDeployment(app_id, own, {})
         if find_release_history(own) is None:
-            other = settings.predecessor or get_original_app_id(app_id) or app_id
+            other = settings.predecessor or self._context.original_app_id or app_id
             latest = EarlierDeployment(other, self.inherited_metadata, settings.old_names)
         if self.savepoint is not None:
             return [self.savepoint, latest] if latest.has_behavior(behavior) else [self.savepoint]

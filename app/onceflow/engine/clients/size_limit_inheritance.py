@@ -63,7 +63,8 @@ class SizeLimitInheritance:
     def _find_counterpart(self, name: str) -> str:
         """Return the other version's name for a topic, which may be the same name."""
         app_id = str(self._app.conf.id)
-        other, rest = self.other or get_original_app_id(app_id), name.removeprefix(f"{app_id}-")
+        other = self.other or get_original_app_id(app_id, str(self._app.conf.name))
+        rest = name.removeprefix(f"{app_id}-")
         if rest in self.counterparts:
             return self.counterparts[rest]
         if other and rest != name:

@@ -36,7 +36,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.observe.status_page_data import WorkerStatusTracker
-from onceflow.output_name_suffix import has_name_suffix
+from onceflow.output_name_suffix import get_original_app_id, has_name_suffix
 from onceflow.schemas.registry import RegistryClient
 from onceflow.schemas.schema_cache import SchemaCache
 from onceflow.settings import Settings
@@ -303,6 +303,11 @@ class WorkerContext:
         """
         predecessor = self.upgrade.version_info.after or self.settings.predecessor
         return has_name_suffix() or bool(predecessor)
+
+    @property
+    def original_app_id(self) -> str:
+        """The id of the application that ``--into`` copies, or "" if this is no copy."""
+        return get_original_app_id(str(self.app.conf.id), str(self.app.conf.name))
 
     @property
     def has_id_in_stream_topics(self) -> bool:

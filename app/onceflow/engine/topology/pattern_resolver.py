@@ -29,7 +29,7 @@ from onceflow.engine.metadata.values import PatternTopic
 from onceflow.errors import ConfigError
 from onceflow.ids import is_same_topic
 from onceflow.observe.log_events import LogEvent
-from onceflow.output_name_suffix import has_name_suffix, list_name_suffixes, remove_name_suffix
+from onceflow.output_name_suffix import list_name_suffixes, remove_name_suffix
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -154,7 +154,7 @@ class PatternResolver:
     ) -> tuple[MetadataRecords, bool]:
         """Return the metadata of the other version, and whether this one is the active one."""
         role, predecessor = find_role(metadata), self.context.settings.predecessor
-        other = role.other or predecessor or self._find_original_id()
+        other = role.other or predecessor or self.context.original_app_id
         is_active = (
             not predecessor if role is STANDALONE_ROLE else role.stage is UpgradeStage.ACTIVE
         )
@@ -170,11 +170,6 @@ class PatternResolver:
                 if not is_active:
                     raise
         return self._peer.store.snapshot, is_active
-
-    def _find_original_id(self) -> str:
-        """Return the id of the application that ``--into`` copies, or "" if this is no copy."""
-        name, app_id = str(self.context.app.conf.name), str(self.context.app.conf.id)
-        return app_id.replace(name, remove_name_suffix(name), 1) if has_name_suffix() else ""
 
     def _list_outputs(self, metadata: MetadataRecords) -> set[str]:
         edges = [each.edge for each in (*self._graph.stored, *find_stored_edges(metadata))]

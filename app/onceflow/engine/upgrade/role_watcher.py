@@ -49,7 +49,6 @@ from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.output_name_suffix import get_original_app_id
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -297,8 +296,8 @@ class UpgradeRoleWatcher:
             await self._retry_while_offsets_pending(
                 self.poll_role
             )  # The takeover depends on the plan.
-        former = upgrade.version_info.after or get_original_app_id(str(self.context.app.conf.id))
-        if former and not self.offset_backup.known_topics:
+        former = upgrade.version_info.after or self.context.original_app_id
+        if former and not self.offset_backup.known_topics and not await self._is_rescaled_copy():
             if upgrade.policy.is_shadow:
                 check_no_wall_timers(self.context, self.state_registry, former)
             await check_no_input_before_rescale(
@@ -309,6 +308,12 @@ class UpgradeRoleWatcher:
                 self.topic_creator,
                 former,
             )
+
+    async def _is_rescaled_copy(self) -> bool:
+        """Return whether this copy (``--into``) got its state and a rescale from a savepoint."""
+        if self._upgrade.version_info.after:
+            return False
+        return await self.offset_backup.read_rescale_state() is not None
 
     async def _verify_role_after_takeover(self, claim: int) -> None:
         """Resume processing after a partition takeover, once the upgrade role has been reread.
