@@ -176,31 +176,55 @@ def _rescale(shop, version):
     shop.stop()
 
 
-@scenario
-def a_restored_copy_of_a_rescaled_application(shop, version=1):
-    _rescale(shop, version)
-    restore = save(shop)
-    with into(shop, "_b", version):
-        shop.run(f"{restore} --into _b")
-        shop.start(shop.add_machine(version))
-        shop.pay()
-        shop.sleep(10)
+def _expect_totals_of_copy(shop, version):
+    shop.start(shop.add_machine(version))
+    shop.pay()
+    shop.sleep(10)
     expected = {card: cents - 100 for card, cents in shop.expected.items()}  # without pay.de
     assert dict(shop.read("totals_b")) == expected, (shop.read("totals_b"), shop.worker.exits)
 
 
+def _restore_copy(shop, version):
+    restore = save(shop)
+    with into(shop, "_b", version):
+        shop.run(f"{restore} --into _b")
+        _expect_totals_of_copy(shop, version)
+
+
 @scenario
-def a_restored_copy_of_a_rescaled_later_version(shop):
-    a_restored_copy_of_a_rescaled_application(shop, 2)
+def a_restored_copy_of_a_rescaled_application(shop):
+    _rescale(shop, 1)
+    _restore_copy(shop, 1)
 
 
 @scenario
 def a_copy_cannot_rebuild_from_before_a_rescale(shop):
     _rescale(shop, 2)
-    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
     with into(shop, "_b", 2):
-        [ended] = shop.start(shop.add_machine(2)).exits
-    assert "from before the rescale remain in payments" in str(ended.error)
+        assert "from before the rescale remain in payments" in _read_rejection(shop)
+    _restore_copy(shop, 2)
+
+
+@scenario
+def a_copy_cannot_replace_its_original(shop):
+    shop.deploy(balances)
+    shop.start()
+    shop.stop()
+    for setting in ("upgrade_from", "after"):
+        shop.deploy(balances, 2, **{setting: "shop"})
+        with into(shop, "_b", 2):
+            assert f"Remove {setting}=" in _read_rejection(shop)
+    shop.deploy(balances, 2)
+    with into(shop, "_b", 2):
+        _expect_totals_of_copy(shop, 2)
+
+
+def _read_rejection(shop):
+    shop.simulation.is_expected_exit = lambda ended: ended.code in (0, 2)
+    [ended] = shop.start(shop.add_machine(2)).exits
+    shop.sleep(12)
+    assert "onceflow savepoint restore --into" in str(ended.error), ended
+    return str(ended.error)
 
 
 def run_scenario(name: str) -> None:

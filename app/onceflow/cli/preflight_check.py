@@ -126,13 +126,12 @@ def print_check_report(report: CheckReport) -> None:
 
 def print_deployment_plan(plan: DeploymentPlan) -> None:
     from onceflow.decisions.deployment.plan import Code
+    from onceflow.decisions.deployment.rules import Method
 
     lines = ["", f"Deployment plan: {plan.method.label}"]
-    lines += ["Changes:" if plan.changes else _NO_CHANGE]
-    for change in plan.changes:
-        lines.append(
-            f"  {change.kind} ({change.subject}), {change.method.label}: {change.description}"
-        )
+    if plan.method is not Method.FIRST_START:
+        lines.append("Changes:" if plan.changes else _NO_CHANGE)
+    lines += [f"  {e.kind} ({e.subject}), {e.method.label}: {e.description}" for e in plan.changes]
     lines.append("Steps:")
     for number, step in enumerate(plan.steps, start=1):
         lines.append(f"  {number}. {'Optional: ' * step.is_optional}{step.description}")

@@ -91,10 +91,13 @@ async def check_no_input_before_rescale(
     starts = await clients.admin.fetch_start_offsets(old)
     first = await asyncio.to_thread(fetch_next_timestamps, clients.config, starts, ADMIN_S_MAX)
     if moved := {at.topic for at, ms in first.items() if ms is not None and ms < rescale.since_ms}:
+        carry = "Carry the tables over with upgrade_from="
+        if context.original_app_id:
+            carry = "Restore a savepoint with 'onceflow savepoint restore --into'"
         raise ConfigError(
             f"{other} was rescaled, and records from before the rescale remain in "
             f"{', '.join(sorted(moved))}. {context.app.conf.id} would find the records of one key "
-            "in two partitions, so its state would be wrong. No records were processed. Carry the "
-            "tables over with upgrade_from=, or repartition the input: let the agents read "
+            "in two partitions, so its state would be wrong. No records were processed. "
+            f"{carry}, or repartition the input: let the agents read "
             "app.group_by(topic, key, name=..., partitions=...). See 'onceflow docs rescaling'."
         )

@@ -75,6 +75,7 @@ from onceflow.operate.check.size_limits import check_size_limits
 from onceflow.operate.check.standby_replicas import check_standby_replicas
 from onceflow.operate.check.worker_count import check_worker_count
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
+from onceflow.operate.lag import fetch_last_rescale
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.target_app import CommandTarget
 from onceflow.operate.topology_export import list_required_resources
@@ -461,8 +462,11 @@ class _PreflightCheckRunner:
             read = [each.name for each in topology.topics if each.roles[0] is TopicRole.SOURCE]
             sources = [topics[name] for name in read if name in topics]
             groups = runtime.growth.dependence.list_copartitioned_groups()
+            rescale = runtime.context.rescale
+            if rescale is None and (original := runtime.context.original_app_id):
+                rescale = await fetch_last_rescale(self.target.config, admin, original)
             self.findings += await check_key_placement(
-                admin, self.target.config, sources, runtime.context.rescale, groups
+                admin, self.target.config, sources, rescale, groups
             )
         dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
