@@ -503,7 +503,8 @@ class WindowedAggregate(LookupMixin):
             )
         if self.follows_clock or self.spec.calendar is not None:
             for number, rows in self._sealed.items():
-                if len(rows):
+                # A session that opens and closes in one transaction changes no row.
+                if len(rows) or self.parts[number].grace.is_new:
                     self.parts[number].grace.add_to(rows, GRACE_KEY)
         changed = {number: rows for number, rows in self._sealed.items() if len(rows)}
         if self.spec.gap_ms is None:  # sessions store the fields in their timer index entries

@@ -164,6 +164,25 @@ async def test_a_longer_grace_reopens_no_window(tmp_path, declare):
 
 
 @pytest.mark.parametrize("declare", [fixed, sessions, columns, columns_of_sessions])
+async def test_a_longer_grace_reopens_no_window_that_was_never_stored(tmp_path, declare):
+    """The window opens and closes in one transaction, which changes no entry."""
+    app = onceflow.App("changed", topic_partitions=1)
+    onceflow_topics["told"] = app.topic("told", key_type=str, value_serializer="json")
+    records = app.topic("records", key_type=str, value_serializer="json", select=is_a)
+    app.agent(records, name="count")(declare(app, 0))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("records", "a", key="a", timestamp=1000.0)
+        await driver.feed("records", "b", key="b", timestamp=2000.0)
+        await driver.settle()
+    _, told, missed = await live(tmp_path, driver._log, declare, 1500, 1000.0, 9000.0)
+    assert (told, missed) == (1, [1000])
+
+
+def is_a(key, _headers):
+    return key == b"a"
+
+
+@pytest.mark.parametrize("declare", [fixed, sessions, columns, columns_of_sessions])
 async def test_a_program_that_reads_another_topic_reopens_no_window(tmp_path, declare):
     """It has no watermark until it has read a record."""
     log, told, _ = await live(tmp_path, None, declare, 0, 1000.0, 2000.0)
