@@ -166,6 +166,9 @@ async def counting(stream):
         count, total = totals[key] or (0, 0)
         count, total = count + 1, total + value["v"]
         totals[key] = [count, total]
+        # An epoch ends only when agents yield to the event loop, which they do by time. On a fast
+        # machine, the input would otherwise fit into fewer epochs than a crash point waits for.
+        time.sleep(0.0005)  # noqa: ASYNC251 - blocks like a computation
         yield {"p": message.partition, "o": message.offset, "k": key, "c": count, "t": total}
 
 
