@@ -209,6 +209,68 @@ def quiet_partition_beside_an_unused_source(simulation):
     assert simulation.wait_until(lambda: shop.late_s, 2 * 16 + LATE_S_MAX)
 
 
+class Mailroom(Shop):
+    """A mail keeps failing in partition 0, so epochs are short and empty. Sales set timers."""
+
+    def __init__(self, simulation):
+        for topic in ("mails", "notes"):
+            simulation.kafka.create_topic(topic, 2)
+        super().__init__(simulation, 1)
+        self.kafka.append("mails", b"k", b"1", partition=0)
+
+    def _make_app(self):
+        app = onceflow.App("shop", topic_partitions=2, web_enabled=False)
+        sales, mails, notes, results = (
+            app.topic(name, key_type=str, value_serializer="json")
+            for name in ("sales", "mails", "notes", "results")
+        )
+
+        async def on_due(_, due_s):
+            await results.send(value=due_s)
+
+        timers = app.Timers("timers", on_due=on_due, grace=0)
+
+        # A sorted repartition would make every commit visit all tasks.
+        @app.agent(app.group_by(sales, "product", name="product"), order="arrival")
+        async def remind(stream):
+            async for sale in stream:
+                timers.set(sale["product"], at=sale["due_s"], value=sale["due_s"])
+
+        @app.agent(mails, on_error="wait")
+        async def deliver(stream):
+            async for _ in stream:
+                raise ConnectionError
+
+        @app.agent(notes)
+        async def read(stream):
+            async for _ in stream:
+                pass
+
+        return app
+
+    def write_note(self):
+        self.kafka.append("notes", b"k", b"1", partition=0)
+
+    def expect_punctual_timers(self):
+        for product in range(6):
+            sale = {"product": str(product), "due_s": time.time() + 8 + 2 * product}
+            self.kafka.append("sales", b"k", json.dumps(sale).encode(), partition=product % 2)
+        self.expect_results(6)
+
+
+def timers_beside_a_failing_record(simulation):
+    """The watermarks of task 1 advance in epochs that are not committed."""
+    Mailroom(simulation).expect_punctual_timers()
+
+
+def timers_beside_a_failing_record_and_a_trickle(simulation):
+    """The notes cause all commits, and are news only for task 0."""
+    shop = Mailroom(simulation)
+    for count in range(80):
+        simulation.scheduler.call_later(count / 2, shop.write_note)
+    shop.expect_punctual_timers()
+
+
 def play(request: str) -> str:
     """Run "SCENARIO [WORKERS]", and return its failure and any unexpected exits."""
     name, _, workers = request.partition(" ")

@@ -11,6 +11,8 @@ REGULAR = (
     "window_then_timer 2",
     "restart_with_an_unmeasured_topic",
     "quiet_partition_beside_an_unused_source",
+    "timers_beside_a_failing_record",
+    "timers_beside_a_failing_record_and_a_trickle",
 )
 OTHERS = ("takeover 2", "partitions_return 2", "worker_without_notices 2")
 

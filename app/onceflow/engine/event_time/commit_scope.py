@@ -1,10 +1,10 @@
 """Limits a commit to the tasks that have news, so that its cost follows the traffic.
 
-A task has news if it has records, a new position, uncommitted changes or due entries left. Any
-other task keeps its watermarks, which can only delay its results. Its watermarks depend on the
-clock and on the polls of the sources alone, so a *sweep* visits all tasks about once a second, as
-an idle worker does. Features whose tasks affect each other within an epoch make every commit a
-sweep.
+A task has news if it has records, a new position, uncommitted changes or watermarks, or due entries
+left. Any other task keeps its watermarks, which can only delay its results. Its watermarks depend
+on the clock and on the polls of the sources alone, so a *sweep* visits all tasks about once a
+second, as an idle worker does. Features whose tasks affect each other within an epoch make every
+commit a sweep.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from onceflow.environment import env
 
 if TYPE_CHECKING:
     from onceflow.decisions.dataflow import Dataflow
+    from onceflow.decisions.event_time.watermarks import WatermarkState
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
@@ -38,6 +39,8 @@ class CommitScope:
         self._context, self._state, self._progress, self._tasks = context, state, progress, tasks
         self._flow: Dataflow | None = None
         self._sweep_s = 0.0
+        self._uncommitted_numbers: set[int] = set()
+        """The tasks whose watermarks have advanced in empty epochs since the last commit."""
 
     @property
     def is_sweep(self) -> bool:
@@ -58,6 +61,18 @@ class CommitScope:
         """Include all tasks at once, and in the next commit, after an abort or a rebalance."""
         self._context.visited_numbers, self._sweep_s = None, 0.0
 
+    def keep_if_advanced(self, task: Task, adopted: WatermarkState) -> None:
+        """Visit a task until the next commit, if an empty epoch has advanced its watermarks.
+
+        Other tasks and the next owner learn of them only through a commit.
+        """
+        before = task.watermarks.inputs
+        if any(at.watermark_ms != before[p].watermark_ms for p, at in adopted.inputs.items()):
+            self._uncommitted_numbers.add(task.id.number)
+
+    def on_commit(self) -> None:
+        self._uncommitted_numbers.clear()
+
     def choose(self, flow: Dataflow, *, needs_sweep: bool) -> None:
         """Choose the tasks of the epoch that is ending."""
         numbers, self._progress.moved_numbers = self._progress.moved_numbers, set()
@@ -67,7 +82,7 @@ class CommitScope:
             self._context.visited_numbers = None
             self._flow, self._sweep_s = flow, now_s + SWEEP_INTERVAL_S_MAX
             return
-        numbers.update([at.partition.number for at in busy])
+        numbers.update([at.partition.number for at in busy], self._uncommitted_numbers)
         for table in self._state.list_tables():
             numbers.update(table.select_parts(()))
         numbers.update(

@@ -794,7 +794,8 @@ class TaskWatermarks(EpochListener):
             for task in self.tasks_with_pending_watermarks():
                 task.has_marked_due, task.has_marked_held = task.has_due_left, task.id in self._held
             self._searched.clear()
-            self._adopt_pending_watermarks()
+            self.scope.on_commit()
+            self._adopt_pending_watermarks(is_committed=True)
 
     def opened(self) -> None:
         """At the start of a transaction, pass the current watermarks to the tables.
@@ -817,7 +818,7 @@ class TaskWatermarks(EpochListener):
                     is_behind = floors.may_exceed(at_ms, self.feeding_topics(table, task))
                     part.floors = floors if is_behind else None
 
-    def _adopt_pending_watermarks(self) -> None:
+    def _adopt_pending_watermarks(self, *, is_committed: bool = False) -> None:
         """Replace the current watermarks with those that the last transaction computed.
 
         This also happens after an empty transaction. Such a transaction is never committed, but
@@ -831,6 +832,8 @@ class TaskWatermarks(EpochListener):
         for task in self.tasks.values():
             task.punctuated.clear()
             if task.pending is not None:
+                if not is_committed:
+                    self.scope.keep_if_advanced(task, task.pending)
                 task.watermarks, task.pending = task.pending, None
         self._is_pending = self._is_due = False
 

@@ -77,6 +77,18 @@ def test_a_new_position_is_news_only_once(worker):
     assert [worker.commit(), worker.commit()] == [[0, 1], [0]]
 
 
+def test_a_watermark_of_an_empty_epoch_is_news_until_a_commit(worker):
+    def build_watermarks(at_ms):
+        return Stub(inputs={"partition": Stub(watermark_ms=at_ms)})
+
+    for task, adopted_ms in zip(worker.tasks[1:], (5, 6), strict=True):
+        task.watermarks = build_watermarks(5)
+        worker.scope.keep_if_advanced(task, build_watermarks(adopted_ms))
+    assert [worker.commit(), worker.commit()] == [[0, 2], [0, 2]]
+    worker.scope.on_commit()
+    assert worker.commit() == [0]
+
+
 @pytest.mark.parametrize(
     ("path", "value"),
     [
