@@ -218,7 +218,7 @@ def test_only_an_added_agent_gets_key_order_through_upgrade_and_rollback(shop, t
     shop.check()
     assert shop.warnings.keys() == {"key_order_ignored", "tests"}
     assert shop.warnings["key_order_ignored"]["message"].endswith("agent old, agent kept")
-    assert "0.3.0. Test new without it" in shop.warnings["tests"]["action"]
+    assert "0.3.0. Test the added agents (new) without it" in shop.warnings["tests"]["action"]
     del shop.environ["ONCEFLOW_STRICT"]
     assert run("0.5.0", "old kept new")[0] == [True, True, True]
     assert run(None, "old kept new") == ([True, True, False], True)
