@@ -22,5 +22,7 @@ def test_every_scenario_gives_exact_results(seeds: range):
     if not seeds.start:  # These take longer, so the regular run alternates their two seeds.
         skipped = [{"seed": n % 2, "scenario": name} for n, name in enumerate(GROWTH_SCENARIOS)]
         requests = [each for each in requests if each not in skipped]
+        # The agent subscribes during a periodic check of the topics.
+        requests.append({"seed": 12, "scenario": "takeover_during_late_subscription"})
     outcomes = zip(requests, run_requests(requests), strict=True)
     assert [(request, outcome.problems) for request, outcome in outcomes if outcome.problems] == []

@@ -109,6 +109,10 @@ class TopicChangeWatcher:
         }
 
     @property
+    def _pinned(self) -> set[str]:
+        return {*self._read, *self._outboxes, *self._changelogs}
+
+    @property
     def _matched(self) -> dict[str, RecordedTopicIdentity]:
         ids, counts = self.context.topology.matched_ids, self.context.topology.partition_counts
         return {n: RecordedTopicIdentity(ids[n], counts[n]) for n in ids if n in counts}
@@ -129,11 +133,14 @@ class TopicChangeWatcher:
 
     async def _check_topics(self, pins: TopicIdGuard, cluster_id: str) -> None:
         rescale = self.context.rescale
-        pinned = {*self._read, *self._outboxes, *self._changelogs}
         own = {self.offset_backup.topic} if self.offset_backup.is_enabled else set[str]()
-        found = await self._describe_required_topics(pinned | own)
-        # The release decides whether topic ids are required.
-        await self.compatibility.confirm(self._read | self._matched.keys(), self._changelogs)
+        while True:
+            pinned = self._pinned
+            found = await self._describe_required_topics(pinned | own)
+            # The release decides whether topic ids are required.
+            await self.compatibility.confirm(self._read | self._matched.keys(), self._changelogs)
+            if pinned == self._pinned:  # Otherwise an agent has subscribed to a topic meanwhile.
+                break
         self._require_topic_ids(found)
         topics = {name: self._with_count_in_use(found[name]) for name in pinned}
         rescaled = None if rescale is None else rescale.completed_topics
