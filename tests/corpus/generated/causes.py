@@ -43,6 +43,10 @@ def _loads_changes_before_older_records(design, part, table):
         return part.reference in {"plain", "rekeyed"}
     # The input is merged with the refunds, so a burst waits while its changes are applied.
     is_delayed |= part.traffic == "burst" and lagging == f"{part.name}-refunds"
+    # In key order, an outage holds back the pending topic, but not the table's changes.
+    called = {f"{part.name}-service", *[f"{part.name}-results"] * (part.output == "function")}
+    is_down = design.hold_up.kind == "outage" and design.hold_up.target in called
+    is_delayed |= part.is_in_key_order and is_down
     return part.reference == "plain" and (part.traffic == "backlog" or is_delayed)
 
 

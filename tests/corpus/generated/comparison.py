@@ -95,6 +95,12 @@ class Delay(NamedTuple):
         return f"{self.count} results, the first {times}: {self.value}"
 
 
+class Contrast(str):
+    """The description of a difference, with all the rows of both runs."""
+
+    __slots__ = ("expected", "found")
+
+
 def find_differences(expected, found, is_compared=lambda name, row: True):
     """Describe how ``found`` differs, by names such as ``orders-results:late``.
 
@@ -117,8 +123,11 @@ def find_differences(expected, found, is_compared=lambda name, row: True):
     for outcome, results in (expected, before), (found, after):
         if not (outcome.is_complete or found.error):
             before, after = _keep_reached(before, results), _keep_reached(after, results)
-    rows = ({name: [row for row, _ in each[name]] for name in each} for each in (before, after))
-    return find_content_differences(*rows) | delays
+    rows = [{name: [row for row, _ in each[name]] for name in each} for each in (before, after)]
+    contrasts = {name: Contrast(text) for name, text in find_content_differences(*rows).items()}
+    for name, contrast in contrasts.items():
+        contrast.expected, contrast.found = (each.get(name.rpartition(":")[0], []) for each in rows)
+    return contrasts | delays
 
 
 def _keep_reached(results, incomplete):

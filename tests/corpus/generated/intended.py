@@ -13,6 +13,7 @@ from corpus.generated.traffic import RECOVERY_S, list_inputs
 IDLE_AFTER_S = 5
 DEAD_LETTERS = "shop-dead-letter"
 PRICE = re.compile(r'"price":(?:null|{"n":(\d+))')
+TOTAL = re.compile(r'"total": \d+')
 
 
 def _compare_prices(name, text):
@@ -55,6 +56,25 @@ def _has_run_through_an_outage(design, part, name, text):
     is_count = name.startswith(DEAD_LETTERS) and name.endswith(":count")
     has_further = is_count and not text.endswith("found []")
     return is_down and is_concurrent and gives_up and not has_further
+
+
+def _has_given_up_more_rows_after_a_pause(design, part, name, contrast):
+    """Return whether records are now delivered and counted, and none has a worse fate."""
+    hold_up, results = design.hold_up, f"{part.name}-results"
+    is_refused = (hold_up.kind, hold_up.target) == ("outage", results) and hold_up.has_retry_after
+    is_called = part.is_in_key_order and part.output == "function"
+    gives_up = (part.on_error or design.on_error) == "dead_letter"
+    if not (is_refused and is_called and gives_up and part.call_option != "transient"):
+        return False
+    if name.startswith(DEAD_LETTERS) and name.endswith(":count"):
+        return contrast.endswith("found []")
+    if name == f"{results}:count":
+        found = iter(TOTAL.sub("", row.value) for row in contrast.found)
+        return all(TOTAL.sub("", row.value) in found for row in contrast.expected)
+    if name.endswith((f"{part.name}-totals:value", f"{part.name}-totals-changelog:value")):
+        totals = {row.key: int(row.value) for row in contrast.found}
+        return all(totals.get(row.key, 0) >= int(row.value) for row in contrast.expected)
+    return False
 
 
 def _is_closed_by_the_idle_timeout(design, part, name, delay):
@@ -219,6 +239,10 @@ CHANGES = {
     "An outage of a service dead-lettered more records, or others, without probe calls.": (
         _has_run_through_an_outage,
         ("0.3.0", "0.4.0", "0.5.0"),
+    ),
+    "So did an outage of the function in sink= of an agent in key order, after a Retry-After.": (
+        _has_given_up_more_rows_after_a_pause,
+        ("0.4.0", "0.5.0"),
     ),
     "Behind send(), through() or a join, a record could replace a timer that was due before it.": (
         _has_lost_a_due_timer,

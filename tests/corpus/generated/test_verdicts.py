@@ -9,7 +9,16 @@ import pytest
 from corpus.catalogue import RELEASES
 from corpus.generated.causes import has_cause
 from corpus.generated.comparison import find_diagnostic_differences, find_differences
-from corpus.generated.design import FEATURES, FIRST_RELEASE, SINCE, Design, Part, draw_design
+from corpus.generated.design import (
+    FEATURES,
+    FIRST_RELEASE,
+    SINCE,
+    Design,
+    HoldUp,
+    Part,
+    draw_design,
+)
+from corpus.generated.intended import explain_change
 from corpus.generated.outcome import Outcome
 from corpus.generated.properties import Verdict
 from corpus.generated.source import write_source
@@ -106,6 +115,39 @@ def test_a_cause_counts_only_for_its_own_name_and_part():
     assert has_cause(design, "order_not_guaranteed:orders-relayed")
     assert not has_cause(design, "order_not_guaranteed:mails-input")
     assert not has_cause(design, "calls_conflict:orders-timeout")
+
+
+def refused(delivered, dead):
+    rows = [(15, {"n": n, "total": count}, None) for count, n in enumerate(delivered)]
+    source = [("onceflow-topic", b"orders-input")]
+    return Outcome(
+        requests={"orders-results": rows},
+        records={
+            "shop-dead-letter": [record(value=b"%d" % n, headers=source) for n in dead],
+            "shop-orders-totals-changelog": [record(value=b"%d" % len(delivered))],
+        },
+    )
+
+
+@pytest.mark.parametrize(
+    ("delivered", "dead", "faults"),
+    [
+        ([2, 3, 4], [0, 1], []),
+        ([4], [0, 1, 2, 3], ["orders-results", "shop-dead-letter", "shop-orders-totals-changelog"]),
+        ([1, 2, 4], [0, 3], ["orders-results", "shop-dead-letter"]),
+        ([1, 2, 4], [0], ["orders-results"]),
+    ],
+)
+def test_an_outage_of_a_function_may_spare_records_but_cost_no_other(delivered, dead, faults):
+    part = Part("orders", call="key order", output="function")
+    hold_up = HoldUp("outage", "orders-results", has_retry_after=True, is_from_start=True)
+    design = Design((part,), hold_up, 2, "dead_letter")
+    differences = find_differences(refused([3, 4], [0, 1, 2]), refused(delivered, dead))
+    unexplained = [
+        name for name, e in differences.items() if not explain_change("0.5.0", design, name, e)
+    ]
+    assert len(differences) == 3
+    assert [name.split()[0].partition(":")[0] for name in unexplained] == faults
 
 
 def no_reason(*_):
