@@ -451,6 +451,10 @@ def check_local_broker_listens(bootstrap_servers: str) -> None:
     )
 
 
+_FENCED_TEXTS = ("fenced by a newer instance", "(_FENCED)")
+"""A log line about a fenced producer has the description or the name of librdkafka's error."""
+
+
 class DisconnectTrackingLogger:
     """A logger for a Kafka client that also counts the client's lost broker connections.
 
@@ -488,7 +492,7 @@ class DisconnectTrackingLogger:
         if is_disconnect:
             self.disconnects += 1
             self.last_disconnect_s = env.monotonic()
-        if level > logging.WARNING and any("fenced by a newer instance" in e for e in names):
+        if level > logging.WARNING and any(part in e for part in _FENCED_TEXTS for e in names):
             level = logging.WARNING  # It is fatal only for the producer, which is replaced.
         if level >= self._level and (self._logs_disconnects or not is_disconnect):
             self._logger.log(level, text, facility, *names)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+
 import pytest
 from confluent_kafka import KafkaError as K
 
@@ -16,7 +18,13 @@ from onceflow.errors import (
     TransactionAborted,
     Unreachable,
 )
-from onceflow.kafka.errors import CorruptedInTransit, ProducerFull, classify_error, get_error_class
+from onceflow.kafka.errors import (
+    CorruptedInTransit,
+    DisconnectTrackingLogger,
+    ProducerFull,
+    classify_error,
+    get_error_class,
+)
 
 FATAL = {"fatal": True}
 ABORTABLE = {"txn_requires_abort": True}
@@ -205,3 +213,17 @@ def test_a_consumers_fatal_error_is_known_by_its_text(code, kind):
 )
 def test_exit_codes_follow_from_the_kind(kind, exit_code):
     assert kind.exit_code == exit_code
+
+
+@pytest.mark.parametrize(
+    ("error", "level"),
+    [
+        ("Local: This instance has been fenced by a newer instance", logging.WARNING),
+        ("Producer attempted an operation with an old epoch (_FENCED)", logging.WARNING),
+        ("Broker: Transactional Id authorization failed", logging.CRITICAL),
+    ],
+)
+def test_a_fenced_producer_is_logged_as_a_warning(caplog, error, level):
+    logger = DisconnectTrackingLogger({"logger": logging.getLogger("client")})
+    logger.log(logging.CRITICAL, "%s [%s] %s", "TXNERR", "producer-5", error)
+    assert [each.levelno for each in caplog.records] == [level]
