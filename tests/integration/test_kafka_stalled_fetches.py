@@ -147,13 +147,18 @@ async def test_a_worker_continues_with_exact_results(kafka, unique, tmp_path):
             worker.wait_ready()
             program.send(f"in-{name}", [(b"a", b"1", 0, None)])
             program.wait_values(f"out-{name}", 1)
-            rule = proxy.rule(Api.METADATA, Fault.FUTURE_EPOCH, times=ALWAYS)
-            refresh_metadata(proxy)
-            await until(lambda: rule.hits > 10)
-            proxy.clear()
-            program.send(f"in-{name}", [(b"a", b"2", 0, None), (b"a", b"3", 0, None)])
-            assert [int(value) for *_, value in program.wait_values(f"out-{name}", 3)] == [1, 3, 6]
-            assert "fetch_stalled" in worker.log()
+            sent = [1]
+            # The worker's other clients may get all the faulty responses, and its consumer none.
+            while "fetch_stalled" not in worker.log():
+                rule = proxy.rule(Api.METADATA, Fault.FUTURE_EPOCH, times=ALWAYS)
+                refresh_metadata(proxy)
+                await until(lambda rule=rule: rule.hits > 10)
+                proxy.clear()
+                sent += [sent[-1] + 1, sent[-1] + 2]
+                program.send(f"in-{name}", [(b"a", b"%d" % n, 0, None) for n in sent[-2:]])
+                found = program.wait_values(f"out-{name}", len(sent))
+                assert [int(value) for *_, value in found] == [*accumulate(sent)]
+            assert len(sent) > 1
             assert worker.stop() == 0
         finally:
             program.stop_all()
