@@ -47,6 +47,9 @@ def _loads_changes_before_older_records(design, part, table):
     called = {f"{part.name}-service", *[f"{part.name}-results"] * (part.output == "function")}
     is_down = design.hold_up.kind == "outage" and design.hold_up.target in called
     is_delayed |= part.is_in_key_order and is_down
+    # After a slow load, all changes are applied while the records still pass through().
+    is_loading = (design.hold_up.kind, design.hold_up.target) == ("load", f"{part.name}-reference")
+    is_delayed |= is_loading and part.route == "through" and not part.is_ordered
     return part.reference == "plain" and (part.traffic == "backlog" or is_delayed)
 
 

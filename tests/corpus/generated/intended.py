@@ -5,6 +5,7 @@ Each rule gets the design, the part in which the difference shows, and its name 
 
 from __future__ import annotations
 
+import json
 import math
 import re
 
@@ -127,12 +128,28 @@ def _has_given_up_rows_more_slowly(design, part, name, text):
     return is_affected and design.on_error == "retry" and (has_further or has_fewer)
 
 
+def _has_lost_the_timer_before_a_duplicate(part, name, contrast):
+    """Return whether the only further result is the timeout that ann's first live record sets.
+
+    It is due at 4 s with its grace. Her record at 3.4 s is a duplicate, and the next is at 5.8 s.
+    """
+    has_gap = (part.route, part.timeout, part.traffic) == ("deduplicate", "timer", "live")
+    if not (has_gap and name == f"{part.name}-timeouts:count"):
+        return False
+    expected, found = (
+        [json.loads(row.value) for row in rows] for rows in (contrast.expected, contrast.found)
+    )
+    lost = {"user": "ann", "last": 0}
+    return found.count(lost) == 1 and [each for each in found if each != lost] == expected
+
+
 def _has_followed_an_unrelated_topic(design, part, name, text):
     """Return whether an agent was taken for a writer, and the watermark thereby changed."""
     if not _has_unrelated_writer(design):
         return False
     has_fired_more = part.timeout == "timer" and str(text).startswith("expected [], found")
     is_lost_timer = has_fired_more and part.traffic == "backlog" and "-timeouts" in name
+    is_lost_timer |= _has_lost_the_timer_before_a_duplicate(part, name, text)
     # The last records are old, so the other topic's short idle timeout ended first.
     is_cut_off = part.traffic == "backlog" and design.hold_up.kind == "silence"
     is_early = is_cut_off and _is_closed_by_the_idle_timeout(design, part, name, text)

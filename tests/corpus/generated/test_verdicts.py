@@ -150,6 +150,31 @@ def test_an_outage_of_a_function_may_spare_records_but_cost_no_other(delivered, 
     assert [name.split()[0].partition(":")[0] for name in unexplained] == faults
 
 
+@pytest.mark.parametrize(
+    ("lasts", "has_reports", "is_explained"),
+    [
+        ([0, 8], True, True),
+        ([0, 8], False, False),
+        ([0, 0, 8], True, False),
+        ([0, 4, 8], True, False),
+        ([4, 8], True, False),
+        ([], True, False),
+    ],
+)
+def test_only_the_timer_that_was_due_before_a_live_record_may_be_new(
+    lasts, has_reports, is_explained
+):
+    def timed_out(*lasts):
+        rows = [(15, {"user": "ann", "last": each}) for each in lasts]
+        return Outcome(rows={"clicks-timeouts": rows})
+
+    clicks = Part("clicks", route="deduplicate", timeout="timer")
+    hold_up = HoldUp("outage", "orders-service", has_retry_after=False, is_from_start=False)
+    design = Design((Part("orders", has_reports=has_reports), clicks), hold_up, 1, "wait")
+    [(name, contrast)] = find_differences(timed_out(8), timed_out(*lasts)).items()
+    assert bool(explain_change("0.5.0", design, name, contrast)) == is_explained
+
+
 def no_reason(*_):
     return None
 
