@@ -34,6 +34,8 @@ def sell(simulation, is_waiting):
         simulation.add_worker(partial(create_app, is_waiting)).start()
     simulation.sleep(10)
     for number in range(SALES):  # Another worker than that of the sales applies the changes.
+        if number % 50 == 0:  # In a steady flow, both workers can keep one phase of their commits.
+            simulation.sleep(0.13 + number / 1000)
         if number % 10 == 0:
             kafka.append("prices", b"tea", b"%d" % (number // 10), partition=0)
         simulation.sleep(0.002)
