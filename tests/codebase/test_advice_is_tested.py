@@ -46,6 +46,7 @@ WITHOUT_EXIT_CODE_4 = (
     "engine.runtime.program_checks",
     "engine.runtime.status_collector",
     "engine.stores.store_manager._format_alter_command",
+    "engine.upgrade.table_rebuild_checks",
     "http",
     "kafka.broker_features",
     "kafka.errors",
