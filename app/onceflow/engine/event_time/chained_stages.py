@@ -57,6 +57,11 @@ class ChainedStages:
         self.graph = NO_STAGES
         self._as_of: object = None
 
+    @property
+    def is_known(self) -> bool:
+        """Whether ``graph`` has the stages, which it gets when the worker's first epoch opens."""
+        return self.graph is not NO_STAGES
+
     def get_hold(self, table: StateSource) -> WatermarkHold:
         return self.graph.holds.get(table.name, NO_HOLD)
 

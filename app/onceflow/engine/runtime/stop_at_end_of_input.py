@@ -447,6 +447,8 @@ class BoundedRunDriver:
             is_read = last is None
             last_ms = max(last.last_ms, self._last_session_end_ms()) if last else 0
             await self._wait_for_all_partitions()
+            while last and not watermarks.stages.is_known:
+                await self._wait_for_progress({"the first transaction": 1})
             while (
                 last
                 and (due_range := watermarks.due_time_range(*watermarks.tasks_with_watermarks()))
