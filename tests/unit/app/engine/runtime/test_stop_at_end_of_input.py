@@ -93,7 +93,8 @@ async def test_all_windows_close_and_include_the_results_of_upstream_windows(
         async with committing(driver):
             moving = asyncio.ensure_future(move(group)) if is_moved else asyncio.sleep(0)
             await run.run_to_end()
-            await moving
+            await moving  # The moves may outlast the run.
+            await run._wait_for_all_partitions()
         assert run.is_over
         told = [json.loads(each.value) for each in driver.outputs("hours")]
         assert told == [[2, 1, 1], [1]]
