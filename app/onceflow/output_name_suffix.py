@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 SUFFIX_VARIABLE: Final = "ONCEFLOW_INTO"
@@ -46,6 +46,19 @@ def list_name_suffixes(name: str, app_ids: Iterable[str]) -> set[str]:
     """
     endings = {each.removeprefix(name) for each in app_ids if each.startswith(name)}
     return {"", *endings, *(re.sub(r"-v\d+$", "", each) for each in endings)}
+
+
+def iter_names_in_copy(output: str, app_id: str, name: str, other_id: str) -> Iterator[str]:
+    """Yield the names that an output has in ``other_id``, if the code builds it from the id.
+
+    ``name`` is ``app_id`` without its version. ``other_id`` is the original or one of its copies.
+    For example, ``shop-out`` is ``shop_b-out`` in ``shop_b``, and ``out.shop`` is ``out.shop_b_b``.
+    """
+    original = remove_name_suffix(name)
+    for suffix in list_name_suffixes(original, [other_id]):
+        for own, other in ((app_id, other_id), (name, original + suffix)):
+            renamed = remove_name_suffix(output).replace(own, other)
+            yield renamed if renamed.startswith(f"{other_id}-") else renamed + suffix
 
 
 def get_original_app_id(app_id: str, name: str) -> str:

@@ -29,7 +29,7 @@ from onceflow.engine.metadata.values import PatternTopic
 from onceflow.errors import ConfigError
 from onceflow.ids import is_same_topic
 from onceflow.observe.log_events import LogEvent
-from onceflow.output_name_suffix import list_name_suffixes, remove_name_suffix
+from onceflow.output_name_suffix import iter_names_in_copy, list_name_suffixes, remove_name_suffix
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -106,11 +106,12 @@ class PatternResolver:
         stored = self._read_list(metadata)
         known = {name: each.topic_id for name, each in self.joined.items()}
         listed = {name: each.topic_id for name, each in stored.items() if not each.is_output}
-        found, app_ids = await self._find_topics({*(known | listed).items()} - self._deleted)
+        expected = {*(known | listed).items()} - self._deleted
+        found, app_ids, names = await self._find_topics(expected)
         deleted = {n: at for n, at in (*listed.items(), *known.items()) if not _has(found, n, at)}
         peer, is_active = await self._read_peer(metadata, app_ids, is_start=is_start)
         written = self._list_outputs(metadata) | _list_outputs_of_version(peer)
-        written |= self._list_outputs_of_copies(written, app_ids)
+        written |= self._list_outputs_of_copies(written, app_ids, names)
         written |= {n for n, e in stored.items() if e.is_output and _has(found, n, e.topic_id)}
         outputs = {name: found.pop(name) for name in written & found.keys()}
         members = {n for n, at in (*listed.items(), *known.items()) if _has(found, n, at)}
@@ -131,10 +132,10 @@ class PatternResolver:
 
     async def _find_topics(
         self, expected: Collection[tuple[str, str]]
-    ) -> tuple[dict[str, TopicDescription], set[str]]:
-        """Return the matching topics that are not internal, and the cluster's applications."""
+    ) -> tuple[dict[str, TopicDescription], set[str], set[str]]:
+        """Return the matching topics that are not internal, all applications, and all topics."""
         admin, conf = self.clients.admin, self.context.app.conf
-        found, app_ids = {}, {str(conf.id)}
+        found, app_ids, names = {}, {str(conf.id)}, set[str]()
         for delay_s in _LOOKUP_DELAYS_S:
             await asyncio.sleep(delay_s)
             names = {each.topic for each in await admin.list_partitions()}
@@ -147,7 +148,7 @@ class PatternResolver:
             )
             if all(_has(found, *each) for each in expected):
                 break
-        return found, app_ids
+        return found, app_ids, names
 
     async def _read_peer(
         self, metadata: MetadataRecords, app_ids: Collection[str], *, is_start: bool
@@ -176,10 +177,21 @@ class PatternResolver:
         found = {each.target for each in edges if each.access is Access.SENDS}
         return found | self._graph.get_all_output_topics() | self._topology.late_topics
 
-    def _list_outputs_of_copies(self, outputs: set[str], app_ids: Collection[str]) -> set[str]:
+    def _list_outputs_of_copies(
+        self, outputs: set[str], app_ids: Collection[str], topics: set[str]
+    ) -> set[str]:
         """Return the names that outputs have in the original, and in each copy (``--into``)."""
-        suffixes = list_name_suffixes(remove_name_suffix(str(self.context.app.conf.name)), app_ids)
-        return {remove_name_suffix(name) + suffix for name in outputs for suffix in suffixes}
+        own, name = str(self.context.app.conf.id), str(self.context.app.conf.name)
+        original = remove_name_suffix(name)
+        suffixes = list_name_suffixes(original, app_ids)
+        found = {remove_name_suffix(each) + suffix for each in outputs for suffix in suffixes}
+        # shop-eu may be no copy of shop, and shop-eu-out an input. A copy has the same pattern.
+        endings = [each.removeprefix(own) for each in self._topology.patterns]
+        for other in {self.context.original_app_id, *app_ids}:
+            is_copy = other.startswith(original) and any(other + e in topics for e in endings)
+            if other and (is_copy or other == self.context.original_app_id):
+                found.update(n for e in outputs for n in iter_names_in_copy(e, own, name, other))
+        return found
 
     def _must_wait(self, topic: TopicDescription) -> bool:
         """Return whether a new topic joins only later, without anyone having to act."""
