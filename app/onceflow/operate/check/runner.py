@@ -463,8 +463,9 @@ class _PreflightCheckRunner:
             sources = [topics[name] for name in read if name in topics]
             groups = runtime.growth.dependence.list_copartitioned_groups()
             rescale = runtime.context.rescale
-            if rescale is None and (original := runtime.context.original_app_id):
-                rescale = await fetch_last_rescale(self.target.config, admin, original)
+            former = self.target.settings.predecessor or runtime.context.original_app_id
+            if rescale is None and former:
+                rescale = await fetch_last_rescale(self.target.config, admin, former)
             self.findings += await check_key_placement(
                 admin, self.target.config, sources, rescale, groups
             )
