@@ -57,7 +57,7 @@ LEVELS_KEPT = {
         agent_replaced callback_never_called web_server_exposed value_not_assigned
         windows_never_close topic_misspelt outage_not_awaited idempotency_key_shared
         response_before_commit history_skipped added_table_missing unsafe_deployment
-        update_lost entry_overwritten sink_key_split
+        update_lost entry_overwritten sink_key_split copy_is_standby
         entry_used_as_value overlapping_windows_assigned closed_window_read window_written_for_batch
         late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
         event_time_cycle expired_window_chained

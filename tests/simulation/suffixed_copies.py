@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import sys
 from collections import Counter
 from contextlib import contextmanager, redirect_stdout
@@ -13,13 +14,14 @@ import pytest
 
 from onceflow.decisions.compatibility import list_behaviors
 from onceflow.engine.adapter.worker import print_inputs
-from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.clients.worker_context import get_compatibility, offset_backup_topic_name
 from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.advice.rescales import STOPPED
 from simulation.advice.restores import save
 from simulation.advice.shop import Shop, balances, topic
+from simulation.advice.upgrades import CUTOVER
 from simulation.topic_patterns import JOIN_S, add_topic
 from simulation.workers.actions import run_until_end
 
@@ -125,6 +127,49 @@ def the_original_runs_on_faust(shop):
     run_copy(shop)
 
 
+def forward_to(app, *, output):
+    booked = topic(app, output.format(app.conf))
+
+    @app.agent(app.topic(pattern="pay|.*booked", key_type=str, value_serializer="json"), name="to")
+    async def _(stream):
+        async for card, cents in stream.items():
+            await booked.send(key=card, value=cents)
+
+
+def an_output_has_the_id(shop, output, version, names):
+    shop.deploy(partial(forward_to, output=output), version)
+    for suffix in ("", "_b", "_c", ""):
+        with into(shop, suffix, version):
+            shop.start(shop.add_machine(version))
+            shop.sleep(JOIN_S)
+            shop.stop()
+    paid = sorted(shop.read("payments") + shop.read("pay.de"))
+    for name in names.split():
+        assert sorted(shop.read(name)) == paid, name
+
+
+for _case in (
+    ("{0.id}-booked", 1, "shop-booked shop_b-booked shop_c-booked"),
+    ("{0.id}-booked", 2, "shop-v2-booked shop_b-v2-booked shop_c-v2-booked"),
+    ("{0.name}-booked", 2, "shop-booked shop_b-booked_b shop_c-booked_c"),
+    ("booked.{0.id}", 1, "booked.shop booked.shop_b_b booked.shop_c_c"),
+):
+    SCENARIOS[f"an_output_{_case[2].split()[1]}"] = partial(
+        an_output_has_the_id, output=_case[0], version=_case[1], names=_case[2]
+    )
+
+
+@scenario
+def an_application_with_a_longer_id_is_no_copy(shop):
+    shop.kafka.create_topic(offset_backup_topic_name("shop-eu"), 1)
+    add_topic(shop, "shop-eu-booked")
+    shop.deploy(partial(forward_to, output="{0.id}-booked"))
+    shop.start()
+    shop.sleep(JOIN_S)
+    paid = shop.read("payments") + shop.read("pay.de") + shop.read("shop-eu-booked")
+    assert sorted(shop.read("shop-booked")) == sorted(paid)
+
+
 @scenario
 def a_bounded_copy(shop):
     run(shop)
@@ -205,18 +250,53 @@ def a_copy_cannot_rebuild_from_before_a_rescale(shop):
     _restore_copy(shop, 2)
 
 
+def _check(shop, version):
+    shop.run("check MODULE:APP --no-probe -o json", on=shop.add_machine(version))
+    return json.loads(shop.output)["findings"]
+
+
 @scenario
-def a_copy_cannot_replace_its_original(shop):
+def the_key_check_knows_the_rescale_of_the_original(shop):
+    _rescale(shop, 1)
+    with into(shop, "_b"):
+        assert [e["level"] for e in _check(shop, 1) if e["check"] == "keys"] == ["ok"]
+
+
+@scenario
+def the_key_check_knows_the_rescale_of_the_predecessor(shop):
+    _rescale(shop, 1)
+    shop.deploy(balances, 2, upgrade_from="shop")
+    assert [e["level"] for e in _check(shop, 2) if e["check"] == "keys"] == ["ok"]
+
+
+def a_copy_may_replace_its_original(shop, setting):
+    def list_advice():
+        return [e["level"] for e in _check(shop, 2) if e["subject"] == "copy_is_standby"]
+
     shop.deploy(balances)
     shop.start()
-    shop.stop()
-    for setting in ("upgrade_from", "after"):
-        shop.deploy(balances, 2, **{setting: "shop"})
-        with into(shop, "_b", 2):
-            assert f"Remove {setting}=" in _read_rejection(shop)
-    shop.deploy(balances, 2)
+    shop.deploy(balances, 2, strict=True, web_enabled=False, **{setting: "shop"})
+    assert list_advice() == []
+    paths = shop.simulation.scheduler.paths
     with into(shop, "_b", 2):
+        assert list_advice() == ["warning"]
+        logged = paths["log.copy_is_standby"]
+        shop.start(shop.add_machine(2))
+        shop.pay()
+        assert not shop.worker.exits
+        assert not shop.read("totals_b")
+        assert shop.run(CUTOVER).count("a cutover ends the output of shop.") == 1
+        before = shop.read("totals")
+        shop.stop()
         _expect_totals_of_copy(shop, 2)
+        assert (shop.read("totals"), list_advice()) == (before, [])
+    assert paths["log.copy_is_standby"] == logged + 1
+
+
+for _setting in ("upgrade_from", "after"):
+    SCENARIOS[f"a_copy_with_{_setting}"] = partial(
+        a_copy_may_replace_its_original, setting=_setting
+    )
 
 
 def _read_rejection(shop):

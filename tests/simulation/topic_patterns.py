@@ -512,7 +512,13 @@ def repair_a_standby(shop, *, then):
         shop.pay("pay.de")
     shop.start()
     shop.sleep(2 * JOIN_S)
-    messages = shop.run(CUTOVER, 0 if then == "kept" else 4)
+    if then == "overtaken":  # Only here does the state lack the refund.
+        assert "Entries that differ from shop: 1" in shop.run("upgrade cutover MODULE:APP", 4)
+        messages = shop.output
+    else:
+        messages = shop.run(CUTOVER)
+        shop.expected["card0"] -= 1
+        shop.expect_exact()
     assert ("deleted or recreated after the replay" in messages) == (then != "kept"), messages
     assert "dlq replay" not in messages, messages
 

@@ -1238,6 +1238,14 @@ class LogEvent(StrEnum):
     Action: Return to the previous code, run ``onceflow check`` on the new code, and follow its
     plan."""
 
+    COPY_IS_STANDBY = "copy_is_standby"
+    """warning: A copy (``--into``) has ``upgrade_from=`` or ``after=``, so it is the standby of a
+    blue/green upgrade, and emits nothing. A cutover ends the original's output, and only the topics
+    and sinks with the suffix get output from then on.
+
+    Action: None if the output is meant to move. Otherwise remove the setting, and choose a new
+    suffix. To start a copy with state, use ``onceflow savepoint restore --into``."""
+
     ADDED_TABLE_MISSING = "added_table_missing"
     """warning: The program has exactly the tables from before the last deployment that added some,
     as old code has during a rolling restart or after a rollback. The added state stays, but is not

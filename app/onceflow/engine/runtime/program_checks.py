@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.dataflow import AGENT
 from onceflow.decisions.deployment.rules import Change, ChangeKind
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, STANDALONE_ROLE
 from onceflow.decisions.upgrade.table_manifest import is_rollback_of_added_tables
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.engine.runtime.deployment_review import DeploymentReview, map_pending_topics
 from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
@@ -18,6 +20,7 @@ from onceflow.engine.topology.code_hints import find_names
 from onceflow.errors import ConfigError
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.log_events import LogEvent
+from onceflow.output_name_suffix import add_name_suffix
 from onceflow.serialization.tables.unknown_fields import report_renamed_fields
 
 if TYPE_CHECKING:
@@ -104,6 +107,30 @@ def _predict_input_counts(components: EngineComponents, agent: Any) -> dict[str,
     if components.inbox.is_running and topics.keys() - creator.partition_counts.keys():
         return {}  # The worker checks again when it subscribes to them.
     return {name: count or creator.predict_partition_count(name) for name, count in topics.items()}
+
+
+def describe_standby_copy(app_id: str, active: str) -> tuple[str, str] | None:
+    """Return the cause and the remedy if this application is a copy, and ``active`` is not."""
+    if (suffix := add_name_suffix("")) in active:
+        return None
+    cause = (
+        f"{app_id} is a copy (--into {suffix}), but also the standby of {active}: it emits "
+        f"nothing, and a cutover ends the output of {active}"
+    )
+    return cause, (
+        "unless the output is meant to move, remove upgrade_from= or after=, and choose a new "
+        "suffix if the copy has run. To start a copy with state, use 'onceflow savepoint restore "
+        "--into'"
+    )
+
+
+def check_standby_copy(components: EngineComponents) -> None:
+    """Report a copy (``--into``) that is to replace its original. Read the offset backup first."""
+    context, role = components.context, find_role(components.offset_backup.store.snapshot)
+    active = context.settings.predecessor if role is STANDALONE_ROLE else role.other
+    is_standby = active and (role is STANDALONE_ROLE or role.stage in SHADOW_STAGES)
+    if is_standby and (found := describe_standby_copy(str(context.app.conf.id), active)):
+        context.diagnostics.report(LogEvent.COPY_IS_STANDBY, meaning=found[0], action=found[1])
 
 
 async def check_stored_state(components: EngineComponents) -> DeploymentReview:

@@ -45,6 +45,7 @@ from onceflow.engine.runtime.program_checks import (
     check_declarations,
     check_partition_counts,
     check_pending_records,
+    check_standby_copy,
     check_stored_state,
 )
 from onceflow.engine.runtime.query_service import QueryService
@@ -247,6 +248,7 @@ class EngineRuntime(EngineComponents):
         await self.growth.check_declared_inputs()
         await check_pending_records(self)
         await report_unsafe_changes(self, await check_stored_state(self))
+        check_standby_copy(self)
         await report_topic_advice(self)
         self.context.diagnostics.raise_if_strict()
         self._subscribe_to_role_changes()

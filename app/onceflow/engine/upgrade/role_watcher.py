@@ -49,7 +49,6 @@ from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.output_name_suffix import add_name_suffix
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -210,13 +209,6 @@ class UpgradeRoleWatcher:
                 f"mode to replace {after}: its output would stop and later resume. No records "
                 f"were processed. Remove {setting}, or give the new version its own application "
                 "id, for example with version=2. See 'onceflow docs blue-green'."
-            )
-        if (suffix := add_name_suffix("")) not in after:
-            raise ConfigError(
-                f"{app_id} is a copy (--into {suffix}), so it cannot replace {after}: it would "
-                f"emit nothing, and a cutover would end the output of {after}. No records were "
-                f"processed. Remove {setting}. To start a copy with state, use 'onceflow "
-                "savepoint restore --into'. See 'onceflow docs savepoints'."
             )
         if not has_predecessor:
             raise ConfigError(

@@ -9,6 +9,7 @@ from onceflow.engine.runtime.program_checks import (
     check_declarations,
     check_partition_counts,
     check_pending_records,
+    check_standby_copy,
     check_stored_state,
 )
 from onceflow.engine.runtime.topic_advice import report_topic_advice
@@ -27,6 +28,7 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
         report_order_gaps(order, diagnostics)
         report_stage_advice(build_stage_graph(order, state), state, diagnostics)
         check_partition_counts(runtime)
+        check_standby_copy(runtime)
     except OnceflowError as error:
         return [overall.from_error(error)]
     runtime.clients.admin.timeout_s = timeout_s

@@ -34,6 +34,7 @@ from onceflow.engine.event_time.grid_windows import load_grid
 from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.deployment_review import map_pending_topics
+from onceflow.engine.runtime.program_checks import describe_standby_copy
 from onceflow.errors import DataAtRisk
 from onceflow.ids import PATTERN_SUFFIX, Partition
 from onceflow.operate.lag import fetch_last_rescale
@@ -309,13 +310,16 @@ class CutoverRiskChecker:
         active, standby = progress.active, progress.standby
         risks = CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
         risks.warnings.extend(_iter_repartitioned_tables(active, standby))
+        is_own = standby.name == self._runtime.app.conf.id  # Only the own suffix is known.
+        if is_own and (copy := describe_standby_copy(standby.name, active.name)):
+            risks.warnings.append("{}. Fix: {}.".format(*copy))
         if not is_paused:  # Watermarks only rise, so the check before the pause still holds.
             clients = self._runtime.clients
             rescale = await fetch_last_rescale(clients.config, clients.admin, active.name)
             risks.blockers.extend(iter_cutover_blockers(rescale, active.committed))
         count, uncertain = await self._count_shadow_failures(standby.name)
         if uncertain:
-            risks.blockers.append(
+            risks.warnings.append(
                 f"{standby.name} has dead-lettered {pluralize(uncertain, 'record')} whose topic "
                 "was deleted or recreated after the replay. Its state lacks such a record unless "
                 "it processed the copy before that. Check the affected keys, which the "
