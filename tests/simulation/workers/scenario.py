@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -38,11 +39,13 @@ from simulation.workers.sink_loss import SinkLossOracle
 from simulation.workers.sorted_order import Releases, observe_releases
 from simulation.workers.store_invariants import StoreChecker
 from simulation.workers.time_bound import (
+    Terms,
     check_in_time,
     empty_partition_s,
     idle_lag_s,
     join_cleanup_s,
     plan_terms,
+    total_bound_s,
 )
 from simulation.workers.upgrader import SESSION_S, Upgrader
 from simulation.workers.versions import app_id, internal_topics
@@ -57,6 +60,10 @@ SILENCE_S = 80
 and the workers have scanned the sinks for orphaned transactions."""
 QUIET_S = 0.25
 """How long no transaction must have committed before the results are compared."""
+
+_NO_RESULTS = ("transaction in doubt", "endless commits")
+"""Problems that must end before the run does, but are not late: a commit may hold only checkpoints
+or a cleanup. Any result that is missing meanwhile is a problem of its own."""
 
 
 def run_plan(plan: Plan, simulation: Simulation) -> None:
@@ -295,6 +302,7 @@ class _Run:
                 self._losses.check_report()
                 return
             is_quiet = ledger.commits == commits
+            due_s = fault_ended_s + total_bound_s(self._list_terms())
             if lag := self._lag():
                 problems = [GuaranteeViolation("stalled", f"{lag} records wait. {self._waiting()}")]
             elif is_quiet or self._plan.idle_after_s:
@@ -305,18 +313,21 @@ class _Run:
                     break
             else:
                 problems = [GuaranteeViolation("endless commits", self._waiting())]
-            # A transaction in doubt is no result. If its rows are missing, they are listed too.
-            if pending := [e for e in problems if not e.kind.endswith("transaction in doubt")]:
+                problems += self._check_results() if simulation.scheduler.now > due_s else ()
+            if pending := [e for e in problems if not e.kind.endswith(_NO_RESULTS)]:
                 elapsed_s = simulation.scheduler.now - fault_ended_s
                 elapsed_s -= join_cleanup_s(self._plan) * all(map(_is_join_buffer_left, pending))
                 late = [*self._check_in_time(elapsed_s, ": ".join(pending[0]))] or late
             wait_s = min(2.0, wait_s * 1.3) if is_quiet else QUIET_S
+            wait_s = _limit_wait_s(wait_s, due_s - simulation.scheduler.now)
         if not simulation.problems:
             self._report(problems or late)
 
     def _check_in_time(self, elapsed_s: float, pending: str) -> Iterator[GuaranteeViolation]:
-        terms = plan_terms(self._plan, self._simulation.kafka.network.session_s_max)
-        return check_in_time(terms, elapsed_s, pending)
+        return check_in_time(self._list_terms(), elapsed_s, pending)
+
+    def _list_terms(self) -> Terms:
+        return plan_terms(self._plan, self._simulation.kafka.network.session_s_max)
 
     def _lag(self) -> int:
         kafka, version = self._simulation.kafka, self._ledger.active.number
@@ -367,8 +378,13 @@ class _Run:
             self._simulation.report_problem(*problem)
 
 
+def _limit_wait_s(wait_s: float, until_bound_s: float) -> float:
+    """Return a wait that ends just after the time bound, unless that has passed."""
+    return wait_s if until_bound_s < 0 else min(wait_s, max(QUIET_S, until_bound_s + 0.001))
+
+
 def _is_join_buffer_left(problem: GuaranteeViolation) -> bool:
-    return ": ".join(problem).startswith("store: expired state is left: joined: ")
+    return bool(re.match(r"store: expired state is left: joined(_g\d+)?: ", ": ".join(problem)))
 
 
 def _has_partitions(worker: SimulatedWorker) -> bool:

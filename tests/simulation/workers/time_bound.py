@@ -49,6 +49,8 @@ BACKOFF_S_MAX = 5
 """The longest pause before a retry (error-handling.md, sinks.md)."""
 RESUME_S = 10
 """How long workers may take to notice that an agent was resumed (commands.md)."""
+IDLE_CLEANUP_S = 60
+"""How long an idle worker may keep the expired records of a join (operators.md)."""
 DEFAULTS = {"session_timeout_ms": 10_000, "record_bound_s": 15, "retry_backoff_ms": 100}
 
 _CLOCK_FAULTS = {FaultKind.CLOCK_AHEAD, FaultKind.CLOCK_BEHIND}
@@ -74,10 +76,14 @@ _DUE_AFTER_S = {
 """The lengths of the windows and timers that a step's record passes in turn; see `templates`."""
 
 
+def total_bound_s(terms: Terms) -> float:
+    return sum(terms.values()) + MARGIN_S
+
+
 def check_in_time(terms: Terms, elapsed_s: float, pending: str) -> Iterator[GuaranteeViolation]:
     """Check that work which is still ``pending`` after ``elapsed_s`` is within its bound."""
-    terms = {**terms, "margin": MARGIN_S}
-    if elapsed_s > (bound_s := sum(terms.values())):
+    if elapsed_s > (bound_s := total_bound_s(terms)):
+        terms = {**terms, "margin": MARGIN_S}
         listed = " + ".join(f"{name} {each:.1f}" for name, each in terms.items() if each)
         yield GuaranteeViolation(
             "results too late",
@@ -135,10 +141,14 @@ def empty_partition_s(plan: Plan) -> float:
 
 
 def join_cleanup_s(plan: Plan) -> float:
-    """Return how long a join may store records that can no longer match (joins.md)."""
+    """Return how long a join may store records that can no longer match (operators.md)."""
     lower_s, upper_s = plan.stream_join.within_s
     has_join = any(each.source in JOIN_SOURCES for each in plan.agents)
-    return 4 * (upper_s - lower_s) + 60 if has_join and plan.idle_after_s else 0
+    if has_join and plan.idle_after_s:
+        return 4 * (upper_s - lower_s) + IDLE_CLEANUP_S
+    # Such a worker can be idle before the watermark of the sentinels has passed a repartition.
+    is_idle_early = "engine.event_time.idle_mode._IDLE_AFTER_S" in dict(plan.capacities)
+    return IDLE_CLEANUP_S if has_join and is_idle_early else 0
 
 
 def _item_ids(plan: Plan, agent: Agent) -> list[str]:
