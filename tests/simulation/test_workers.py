@@ -12,6 +12,7 @@ from onceflow.simulation.scheduler import START_WALL_S
 from simulation.workers import coverage, mutations
 from simulation.workers.model import Agent, Error, Failure, Plan, Record, Source, Step, Style
 from simulation.workers.outage_design import FIRST_EXTENDED_SEED
+from simulation.workers.plan import FIRST_SEED_WITH_OUTBOX_THEMES, OUTBOX_THEME_EVERY, THEME_EVERY
 from simulation.workers.shrink import Shrinker
 from simulation.workers.sweep import (
     CHAIN_TARGET,
@@ -63,6 +64,18 @@ def test_plans_that_once_failed_give_exact_results():
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))
+
+
+def test_the_outbox_themes_reach_their_rare_paths():
+    seeds = range(FIRST_SEED_WITH_OUTBOX_THEMES + THEME_EVERY - 1, 2**31, OUTBOX_THEME_EVERY)
+    outcomes, reached = [*run_seeds(seeds[:9])], coverage.Coverage()
+    check_passed(outcomes)
+    for outcome in outcomes:
+        reached.add(outcome)
+    assert reached.paths["sink.timeout.outbox"]
+    for path in ("fault.pause", "kafka.pending_offsets_read", "kafka.response_lost"):
+        assert reached.pairs[path, "point.outbox_merge"], path
+    assert reached.pairs["point.outbox_merge", "point.record_rollback"]
 
 
 def test_exact_results_fail_if_they_exceed_the_time_bound():

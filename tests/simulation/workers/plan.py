@@ -6,6 +6,7 @@ from few features repeats and combines them more often than one that is drawn fr
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
@@ -46,7 +47,7 @@ from simulation.workers.selections import with_selections
 from simulation.workers.simplify import simplifications
 from simulation.workers.sink_loss import with_sink_loss
 from simulation.workers.sweep import upgrade_seeds
-from simulation.workers.themes import THEMES
+from simulation.workers.themes import OUTBOX_THEMES, THEMES
 from simulation.workers.ttl_plan import with_ttl_features, with_ttls
 from simulation.workers.upgrade_plan import is_small, with_upgrades
 
@@ -57,6 +58,12 @@ THEME_EVERY = 4
 
 FIRST_SEED_WITH_0_3_0 = 1_300_000
 """Lower seeds skip `_with_behavior_of_0_3_0`, because tests and mutations rely on their plans."""
+
+OUTBOX_THEME_EVERY = 40
+"""One seed in so many takes an outbox theme instead of its usual theme."""
+
+FIRST_SEED_WITH_OUTBOX_THEMES = 1_720_000
+"""Lower seeds have none, because tests and mutations rely on their plans."""
 
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
@@ -93,7 +100,7 @@ def draw_plan(seed: int) -> Plan:
     """Return the plan of a seed."""
     rng = Random(f"plan {seed}")
     if seed % THEME_EVERY == THEME_EVERY - 1:
-        plan = THEMES[seed // THEME_EVERY % len(THEMES)](rng, _draw_plain_plan(rng, seed))
+        plan = _choose_theme(seed)(rng, _draw_plain_plan(rng, seed))
         if rng.random() < 0.7:  # Most themes depend on the timing of the real capacities.
             return plan
     elif feature := feature_of(seed):
@@ -108,6 +115,13 @@ def draw_plan(seed: int) -> Plan:
         plan = _with_set_up(with_sink_loss(rng, _draw_extended_plan(rng, seed)))
     plan = with_selections(plan)
     return _with_lake(rng, _with_standby_replicas(rng, with_small_capacities(rng, plan)))
+
+
+def _choose_theme(seed: int) -> Callable[[Random, Plan], Plan]:
+    turn, rest = divmod(seed, OUTBOX_THEME_EVERY)
+    if seed >= FIRST_SEED_WITH_OUTBOX_THEMES and rest == THEME_EVERY - 1:
+        return OUTBOX_THEMES[turn % len(OUTBOX_THEMES)]
+    return THEMES[seed // THEME_EVERY % len(THEMES)]
 
 
 def _with_behavior_of_0_3_0(plan: Plan) -> Plan:

@@ -21,6 +21,7 @@ from simulation.workers.model import (
     Error,
     Failure,
     Plan,
+    Query,
     Record,
     Sink,
     Source,
@@ -142,6 +143,45 @@ def shared_backlog(rng: Random, plan: Plan) -> Plan:
     return replace(plan, agents=agents, records=records)
 
 
+def slow_outbox(rng: Random, plan: Plan) -> Plan:
+    """A burst gives a slow database more rows than it can write within the timeout of a batch."""
+    agent = _agent(Step.ROW, Step.SEND, sinks=(Sink.OUTBOX,))
+    records = _bursts(plan, range(rng.choice((16, 32))), size=16)
+    slow = Fault(FaultKind.SLOW_SINK, 0, duration_s=rng.choice((12, 30)))
+    plan = _with_long_epochs(plan)
+    return replace(plan, agents=(agent,), records=records, faults=(slow, *plan.faults))
+
+
+def merged_rows(rng: Random, plan: Plan) -> Plan:
+    """Faults, strong queries and rollbacks meet the commits that merge the rows for a lake."""
+    plan = replace(plan, records=_bursts(plan, range(36), size=3))
+    failures = _failures(rng, plan, "end", Error.OS_ERROR, 1)
+    agents = (
+        _agent(Step.ROW, sinks=(Sink.OUTBOX,)),
+        _agent(Step.COUNT, name="g1", failures=failures),
+    )
+    plan = replace(plan, agents=agents)
+    # A call of the producer may time out in this outage, after which the producer is replaced.
+    stuck = Fault(FaultKind.LONG_BROKER_OUTAGE, 2.5, 0, 70, CrashPoint.BEFORE_SEND_OFFSETS.value)
+    lost_s, paused_s = rng.sample((0.2, 1.5), 2)
+    faults = (
+        Fault(FaultKind.COMMIT_RESPONSE_LOST, lost_s, point="outbox_merge"),
+        Fault(FaultKind.PAUSE, paused_s, 0, rng.choice((0.2, 0.2, 12)), "outbox_merge"),
+        *rng.choice(((), plan.faults, (stuck,))),
+    )
+    # A strong query reads the committed offsets, which an open transaction may hold back.
+    [table], key = plan.tables_of(Step.COUNT), plan.records[0].key
+    times_s = sorted(round(rng.uniform(0.25, 3), 3) for _ in range(60))
+    return replace(
+        _with_long_epochs(plan),
+        queries=tuple(Query(each, table, key) for each in times_s),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
+        lake_batches=(rng.choice((0, 0.3, 1)), rng.choice((1, 400, 10**6))),
+    )
+
+
+OUTBOX_THEMES = (slow_outbox, merged_rows, merged_rows)
+
 THEMES = (
     *(slow_calls, backlog, overtaken_records, rejected_rows),
     *(healthy_neighbour, failing_lists, slow_reads, overtaken_batches, shared_backlog),
@@ -173,3 +213,9 @@ def _bursts(
 
 def _with_short_epochs(plan: Plan) -> Plan:
     return replace(plan, settings=plan.settings | {"commit_interval_ms": 5})
+
+
+def _with_long_epochs(plan: Plan) -> Plan:
+    """Return a plan in which one epoch can hold a whole burst."""
+    kept = ("record_bound_s", "retry_backoff_ms", "session_timeout_ms", "group_protocol")
+    return replace(plan, settings={name: plan.settings[name] for name in kept})
