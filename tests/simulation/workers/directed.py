@@ -170,7 +170,10 @@ def late_duplicate_commit(simulation: Simulation) -> None:
         script.append()
         script.wait(script.has_read_all)
         simulation.sleep(0.3)
-    script.once(CrashPoint.BEFORE_SEND_OFFSETS, lambda _: simulation.sleep(2))
+    # The output leaves the producer's buffer only while the offsets are being sent.
+    disturb = partial(script.network.disturb_all, worker.process, "TxnOffsetCommit")
+    disturb(Fate.REQUEST_LOST)
+    simulation.scheduler.call_later(2, disturb, None)
     script.finish()
 
 
