@@ -23,7 +23,11 @@ from simulation.workers.inputs import is_transactional
 from simulation.workers.kafka_sink import KAFKA_SINK_SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
 from simulation.workers.rescales import rescales
-from simulation.workers.savepoints import savepoint_of_sorted_backlog, savepoints
+from simulation.workers.savepoints import (
+    savepoint_of_busy_workers,
+    savepoint_of_sorted_backlog,
+    savepoints,
+)
 from simulation.workers.scenario import run_plan
 from simulation.workers.service_failures import service_failures
 
@@ -32,6 +36,7 @@ GENERATED = {
     "rescales": rescales,
     "savepoints": savepoints,
     "service_failures": service_failures,
+    "savepoint_of_busy_workers": savepoint_of_busy_workers,
     "savepoint_of_sorted_backlog": savepoint_of_sorted_backlog,
     **KAFKA_SINK_SCENARIOS,
 }

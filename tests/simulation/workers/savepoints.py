@@ -350,6 +350,16 @@ def savepoint_of_sorted_backlog(simulation: Simulation) -> None:
     _run_design(simulation, Design(agents, ("sorted",), settings, ()), rounds)
 
 
+def savepoint_of_busy_workers(simulation: Simulation) -> None:
+    """Cut while each commit follows the previous one at once, and no fault excuses a failure."""
+    features = ("two workers",)
+    settings = draw_settings(simulation.scheduler.get_random("savepoints"), features)
+    design = Design(
+        (Agent(FIRST, "plain", ()),), features, settings | {"commit_interval_ms": 5}, ()
+    )
+    _run_design(simulation, design, [Round(("busy",), (), ())])
+
+
 def _run_design(simulation: Simulation, design: Design, rounds: list[Round]) -> None:
     simulation.scheduler.trace("design", str(design), str(rounds))
     with override_capacities(_CAPACITIES * design.has("small limits")), suppress(RunFailedError):

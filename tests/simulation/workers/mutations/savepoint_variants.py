@@ -56,6 +56,7 @@ MUTATIONS = (
         "savepoint-without-hold",
         "Workers do not pause, so busy ones leave no time for a cut.",
         Edit("engine.commit.savepoint_hold", "hold is None or hold == self._known", "True"),
+        scenario="savepoint_of_busy_workers",
     ),
     _mutation(
         "savepoint-unverified-cut",
