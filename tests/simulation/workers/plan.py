@@ -47,7 +47,7 @@ from simulation.workers.selections import with_selections
 from simulation.workers.simplify import simplifications
 from simulation.workers.sink_loss import with_sink_loss
 from simulation.workers.sweep import upgrade_seeds
-from simulation.workers.themes import OUTBOX_THEMES, THEMES
+from simulation.workers.themes import OUTBOX_THEMES, THEMES, stuck_call
 from simulation.workers.ttl_plan import with_ttl_features, with_ttls
 from simulation.workers.upgrade_plan import is_small, with_upgrades
 
@@ -64,6 +64,9 @@ OUTBOX_THEME_EVERY = 40
 
 FIRST_SEED_WITH_OUTBOX_THEMES = 1_720_000
 """Lower seeds have none, because tests and mutations rely on their plans."""
+
+STUCK_CALL_EVERY = 120
+"""From the same seed on, one seed in so many takes `stuck_call` instead of its usual theme."""
 
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
@@ -121,6 +124,8 @@ def _choose_theme(seed: int) -> Callable[[Random, Plan], Plan]:
     turn, rest = divmod(seed, OUTBOX_THEME_EVERY)
     if seed >= FIRST_SEED_WITH_OUTBOX_THEMES and rest == THEME_EVERY - 1:
         return OUTBOX_THEMES[turn % len(OUTBOX_THEMES)]
+    if seed >= FIRST_SEED_WITH_OUTBOX_THEMES and seed % STUCK_CALL_EVERY == 2 * THEME_EVERY - 1:
+        return stuck_call
     return THEMES[seed // THEME_EVERY % len(THEMES)]
 
 

@@ -180,6 +180,17 @@ def merged_rows(rng: Random, plan: Plan) -> Plan:
     )
 
 
+def stuck_call(rng: Random, plan: Plan) -> Plan:
+    """The call that sends the offsets never returns, so the worker replaces its producer."""
+    agent = _agent(Step.COUNT, Step.ROW, Step.SEND)
+    kind = rng.choice((FaultKind.LONG_BROKER_OUTAGE, FaultKind.NETWORK_PARTITION))
+    stuck = Fault(kind, 1.5, 0, rng.choice((20, 40)), CrashPoint.BEFORE_SEND_OFFSETS.value)
+    # With a lower bound, the records of the transaction time out first, which ends the call.
+    settings = plan.settings | {"record_bound_s": 15}
+    records = _bursts(plan, range(36), size=3)
+    return replace(plan, agents=(agent,), records=records, settings=settings, faults=(stuck,))
+
+
 OUTBOX_THEMES = (slow_outbox, merged_rows, merged_rows)
 
 THEMES = (
