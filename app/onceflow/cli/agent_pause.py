@@ -32,6 +32,9 @@ def pause(
     Other agents that read the same topics wait too, as do the windows that
     these topics feed. The records stay in Kafka until retention deletes them.
 
+    A worker with --until-end waits for these records. If there are none, it
+    closes the open windows as usual.
+
     Example: onceflow agent pause shop:app add
     """
     _change_agent(app_path, agent, broker, by, "paused")

@@ -89,7 +89,7 @@ class LogEvent(StrEnum):
     RUN_GOES_ON = "run_goes_on"
     """info: Progress of a bounded run (``--until-end``). ``left`` is the total amount of
     remaining work. ``of`` lists up to five things that the run is waiting for, each with its
-    amount.
+    amount, and names any paused agents.
     """
 
     RUN_OVER = "run_over"

@@ -164,6 +164,7 @@ class EngineRuntime(EngineComponents):
             may_inherit_prepared_txns=lambda: (
                 bool(self.participants.handles) and self.membership.is_takeover_pending
             ),
+            get_paused_agents=lambda: self.set_up.paused_by_operator,
         )
         self.queries = QueryService(
             context=self.context,

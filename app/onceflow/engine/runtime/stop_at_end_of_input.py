@@ -196,6 +196,7 @@ class BoundedRunDriver:
     outbox_sinks: OutboxSinks
     produced: set[str]
     may_inherit_prepared_txns: Callable[[], bool]
+    get_paused_agents: Callable[[], Collection[str]]
 
     def __post_init__(self) -> None:
         self.until = WorkerExitCondition.STOPPED
@@ -586,6 +587,8 @@ class BoundedRunDriver:
         if progress != self._last_progress:
             self._last_progress, self._progressed_s = progress, now_s
         summary = ", ".join(f"{name}: {count}" for name, count in sorted(left.items())[:5])
+        if paused := ", ".join(sorted(self.get_paused_agents())):
+            summary += f" (paused agents: {paused}; use 'onceflow agent resume MODULE:APP AGENT')"
         if now_s - self._logged_s > LOG_INTERVAL_S:
             self._logged_s = now_s
             log.info(LogEvent.RUN_GOES_ON, left=sum(left.values()), of=summary)

@@ -330,6 +330,25 @@ async def test_a_run_that_cannot_end_reports_the_remaining_work(tmp_path, monkey
         await runtime.intake.poll.start_at({Partition("orders", 0): 0})
 
 
+async def test_a_waiting_run_names_the_paused_agents(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(stop_at_end_of_input, "STALL_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(stop_at_end_of_input, "LOG_INTERVAL_S", -1.0)
+    caplog.set_level("INFO", stop_at_end_of_input.__name__)
+    app = make_app()
+    async with TopologyDriver(app, tmp_path) as driver:
+        runtime, (name, *_) = get_runtime(app), app.agents
+        runtime.set_up.set_paused_agents(frozenset({name}))
+        runtime.intake.poll.pause([Partition("orders", 0)])
+        await driver.feed("orders", 1, key="a", timestamp=3000.0)
+        with pytest.raises(StandsStill) as raised:
+            await runtime.bounded_run.run_to_end()
+        for text in (str(raised.value), caplog.text):
+            assert name in text
+            assert "onceflow agent resume" in text
+        runtime.set_up.set_paused_agents(frozenset())
+        await runtime.intake.poll.start_at({Partition("orders", 0): 0})
+
+
 async def test_results_of_columnar_aggregates_are_final_too_and_count_downstream(tmp_path):
     app = onceflow.App("columns", topic_partitions=1)
     minutes = app.topic("minutes", key_type=bytes, value_serializer="raw")
