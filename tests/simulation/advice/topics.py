@@ -43,14 +43,27 @@ def _recreate_deposits(shop):
     return lost
 
 
-@follows("recreated since this application first read it", "Rewrite a changelog from")
+@follows("recreated since this application first read it", "Start from scratch")
 def recreated_input_on_two_machines(shop):
     lost = _recreate_deposits(shop)
     error = shop.fail_to_start()
+    assert not re.search("changelog|outbox", error), error
     shop.follow(error, "reset", on=shop.add_machine())
     [file] = shop.worker.directory.rglob(re.search(r"remove (\S+) from", error)[1])
     file.unlink()
     shop.expected -= lost
+    shop.work()
+
+
+@follows("or return to a savepoint")
+def recreated_input_with_a_savepoint(shop):
+    _start_with_deposits(shop)
+    shop.stop()
+    shop.run(f"savepoint create MODULE:APP {(location := shop.simulation.directory / 'monday')}")
+    shop.recreate("deposits")
+    shop.pay("deposits")
+    offsets = "--offset deposits:0=0 --offset deposits:1=0"
+    shop.follow(shop.fail_to_start(), "savepoint restore", offsets, LOCATION=location)
     shop.work()
 
 
@@ -187,7 +200,9 @@ def expect_rows(shop, database):
     assert found == sorted(shop.read("payments")), found
 
 
-@follows("outbox status MODULE:APP', and follow", "does not have the new offsets")
+@follows(
+    "outbox status MODULE:APP', and follow", "does not have the new offsets", "Continue an outbox"
+)
 def deleted_outbox(shop):
     database = SimulatedDatabase(shop.simulation.scheduler)
     shop.deploy(partial(with_outbox, database=database))

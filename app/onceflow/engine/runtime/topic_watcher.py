@@ -19,7 +19,7 @@ from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_sinks import check_outbox_topic_config
 from onceflow.engine.stores.store_manager import validate_changelog_configs
-from onceflow.engine.stores.topic_id_check import EMPTY_TOPIC_ADVICE, TopicIdGuard
+from onceflow.engine.stores.topic_id_check import TopicIdGuard, advise_for_empty_topics
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
 from onceflow.ids import NO_TOPIC_ID, is_same_topic
@@ -146,7 +146,14 @@ class TopicChangeWatcher:
         rescaled = None if rescale is None else rescale.completed_topics
         known = self.offset_backup.known_topics
         claimed = {name: known[name].partition_count if name in known else 0 for name in self._read}
-        pins.check(cluster_id, topics, rescaled, claimed)
+        pins.check(
+            cluster_id,
+            topics,
+            rescaled,
+            claimed,
+            changelogs=self._changelogs,
+            outboxes=self._outboxes,
+        )
         self.offset_backup.topics = self._matched | {
             name: RecordedTopicIdentity(topics[name].topic_id, topics[name].partition_count)
             for name in self._read | list_non_global_changelogs(self.state_registry)
@@ -184,11 +191,12 @@ class TopicChangeWatcher:
             await asyncio.sleep(ADMIN_RETRY_S)
             found = await self.clients.admin.describe_topics(names)
         missing = ", ".join(sorted(names - found.keys()))
+        advice = advise_for_empty_topics(names - found.keys(), self._changelogs, self._outboxes)
         raise DataAtRisk(
             f"The topic {missing} was deleted, but {self.context.app.conf.id} reads it or stores "
             "state in it. Its records are no longer in Kafka, and this worker is stopping. "
             "Restore the topic with its records, or create it and proceed as follows. "
-            f"{EMPTY_TOPIC_ADVICE} See 'onceflow docs troubleshooting'."
+            f"{advice} See 'onceflow docs troubleshooting'."
         )
 
     def _require_topic_ids(self, topics: Mapping[str, TopicDescription]) -> None:

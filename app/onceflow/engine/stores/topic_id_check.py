@@ -32,12 +32,28 @@ log = EventLogger(__name__)
 FILE_NAME = "topics.json"
 _FORMAT = 1
 
-EMPTY_TOPIC_ADVICE = (
-    "Rewrite a changelog from the state stores: 'onceflow state repair MODULE:APP --execute'. "
-    "Continue an outbox without its lost rows: 'onceflow outbox resume MODULE:APP --to earliest "
-    "--execute'. For another topic, start from scratch with empty tables: 'onceflow reset "
-    f"MODULE:APP --execute'. Then remove {FILE_NAME} from the data directories of all machines."
-)
+
+def advise_for_empty_topics(
+    names: Collection[str], changelogs: Collection[str], outboxes: Collection[str]
+) -> str:
+    """Return the recovery steps for these deleted or recreated topics."""
+    steps: list[str] = []
+    if any(each in changelogs for each in names):
+        steps.append(
+            "Rewrite a changelog from the state stores: 'onceflow state repair MODULE:APP "
+            "--execute'."
+        )
+    if any(each in outboxes for each in names):
+        steps.append(
+            "Continue an outbox without its lost rows: 'onceflow outbox resume MODULE:APP --to "
+            "earliest --execute'."
+        )
+    if any(each not in changelogs and each not in outboxes for each in names):
+        steps.append(
+            "Start from scratch with empty tables: 'onceflow reset MODULE:APP --execute', or "
+            "return to a savepoint: 'onceflow savepoint restore MODULE:APP LOCATION --execute'."
+        )
+    return f"{' '.join(steps)} Then remove {FILE_NAME} from the data directories of all machines."
 
 
 class TopicIdGuard:
@@ -55,6 +71,9 @@ class TopicIdGuard:
         topics: Mapping[str, TopicDescription],
         rescaled: Mapping[str, RescaledTopic] | None = None,
         inputs: Mapping[str, int] | None = None,
+        *,
+        changelogs: Collection[str] = (),
+        outboxes: Collection[str] = (),
     ) -> None:
         """Raise `DataAtRisk` if the cluster, a topic id or a partition count has changed.
 
@@ -79,12 +98,12 @@ class TopicIdGuard:
             seen = (description.topic_id, description.partition_count)
             known = pinned.topics.setdefault(name, seen)
             if not is_same_topic(known[0], seen[0]):
+                advice = advise_for_empty_topics([name], changelogs, outboxes)
                 raise DataAtRisk(
                     f"The topic {name} was deleted and recreated since this application first read "
                     f"it (topic id {known[0]}, now {seen[0]}). The committed offsets and state of "
                     f"{self._app} refer to the old topic, so records would be lost or counted "
-                    f"incorrectly. {notice} {EMPTY_TOPIC_ADVICE} See "
-                    "'onceflow docs troubleshooting'."
+                    f"incorrectly. {notice} {advice} See 'onceflow docs troubleshooting'."
                 )
             at = (rescaled or {}).get(name)
             is_rescaled = at is not None and at.matches_topic(*seen)
