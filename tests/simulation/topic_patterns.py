@@ -20,6 +20,8 @@ from simulation.advice.upgrades import CUTOVER, FINISH
 
 SCENARIOS = {}
 JOIN_S = 25
+REPLAY = "dlq replay MODULE:APP --all"
+EARLIER_TOPIC = "1 record that may be from before pay.de was recreated (0:0)"
 
 
 def scenario(function):
@@ -458,7 +460,7 @@ def refill(shop, *, command, refund):
         shop.run("dlq discard MODULE:APP 0:0 --execute")
         assert "replayable" not in shop.run("reset MODULE:APP")
     shop.start()
-    shop.run("dlq replay MODULE:APP --all --execute")
+    assert (EARLIER_TOPIC in shop.run(f"{REPLAY} --execute")) == (refund == "absent")
     expect_balances(shop)
 
 
@@ -466,6 +468,64 @@ for _command in ("reset", "second reset", "restore"):
     for _refund in ("absent", "in place", "mirrored", "resent"):
         SCENARIOS[f"refill_{_command}_{_refund}"] = partial(
             refill, command=_command, refund=_refund
+        )
+
+
+def refill_with_a_refund(shop, original, refund):
+    shop.recreate("pay.de")
+    if refund == "resent":
+        shop.pay("pay.de")
+    at_ms = original.timestamp_ms if refund == "mirrored" else None
+    shop.kafka.append("pay.de", b"card0", b"-1", timestamp_ms=at_ms)
+
+
+def replay_after_a_refill(shop, *, refund):
+    """Without a reset, only the replay can warn. Dead letters of the new topic need no warning."""
+    shop.deploy(partial(reject_negative, pattern="pay"))
+    shop.kafka.create_topic("pay.de", 2)
+    fail_on_a_refund(shop)
+    assert "recreated" not in shop.run(REPLAY)
+    refill_with_a_refund(shop, *shop.kafka.records("pay.de"), refund)
+    assert EARLIER_TOPIC in shop.run(REPLAY)
+    shop.stop(shop.start())
+    newest = shop.kafka.records("shop-dead-letter")[-1]
+    assert "recreated" not in shop.run(f"dlq replay MODULE:APP 0:{newest.offset}")
+    messages = shop.run(f"{REPLAY} --execute")
+    assert all(e in messages for e in (EARLIER_TOPIC, "twice", "onceflow dlq discard")), messages
+    assert "2 replayed" in messages, messages
+
+
+def refill_after_a_replay(shop, *, command, refund):
+    """The copy was deleted with its topic, so the refund counts once, also in a later rebuild."""
+    shop.deploy(reject_negative)
+    shop.kafka.create_topic("pay.de", 2)
+    shop.stop(shop.start())
+    restore = f"{save(shop)} --offset pay.de:0=0 --offset pay.de:1=0"
+    fail_on_a_refund(shop)
+    shop.deploy(fixed := partial(balances, names=["payments", "pay.de"]))
+    shop.run(f"{REPLAY} --execute")
+    shop.stop(shop.start())
+    refill_with_a_refund(shop, shop.kafka.records("pay.de")[0], refund)
+    assert "dead-letter" not in shop.run(restore if command == "restore" else RESET)
+    if command == "second reset":
+        shop.stop(shop.start())
+        shop.run(RESET)
+    shop.start()
+    shop.expect_exact()
+    shop.deploy(fixed, 2, upgrade_from="shop", rebuild=["balance"])
+    shop.start(shop.add_machine(2))
+    shop.sleep(JOIN_S)
+    shop.run(CUTOVER)
+    shop.sleep(3)
+    shop.expect_exact()
+
+
+for _refund in ("in place", "mirrored", "resent"):
+    SCENARIOS[f"replay_after_a_refill_{_refund}"] = partial(replay_after_a_refill, refund=_refund)
+for _command in ("reset", "second reset", "restore"):
+    for _refund in ("in place", "mirrored"):
+        SCENARIOS[f"refill_after_a_replay_{_command}_{_refund}"] = partial(
+            refill_after_a_replay, command=_command, refund=_refund
         )
 
 

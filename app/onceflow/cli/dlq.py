@@ -314,6 +314,7 @@ def replay(
     from onceflow.operate.dlq.dead_letters import RedriveReceipt
     from onceflow.operate.dlq.key_placement import find_key_placements, format_placement_warnings
     from onceflow.operate.dlq.late_records import find_late_dead_letters
+    from onceflow.operate.dlq.lost_originals import describe_letters_of_earlier_topics
     from onceflow.operate.dlq.redrive import (
         RedriveStatus,
         build_cutover_in_progress_error,
@@ -347,7 +348,8 @@ def replay(
         ]
     load_stored_topology(get_runtime(application))
     late = asyncio.run(find_late_dead_letters(application, ready, chosen.time_ms, placements))
-    for line in format_late_record_warnings(late):
+    earlier = asyncio.run(describe_letters_of_earlier_topics(get_runtime(application), dlq, ready))
+    for line in (*format_late_record_warnings(late), *earlier):
         print_message(line)
     sent = 0
 

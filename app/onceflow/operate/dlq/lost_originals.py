@@ -6,6 +6,8 @@ only the records show to which of the topics the dead letter refers:
 - The record at that offset is the original if it has the same timestamp, or the same key and value.
 - A record elsewhere is the original only if all three are equal, as in a mirrored topic. With
   another timestamp, it may as well be a second, equal event.
+
+A replayed copy is identified by its header `REPLAY_HEADER`.
 """
 
 from __future__ import annotations
@@ -13,20 +15,31 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.failures.dead_letters import NO_OFFSET
 from onceflow.engine.failures.fingerprints import hash_content
+from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS, find_first_topic_ids
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.metadata.values import DeadLetterLocation
+from onceflow.engine.runtime.topology_description import may_be_internal_topic
+from onceflow.errors import OnceflowError
 from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.dlq.dead_letters import DeadLetterId, DeadLetterQueue, open_dlq_of_version
+from onceflow.operate.dlq.dead_letters import (
+    DeadLetter,
+    DeadLetterId,
+    DeadLetterQueue,
+    open_dlq_of_version,
+)
 from onceflow.operate.dlq.redrive import REPLAY_HEADER
 from onceflow.operate.progress_reporting import pluralize
 
@@ -38,6 +51,12 @@ if TYPE_CHECKING:
 _IDS_SHOWN_MAX: Final = 10
 """So many dead letters fit into a line of a warning."""
 
+_REFILL_ADVICE: Final = (
+    "If the application also processes their originals from the new topic, as after a refill, a "
+    "replay counts them twice: in that case, use 'onceflow dlq discard'. Otherwise replay them. "
+    "See 'onceflow docs error-handling#discard-records'."
+)
+
 
 @dataclass
 class Originals:
@@ -48,6 +67,8 @@ class Originals:
         read_again: The failures whose originals will be read although the topic or the offset is
             new. Each value has the original's present partition and offset.
         discarded: Those of ``lost`` that nobody intends to replay.
+        without_copy: The replayed failures whose copies the present topic lacks. Only those whose
+            originals it may have are included.
     """
 
     lost: set[DeadLetterLocation] = field(default_factory=set[DeadLetterLocation])
@@ -55,6 +76,7 @@ class Originals:
         default_factory=dict[DeadLetterLocation, DeadLetterLocation]
     )
     discarded: set[DeadLetterLocation] = field(default_factory=set[DeadLetterLocation])
+    without_copy: set[DeadLetterLocation] = field(default_factory=set[DeadLetterLocation])
 
     def iter_warnings(self, waiting: Iterable[DeadLetterLocation]) -> Iterator[str]:
         """Name those of ``waiting`` that stay replayable, although their topic may be refilled."""
@@ -63,15 +85,15 @@ class Originals:
         for each in filter(unknown.__contains__, waiting):
             ids[each.version, each.source.topic].append(str(DeadLetterId(*each.place)))
         for (version, topic), found in ids.items():
-            shown = " ".join(found[:_IDS_SHOWN_MAX]) + " ..." * (len(found) > _IDS_SHOWN_MAX)
             yield (
                 f"warning: The dead-letter queue of {version} has "
                 f"{pluralize(len(found), 'replayable record')} from before {topic} was recreated "
-                f"({shown}). If the application also processes their originals from the new "
-                "topic, as after a refill, a replay counts them twice: in that case, use "
-                "'onceflow dlq discard'. Otherwise replay them. "
-                "See 'onceflow docs error-handling#discard-records'."
+                f"({_format_ids(found)}). {_REFILL_ADVICE}"
             )
+
+
+def _format_ids(ids: Sequence[str]) -> str:
+    return " ".join(ids[:_IDS_SHOWN_MAX]) + " ..." * (len(ids) > _IDS_SHOWN_MAX)
 
 
 class _Suspect(NamedTuple):
@@ -96,20 +118,54 @@ async def find_originals(
 
     ``starts`` has the offsets from which the application will read.
     """
-    first_ids = find_first_topic_ids(family.inherited_metadata)
-    first_ids |= find_first_topic_ids(state.metadata)
-    recreated = {
-        name
-        for name, topic_id in state.topic_ids.items()
-        if not is_same_topic(first_ids.get(name, first_ids.get(OTHER_TOPICS, topic_id)), topic_id)
-    }
+    recreated = _select_recreated(family, state.metadata, state.topic_ids)
     suspects = [each for each in failures if each.source.topic in recreated]
     found = Originals()
     for version in sorted({each.version for each in suspects}):
         queue = await open_dlq_of_version(runtime, family, version)
         own = [each for each in suspects if each.queue_id == queue.topic_id]
         await asyncio.to_thread(_compare_with_topics, queue, own, state, starts, found)
+    replayed = [
+        e for e in suspects if e.was_replayed and (e not in found.lost or e in found.read_again)
+    ]
+    found.without_copy = await asyncio.to_thread(
+        _select_without_copy, runtime.clients.config, replayed, state
+    )
     return found
+
+
+def _select_recreated(
+    family: AppVersionFamily, metadata: MetadataRecords, topic_ids: Mapping[str, str]
+) -> set[str]:
+    first_ids = find_first_topic_ids(family.inherited_metadata) | find_first_topic_ids(metadata)
+    return {
+        name
+        for name, topic_id in topic_ids.items()
+        if not is_same_topic(first_ids.get(name, first_ids.get(OTHER_TOPICS, topic_id)), topic_id)
+    }
+
+
+def _select_without_copy(
+    config: ClientConfig, replayed: Sequence[DeadLetterLocation], state: StoppedAppState
+) -> set[DeadLetterLocation]:
+    """Search whole topics, because most receipts lack the copy's offset, and a mirror moves it."""
+    topics, missing = {e.source.topic for e in replayed}, set(map(_build_replay_tag, replayed))
+    tags = (
+        _get_replay_tag(run, index)
+        for partition, bounds in state.bounds.items()
+        if partition.topic in topics and bounds.low < bounds.high
+        for run, index in _iter_records(config, partition, LOG_START)
+    )
+    for tag in filter(None, tags):
+        missing.discard(tag)
+        if not missing:
+            break
+    return {each for each in replayed if _build_replay_tag(each) in missing}
+
+
+def _build_replay_tag(failure: DeadLetterLocation) -> bytes:
+    number, offset = failure.place
+    return f"{dead_letter_topic_name(failure.version)}/{number}/{offset}".encode()
 
 
 def _compare_with_topics(
@@ -177,6 +233,69 @@ def _iter_moved(
                 yield failure, structs.replace(failure, source=partition, offset=offset)
 
 
+async def describe_letters_of_earlier_topics(
+    runtime: EngineRuntime, queue: DeadLetterQueue, letters: Iterable[DeadLetter]
+) -> list[str]:
+    """Return a warning for each topic that was recreated after some of ``letters`` had failed."""
+    if queue.routing is None:
+        return []
+    family, owner = queue.routing.family, queue.routing.owner
+    by_topic: dict[str, list[DeadLetter]] = defaultdict(list)
+    for each in letters:
+        origin = each.origin if each.agent else None
+        if origin and origin.offset < NO_OFFSET:
+            by_topic[origin.topic].append(each)
+    inputs = [name for name in by_topic if not may_be_internal_topic(name, f"{owner}-")]
+    topics = await runtime.clients.admin.describe_topics(inputs) if inputs else {}
+    topic_ids = {name: each.topic_id for name, each in topics.items()}
+    metadata = family.notes.get(family.active, NO_METADATA)
+    joined, warnings = metadata.scan(kinds.PATTERN_TOPIC), list[str]()
+    for name in sorted(_select_recreated(family, metadata, topic_ids)):
+        suspects = by_topic[name]
+        # A mirrored record is equal in every respect, but the topic of a pattern has a date.
+        if (at := joined.get(name)) is None:
+            later = suspects
+        elif is_same_topic(at.topic_id, topic_ids[name]):
+            later = [each for each in suspects if each.timestamp_ms >= at.joined_ms]
+        else:
+            later = []
+        current = await asyncio.to_thread(_select_with_same_record, queue.config, later)
+        if ids := [str(each.place) for each in suspects if each.place not in current]:
+            warnings.append(
+                f"warning: The selection has {pluralize(len(ids), 'record')} that may be from "
+                f"before {name} was recreated ({_format_ids(ids)}). {_REFILL_ADVICE}"
+            )
+    return warnings
+
+
+def _select_with_same_record(
+    config: ClientConfig, letters: Iterable[DeadLetter]
+) -> set[DeadLetterId]:
+    """Return the dead letters whose offset has a record with their timestamp and their content."""
+    expected: dict[Partition, dict[int, list[DeadLetter]]] = defaultdict(dict)
+    for each in letters:
+        if (origin := each.origin) is not None:
+            offset = origin.offset if each.log_offset is None else each.log_offset
+            at = expected[Partition(origin.topic, origin.partition)]
+            at.setdefault(offset, []).append(each)
+    found: set[DeadLetterId] = set()
+    for partition, at in expected.items():
+        # An offset is beyond the end, or an ACL is missing. A warning must not fail the replay.
+        with suppress(OnceflowError):
+            for run, index in _iter_records(config, partition, min(at), max(at) + 1):
+                candidates = at.get(run.offsets[index], ())
+                found.update(e.place for e in candidates if _is_same_record(e, run, index))
+    return found
+
+
+def _is_same_record(letter: DeadLetter, run: RecordRun, index: int) -> bool:
+    at_ms = letter.origin and letter.origin.timestamp_ms
+    # A sorted topic gives its records other timestamps.
+    has_time = letter.log_offset is not None or at_ms == run.kafka_timestamps[index]
+    content = run.keys[index], run.values[index]
+    return has_time and (not letter.is_whole or (letter.key, letter.value) == content)
+
+
 async def find_lost_copies(
     runtime: EngineRuntime, copies: Mapping[DeadLetterLocation, tuple[Partition, int]]
 ) -> set[DeadLetterLocation]:
@@ -198,8 +317,7 @@ async def find_lost_copies(
         each
         for each, (partition, offset) in copies.items()
         if offset >= lows.get(partition, 0)  # The others have expired.
-        and tags.get((partition, offset))
-        != f"{dead_letter_topic_name(each.version)}/{each.place[0]}/{each.place[1]}".encode()
+        and tags.get((partition, offset)) != _build_replay_tag(each)
     }
 
 

@@ -225,12 +225,16 @@ async def add_version_effects_to_reset_plan(
     reprocessed += originals.read_again
     obsolete = {each for each in reprocessed if not each.was_replayed and each not in earlier}
     records = [*_build_lineage_reset_records(metadata, plan.tables)]
-    records += build_obsolete_dead_letter_records(failures, obsolete)
+    # Without a copy to stand in for the original, a later rebuild must not skip the original.
+    uncopied = {each for each in originals.without_copy if each not in earlier}
+    uncopied.intersection_update(reprocessed)
+    records += build_obsolete_dead_letter_records(failures, obsolete | uncopied)
     has_repairs = is_standby and plan.tables is TableResetMode.KEPT
     replayed = [
         originals.read_again.get(each, each)
         for each in affected
         if each.was_replayed and each.offset < NO_OFFSET and (has_repairs or not each.is_shadow)
+        if each not in originals.without_copy
     ]
     blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
     warnings = originals.iter_warnings(
