@@ -250,8 +250,8 @@ def a_copy_cannot_rebuild_from_before_a_rescale(shop):
     _restore_copy(shop, 2)
 
 
-def _check(shop, version):
-    shop.run("check MODULE:APP --no-probe -o json", on=shop.add_machine(version))
+def _check(shop, version, code=0):
+    shop.run("check MODULE:APP --no-probe -o json", code, on=shop.add_machine(version))
     return json.loads(shop.output)["findings"]
 
 
@@ -259,7 +259,7 @@ def _check(shop, version):
 def the_key_check_knows_the_rescale_of_the_original(shop):
     _rescale(shop, 1)
     with into(shop, "_b"):
-        assert [e["level"] for e in _check(shop, 1) if e["check"] == "keys"] == ["ok"]
+        assert [e["level"] for e in _check(shop, 1, code=1) if e["check"] == "keys"] == ["ok"]
 
 
 @scenario

@@ -128,7 +128,7 @@ def print_deployment_plan(plan: DeploymentPlan) -> None:
     from onceflow.decisions.deployment.plan import Code
     from onceflow.decisions.deployment.rules import Method
 
-    lines = ["", f"Deployment plan: {plan.method.label}"]
+    lines = ["", f"Deployment plan: {plan.label}"]
     if plan.method is not Method.FIRST_START:
         lines.append("Changes:" if plan.changes else _NO_CHANGE)
     lines += [f"  {e.kind} ({e.subject}), {e.method.label}: {e.description}" for e in plan.changes]

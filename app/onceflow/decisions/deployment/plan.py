@@ -74,6 +74,13 @@ class DeploymentPlan:
     steps: Sequence[Step]
     unknown: Sequence[str]
 
+    @property
+    def label(self) -> str:
+        """The method for readers. An upgrade that the code declares may carry all its tables."""
+        is_needed = any(each.method is Method.REBUILD for each in self.changes)
+        is_declared = self.method is Method.REBUILD and not is_needed
+        return "blue/green upgrade" if is_declared else self.method.label
+
 
 @dataclass(frozen=True, slots=True)
 class Situation:
@@ -90,6 +97,7 @@ class Situation:
         upgrade: The arguments that the new code lacks to be the next version of a blue/green
             upgrade.
         is_upgrade: Whether the new code already declares such an upgrade.
+        prefix: What precedes each command, so that it acts on a copy (``--into``).
     """
 
     app_path: str
@@ -101,9 +109,10 @@ class Situation:
     savepoint: str = ""
     upgrade: Mapping[str, object] = field(default_factory=dict[str, object])
     is_upgrade: bool = False
+    prefix: Sequence[str] = ()
 
     def build_command(self, name: str, *arguments: str) -> list[str]:
-        return ["onceflow", *name.split(), self.app_path, *arguments, *self.options]
+        return [*self.prefix, "onceflow", *name.split(), self.app_path, *arguments, *self.options]
 
 
 def get_method(change: Change, ignored: Sequence[str]) -> Method:

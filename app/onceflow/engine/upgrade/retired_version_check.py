@@ -39,13 +39,15 @@ def check_not_retired(app_id: str, metadata: MetadataRecords) -> None:
         )
 
 
-async def find_sibling_versions(context: WorkerContext, clients: KafkaClients) -> list[str]:
-    """Return the application ids of the other versions of this application.
+async def find_sibling_versions(
+    context: WorkerContext, clients: KafkaClients, app_id: str = ""
+) -> list[str]:
+    """Return the application ids of the other versions of this application, or of ``app_id``.
 
     Versions are found by their offset backup topics, so a version is missed if ACLs hide that
     topic.
     """
-    own, topics = str(context.app.conf.id), set[str]()
+    own, topics = app_id or str(context.app.conf.id), set[str]()
     with suppress(ConfigError):
         topics = {each.topic for each in await clients.admin.list_partitions()}
     ids = {

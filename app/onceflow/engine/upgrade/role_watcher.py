@@ -297,23 +297,17 @@ class UpgradeRoleWatcher:
                 self.poll_role
             )  # The takeover depends on the plan.
         former = upgrade.version_info.after or self.context.original_app_id
-        if former and not self.offset_backup.known_topics and not await self._is_rescaled_copy():
+        if former and not self.offset_backup.known_topics:
             if upgrade.policy.is_shadow:
                 check_no_wall_timers(self.context, self.state_registry, former)
             await check_no_input_before_rescale(
                 self.context,
-                self.state_registry,
+                self.context.exclude_read_only_tables(self.state_registry.list_tables()),
                 self.graph,
                 self.clients,
                 self.topic_creator,
-                former,
+                self.offset_backup.store.snapshot,
             )
-
-    async def _is_rescaled_copy(self) -> bool:
-        """Return whether this copy (``--into``) got its state and a rescale from a savepoint."""
-        if self._upgrade.version_info.after:
-            return False
-        return await self.offset_backup.read_rescale_state() is not None
 
     async def _verify_role_after_takeover(self, claim: int) -> None:
         """Resume processing after a partition takeover, once the upgrade role has been reread.

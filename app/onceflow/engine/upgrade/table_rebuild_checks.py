@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
+from onceflow.engine.metadata import kinds
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.upgrade.rescale_history import InputRescale, find_input_rescales, sample_keys
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
+from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.metadata.store import MetadataRecords
+    from onceflow.engine.stores.table_base import StoredTable
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
+
+
+class InputBeforeRescaleError(ConfigError):
+    """Tables would be computed from records that were placed for an earlier partition count."""
 
 
 def check_no_wall_timers(
@@ -56,48 +66,72 @@ def check_no_wall_timers(
 
 async def check_no_input_before_rescale(
     context: WorkerContext,
-    state_registry: StatefulOperatorRegistry,
+    tables: Iterable[StoredTable],
     graph: DataflowGraph,
     clients: KafkaClients,
     topic_creator: TopicCreator,
-    other: str,
+    metadata: MetadataRecords,
 ) -> None:
-    """Check that a new app version will not rebuild tables from input older than a rescale.
+    """Check that a new version or a copy will not compute ``tables`` from input before a rescale.
 
-    ``other`` is the id of the previous application version. If that version was rescaled, a
-    key's old and new records may be in different input partitions. Rebuilding a table from
-    both would split the key's state between two partitions.
+    A key's old and new records may be in different input partitions. Computing a table from
+    both would split the key's state between two partitions. ``metadata`` is that of this
+    application, and has the offsets that a reset or restore has set.
 
     Raises:
-        ConfigError: an input topic still has records from before a rescale. The exit code is 2.
+        InputBeforeRescaleError: such records would be read. The exit code is 2.
     """
-    rescale = await OffsetBackup(other, clients, topic_creator).read_rescale_state()
-    if rescale is None:
+    feeds = {name for each in tables if not each.is_global for name in _find_feeds(graph, each)}
+    topics = feeds.difference(context.topology.repartition_topics)
+    positions = {at: each.offset for at, each in metadata.scan(kinds.POSITION).items()}
+    if not topics:
         return
-    tables = [
-        each
-        for each in context.exclude_read_only_tables(state_registry.list_tables())
-        if not each.is_global
-    ]
-    feeding = context.topology.partition_counts.keys() & frozenset().union(
-        *map(graph.get_topics_that_update_table, tables)
-    )
-    rescaled = {**rescale.earlier, **rescale.topics}
-    old = [
-        Partition(name, n)
-        for name in rescaled.keys() & feeding
-        for n in range(rescaled[name].before)
-    ]
-    starts = await clients.admin.fetch_start_offsets(old)
-    first = await asyncio.to_thread(fetch_next_timestamps, clients.config, starts, ADMIN_S_MAX)
-    if moved := {at.topic for at, ms in first.items() if ms is not None and ms < rescale.since_ms}:
+    found = await find_input_rescales(context, clients, topic_creator, topics, positions)
+    moved: dict[str, str] = {}
+    for topic, rescales in found.items():
+        # Workers forward the records from before their own rescale, which a savepoint includes.
+        own = {n for each in rescales if each.version == context.app.conf.id for n in each.counts}
+        for each in rescales:
+            if not own.issuperset(each.counts) and await _precedes(clients, topic, each, positions):
+                moved[topic] = each.version or "A former version"
+    if moved:
         carry = "Carry the tables over with upgrade_from="
         if context.original_app_id:
             carry = "Restore a savepoint with 'onceflow savepoint restore --into'"
-        raise ConfigError(
-            f"{other} was rescaled, and records from before the rescale remain in "
+        raise InputBeforeRescaleError(
+            f"{moved[min(moved)]} was rescaled, and records from before the rescale remain in "
             f"{', '.join(sorted(moved))}. {context.app.conf.id} would find the records of one key "
             "in two partitions, so its state would be wrong. No records were processed. "
             f"{carry}, or repartition the input: let the agents read "
             "app.group_by(topic, key, name=..., partitions=...). See 'onceflow docs rescaling'."
         )
+
+
+def _find_feeds(graph: DataflowGraph, table: StoredTable) -> frozenset[str]:
+    """Return the topics that update a table, except those that its agents first repartition."""
+    feeds = graph.get_topics_that_update_table(table)
+    users = graph.flow.get_possible_processors(Access.USES, table.name)
+    grouping = {each for each in users if each.startswith(AGENT) and graph.may_repartition(each)}
+    if not grouping or table.fed_by or table.materialized_topics:
+        return feeds
+    # The table's own callbacks read nothing else.
+    direct = [graph.flow.get_inputs(each) for each in users - grouping - {CALLBACK + table.name}]
+    return feeds & frozenset[str]().union(*direct, *map(graph.find_final_inputs, grouping))
+
+
+async def _precedes(
+    clients: KafkaClients, topic: str, rescale: InputRescale, positions: Mapping[Partition, int]
+) -> bool:
+    """Return whether reading a topic from ``positions`` on begins before a rescale."""
+    if rescale.since_ms is None:
+        return True
+    old = [Partition(topic, number) for number in range(rescale.before)]
+    starts = await clients.admin.fetch_start_offsets(old)
+    begins = {at: max(start, positions.get(at, 0)) for at, start in starts.items()}
+    first = await asyncio.to_thread(fetch_next_timestamps, clients.config, begins, ADMIN_S_MAX)
+    is_early = any(ms is not None and ms < rescale.since_ms for ms in first.values())
+    if is_early and begins != starts:  # Producers may give later records old timestamps.
+        count = max(rescale.counts)
+        sample = await sample_keys(clients, topic, count, positions)
+        return any(partition_for(key, count) != number for key, number in sample)
+    return is_early

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -36,8 +36,10 @@ from onceflow.engine.upgrade.manifest import (
     expand_renames,
     match_join_table_names,
 )
+from onceflow.engine.upgrade.table_rebuild_checks import check_no_input_before_rescale
 from onceflow.observe.log_events import LogEvent
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
+from onceflow.output_name_suffix import SUFFIX_VARIABLE, add_name_suffix
 
 _CODE_IS_UNKNOWN: Final = (
     "What the code of agents and callbacks computes. If it forms a table's keys differently, gives "
@@ -70,7 +72,7 @@ def report_plan(plan: DeploymentPlan | None, request: PlanRequest, error: str) -
     left = [each.subject for each in plan.changes if each.kind is ChangeKind.RECORDS_ABANDONED]
     if not plan.method.is_rolling:
         create = report.failure if request.requires_rolling_restart else report.warning
-        message = f"a rolling restart is not safe; the method is: {plan.method.label}"
+        message = f"a rolling restart is not safe; the method is: {plan.label}"
         return create(message, "Follow the deployment plan.")
     if left:
         message = (
@@ -84,7 +86,7 @@ def report_plan(plan: DeploymentPlan | None, request: PlanRequest, error: str) -
 async def build_deployment_plan(
     runtime: EngineComponents, request: PlanRequest, timeout_s: float
 ) -> DeploymentPlan:
-    """Plan the deployment of this code."""
+    """Plan the deployment of this code, or raise the `InputBeforeRescaleError` of a worker."""
     runtime.clients.admin.timeout_s = timeout_s
     try:
         return await _build_plan(runtime, request)
@@ -96,10 +98,14 @@ async def build_deployment_plan(
 async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> DeploymentPlan:
     settings = runtime.context.settings
     situation = Situation(request.app_path, request.options, ignored=settings.ignore_diagnostics)
+    if suffix := add_name_suffix(""):
+        situation = replace(situation, prefix=("env", f"{SUFFIX_VARIABLE}={suffix}"))
     metadata = await _read_metadata(runtime, runtime.offset_backup)
     review = DeploymentReview(runtime, metadata)
     if not review.known and settings.predecessor:
         return await _plan_declared_upgrade(runtime, situation)
+    if not review.known and suffix:
+        await _check_input(runtime, review.new.tables)
     if not (review.known or review.running.agents or any(e.topic for e in review.state_changes)):
         return plan_deployment((), replace(situation, has_run=False), ())
     is_running = await review.is_running()
@@ -126,7 +132,7 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
             each for each in changes if get_method(each, situation.ignored) is Method.REBUILD
         ]
         renamed = {e.subject: e.old[0] for e in rebuilt if e.kind is ChangeKind.TABLE_RENAMED}
-        rebuild, notes = _plan_rebuild(runtime, review, rebuilt, renamed)
+        rebuild, standby = _plan_rebuild(runtime, review, rebuilt, renamed)
         upgrade: dict[str, object] = {
             "version": runtime.app.conf.version + 1,
             "upgrade_from": runtime.app.conf.id,
@@ -136,13 +142,22 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
         pairs = ",".join(f"{new}={old}" for new, old in renamed.items() if new != old)
         if pairs or settings.renamed:
             upgrade["renamed"] = pairs or None
-        situation, unknown = replace(situation, upgrade=upgrade), unknown + notes
+        situation = replace(situation, upgrade=upgrade)
+        unknown += _iter_unknown_of_rebuild(standby)
     return plan_deployment(changes, situation, unknown)
 
 
 async def _read_metadata(runtime: EngineComponents, backup: OffsetBackup) -> MetadataRecords:
     exists = await runtime.clients.admin.describe_topics([backup.topic])
     return await backup.read_stable_metadata() if exists else NO_METADATA
+
+
+async def _check_input(runtime: EngineComponents, computed: Collection[str]) -> None:
+    tables = [each for each in runtime.state_registry.list_tables() if each.name in computed]
+    metadata = runtime.offset_backup.store.snapshot
+    await check_no_input_before_rescale(
+        runtime.context, tables, runtime.graph, runtime.clients, runtime.topic_creator, metadata
+    )
 
 
 async def _plan_declared_upgrade(runtime: EngineComponents, situation: Situation) -> DeploymentPlan:
@@ -159,14 +174,17 @@ async def _plan_declared_upgrade(runtime: EngineComponents, situation: Situation
     needed = [e for e in changes if get_method(e, situation.ignored) is Method.REBUILD]
     listed = [Change(ChangeKind.DEFINITION_CHANGED, name, "") for name in settings.rebuild]
     guessed = {e.subject: e.old[0] for e in needed if e.kind is ChangeKind.TABLE_RENAMED}
-    rebuild, notes = _plan_rebuild(runtime, review, needed + listed, renamed | guessed)
+    rebuild, standby = _plan_rebuild(runtime, review, needed + listed, renamed | guessed)
+    await _check_input(runtime, standby.computed if settings.upgrade_from else review.new.tables)
     upgrade: dict[str, object] = {}
     if settings.upgrade_from and {*rebuild} - {*settings.rebuild}:
         upgrade["rebuild"] = rebuild
     if guessed:
         upgrade["renamed"] = ",".join(f"{new}={old}" for new, old in (renamed | guessed).items())
     situation = replace(situation, upgrade=upgrade, is_upgrade=True)
-    return plan_deployment(changes, situation, [_CODE_IS_UNKNOWN, *notes])
+    return plan_deployment(
+        changes, situation, [_CODE_IS_UNKNOWN, *_iter_unknown_of_rebuild(standby)]
+    )
 
 
 async def _compare_partition_counts(
@@ -208,8 +226,8 @@ def _plan_rebuild(
     review: DeploymentReview,
     changes: Sequence[Change],
     renamed: Mapping[str, str],
-) -> tuple[list[str], list[str]]:
-    """Return the value of ``rebuild=`` for these changes, and what is unknown about the result."""
+) -> tuple[list[str], StandbyPlan]:
+    """Return the value of ``rebuild=`` for these changes, and the standby's plan with it."""
     tables, topics = review.new.tables, review.program.topics
     names = {e.subject for e in changes if not e.is_plain_rename} & tables.keys()
     listed = tuple(tables[each].owner or each for each in names)
@@ -221,7 +239,7 @@ def _plan_rebuild(
     internal = frozenset(topics) - inputs
     flow = StandbyDataflow(processors, shared, internal, inputs - shared, frozenset())
     rebuild, plan = complete_rebuild(pairing, flow)
-    return sorted(rebuild), [*_iter_unknown_of_rebuild(plan)]
+    return sorted(rebuild), plan
 
 
 def _iter_unknown_of_rebuild(plan: StandbyPlan) -> Iterator[str]:

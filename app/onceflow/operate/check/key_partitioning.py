@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import closing
 
-from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.clients.partitioner_comparison import (
     PARTITIONER_ADVICE,
     CopartitionedGroup,
     PartitionerComparison,
 )
+from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.stores.key_mismatch_warnings import PLACEMENT_SAMPLE_SIZE, find_misplaced_key
+from onceflow.engine.upgrade.rescale_history import find_input_rescales
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
@@ -23,11 +24,31 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
+async def check_input_keys(
+    runtime: EngineComponents, admin: KafkaAdmin, sources: Collection[TopicInspectionResult]
+) -> list[Finding]:
+    """Check the placement of the keys in ``sources``, with regard to their rescales."""
+    clients, names = runtime.clients, [each.name for each in sources if not each.is_denied]
+    clients.admin.timeout_s = admin.timeout_s
+    try:
+        found = await find_input_rescales(
+            runtime.context, clients, runtime.topic_creator, names, {}
+        )
+    except OnceflowError as error:
+        return [CheckFindingFactory("keys").skipped(f"earlier rescales could not be read: {error}")]
+    finally:
+        await clients.stop()
+        clients.discard_closed_admin_client()
+    counts = {name: {n for each in found[name] for n in each.counts} for name in found}
+    groups = runtime.growth.dependence.list_copartitioned_groups()
+    return await check_key_placement(admin, clients.config, sources, counts, groups)
+
+
 async def check_key_placement(
     admin: KafkaAdmin,
     config: ClientConfig,
     sources: Collection[TopicInspectionResult],
-    rescale: RescaleState | None = None,
+    earlier_counts: Mapping[str, Collection[int]] | None = None,
     groups: Collection[CopartitionedGroup] | None = None,
 ) -> list[Finding]:
     """Check that murmur2, or one other partitioner per group, has placed the newest records.
@@ -35,8 +56,8 @@ async def check_key_placement(
     Topics outside the ``groups`` are not checked. By default, all ``sources`` are one group.
 
     Return a warning for each topic that fails the check. If there are no warnings, return one
-    finding that says that the check passed or was skipped. Records from before a ``rescale`` pass,
-    because it has moved their state.
+    finding that says that the check passed or was skipped. Records that were placed for a topic's
+    ``earlier_counts`` pass, because a rescale has moved their state.
     """
     if groups is None:
         groups = [CopartitionedGroup({each.name: () for each in sources}, ())]
@@ -57,8 +78,7 @@ async def check_key_placement(
         return [
             CheckFindingFactory("keys").skipped(f"the newest records could not be read: {error}")
         ]
-    rescaled = {**rescale.earlier, **rescale.topics} if rescale else {}
-    earlier_counts = {name: each.counts for name, each in rescaled.items()}
+    earlier_counts = earlier_counts or {}
     comparison = PartitionerComparison()
     comparison.set_groups(groups)
     for second, run in enumerate(runs):

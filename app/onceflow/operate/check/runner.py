@@ -34,6 +34,7 @@ from onceflow.engine.runtime.topology_description import (
     Topology,
     describe_topology,
 )
+from onceflow.engine.upgrade.table_rebuild_checks import InputBeforeRescaleError
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import cluster_inspection
@@ -58,7 +59,7 @@ from onceflow.operate.check.committed_offsets import check_committed_offsets
 from onceflow.operate.check.compatibility import check_compatibility
 from onceflow.operate.check.deployment import PlanRequest, build_deployment_plan, report_plan
 from onceflow.operate.check.diagnostics import check_program
-from onceflow.operate.check.key_partitioning import check_key_placement
+from onceflow.operate.check.key_partitioning import check_input_keys
 from onceflow.operate.check.memory_budget import check_memory_budget
 from onceflow.operate.check.outbox_history import check_outbox_history
 from onceflow.operate.check.partition_growth import check_partition_growth, follows_from_growth
@@ -75,7 +76,6 @@ from onceflow.operate.check.size_limits import check_size_limits
 from onceflow.operate.check.standby_replicas import check_standby_replicas
 from onceflow.operate.check.worker_count import check_worker_count
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
-from onceflow.operate.lag import fetch_last_rescale
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.target_app import CommandTarget
 from onceflow.operate.topology_export import list_required_resources
@@ -461,14 +461,7 @@ class _PreflightCheckRunner:
         if topology.tables or topology.joins:
             read = [each.name for each in topology.topics if each.roles[0] is TopicRole.SOURCE]
             sources = [topics[name] for name in read if name in topics]
-            groups = runtime.growth.dependence.list_copartitioned_groups()
-            rescale = runtime.context.rescale
-            former = self.target.settings.predecessor or runtime.context.original_app_id
-            if rescale is None and former:
-                rescale = await fetch_last_rescale(self.target.config, admin, former)
-            self.findings += await check_key_placement(
-                admin, self.target.config, sources, rescale, groups
-            )
+            self.findings += await check_input_keys(runtime, admin, sources)
         dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
         self.findings += await check_compatibility(runtime, facts, self.timeout_s)
@@ -482,6 +475,8 @@ class _PreflightCheckRunner:
         self.findings += growth
         try:
             self.plan = await build_deployment_plan(runtime, self.request, self.timeout_s)
+        except InputBeforeRescaleError as error:
+            self.findings.append(CheckFindingFactory("co-partitioning").from_error(error))
         except OnceflowError as error:
             self.plan_error = str(error)
         return facts

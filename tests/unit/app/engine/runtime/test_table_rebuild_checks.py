@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
-from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.upgrade import table_rebuild_checks
+from onceflow.engine.upgrade.rescale_history import InputRescale
 from onceflow.engine.upgrade.table_rebuild_checks import (
     check_no_input_before_rescale,
     check_no_wall_timers,
@@ -58,41 +58,29 @@ async def test_input_with_records_from_before_a_rescale_is_rejected(monkeypatch,
 
     reading(app, total)
     runtime = get_runtime(app)
-    runtime.context.topology.set_partition_count("orders", 4)
 
-    async def growth(_):
-        grown = {topic: RescaledTopic("id", before=2, count=4, first=2)}
-        return RescaleState(RescaleStage.DONE, 1_000, grown)
+    async def find_rescales(_context, _clients, _creator, topics, _positions):
+        return {topic: [InputRescale("shop", [2, 4], 2, 1_000)]} if topic in topics else {}
 
     async def earliest(partitions):
         return dict.fromkeys(partitions, 0)
 
-    monkeypatch.setattr(OffsetBackup, "read_rescale_state", growth)
+    monkeypatch.setattr(table_rebuild_checks, "find_input_rescales", find_rescales)
     runtime.clients._admin = SimpleNamespace(fetch_start_offsets=earliest)
     monkeypatch.setattr(
         table_rebuild_checks,
         "fetch_next_timestamps",
         lambda _, starts, __: dict.fromkeys(starts, first_ms),
     )
+    tables = runtime.state_registry.list_tables()
+    checked = check_no_input_before_rescale(
+        runtime.context, tables, runtime.graph, runtime.clients, runtime.topic_creator, NO_METADATA
+    )
     if topic == "orders" and first_ms == 999:
         with pytest.raises(ConfigError, match="from before the rescale remain in orders"):
-            await check_no_input_before_rescale(
-                runtime.context,
-                runtime.state_registry,
-                runtime.graph,
-                runtime.clients,
-                runtime.topic_creator,
-                "shop",
-            )
+            await checked
     else:
-        await check_no_input_before_rescale(
-            runtime.context,
-            runtime.state_registry,
-            runtime.graph,
-            runtime.clients,
-            runtime.topic_creator,
-            "shop",
-        )
+        await checked
 
 
 async def test_an_application_that_never_ran_cannot_be_upgraded_from(tmp_path):

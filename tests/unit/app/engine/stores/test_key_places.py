@@ -6,7 +6,6 @@ import pytest
 
 import onceflow
 from harness.commands.in_memory import CommandAdmin, MemoryReader
-from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
 from onceflow.engine.stores.key_mismatch_warnings import find_misplaced_key
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
@@ -72,8 +71,7 @@ async def test_the_check_accepts_records_from_before_a_rescale(tmp_path, monkeyp
         changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
     )
     arguments = CommandAdmin(log), None, [TopicInspectionResult("orders", False, 4)]
-    rescale = RescaleState(RescaleStage.DONE, 0, {"orders": RescaledTopic("id", 2, 4, 2)})
-    [found] = await check_key_placement(*arguments, rescale)
+    [found] = await check_key_placement(*arguments, {"orders": [2, 4]})
     assert found.level is (FindingLevel.OK if is_right else FindingLevel.WARNING)
     [found] = await check_key_placement(*arguments)
     assert found.level is FindingLevel.WARNING

@@ -1,0 +1,203 @@
+"""Copies and new versions of an application whose former version was rescaled."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+import pytest
+
+from onceflow.ids import Partition
+from onceflow.output_name_suffix import SUFFIX_VARIABLE
+from onceflow.simulation.runner import temporary_run_directory
+from onceflow.simulation.simulation import Simulation
+from simulation.advice.rescales import STOPPED
+from simulation.advice.restores import save
+from simulation.advice.shop import CARDS, Shop, balances, topic
+from simulation.advice.upgrades import CUTOVER, FINISH
+from simulation.suffixed_copies import into
+
+SCENARIOS = {}
+REJECTION = "from before the rescale remain in payments"
+
+
+def before_and_after_finish(function):
+    def play(shop, *, is_finished):
+        shop.start()
+        shop.pay()
+        shop.stop()
+        shop.run(STOPPED)
+        upgrade(shop, is_finished=is_finished)
+        function(shop)
+
+    SCENARIOS[function.__name__] = partial(play, is_finished=False)
+    SCENARIOS[f"{function.__name__}_after_finish"] = partial(play, is_finished=True)
+    return function
+
+
+def upgrade(shop, *, is_finished, pay=Shop.pay):
+    old = shop.start()
+    pay(shop)
+    shop.deploy(balances, 2, upgrade_from="shop")
+    shop.start(shop.add_machine(2))
+    shop.run(CUTOVER)
+    shop.stop(old)
+    if is_finished:
+        shop.run(FINISH)
+    shop.stop()
+    shop.deploy(balances, 2)
+
+
+def check(shop, version, code=0):
+    shop.run("check MODULE:APP --no-probe -o json", code, on=shop.add_machine(version))
+    return json.loads(shop.output)
+
+
+def expect_rejection(shop, version):
+    [ended] = shop.start(shop.add_machine(version)).exits
+    assert (ended.code, REJECTION in str(ended.error)) == (2, True), ended
+    shop.sleep(12)
+    [failure] = [e for e in check(shop, version, 1)["findings"] if e["level"] == "failure"]
+    assert REJECTION in failure["message"]
+
+
+def expect_totals(shop, name="totals_b"):
+    check(shop, 2)
+    shop.start(shop.add_machine(2))
+    shop.pay()
+    shop.sleep(10)
+    assert dict(shop.read(name)) == shop.expected, (shop.read(name), shop.worker.exits)
+    shop.stop()
+
+
+def repartitioned(app, *, is_in_agent):
+    balance, totals = app.Table("balance", default=int), topic(app, "totals")
+    source = topic(app, "payments")
+
+    def get_card(cents):
+        return "all"
+
+    async def book(stream):
+        async for cents in stream.group_by(get_card, name="all") if is_in_agent else stream:
+            balance["all"] += cents
+            await totals.send(key="all", value=balance["all"])
+
+    grouped = source if is_in_agent else app.group_by(source, get_card, name="all", partitions=2)
+    app.agent(grouped, name="book")(book)
+
+
+@before_and_after_finish
+def no_table_is_rebuilt(shop):
+    assert [e["level"] for e in check(shop, 2)["findings"] if e["check"] == "keys"] == ["ok"]
+    with into(shop, "_b", 2):
+        expect_rejection(shop, 2)
+    shop.deploy(balances, 3)
+    with into(shop, "_c", 3):
+        expect_rejection(shop, 3)
+    shop.deploy(balances, 3, upgrade_from="shop-v2", rebuild=["balance"])
+    expect_rejection(shop, 3)
+
+
+def batches(app):
+    """Declare an agent whose ``group_by`` is not that of a stream."""
+    balance = app.Table("balance", default=int)
+
+    @app.agent(topic(app, "payments"), name="book")
+    async def _(stream):
+        async for card, cents in stream.items():
+            balance[card] += cents or cents.group_by("card")
+
+
+@before_and_after_finish
+def another_group_by_is_no_repartition(shop):
+    shop.deploy(batches, 2)
+    with into(shop, "_b", 2):
+        [ended] = shop.start(shop.add_machine(2)).exits
+    assert REJECTION in str(ended.error)
+
+
+@before_and_after_finish
+def tables_are_carried_again(shop):
+    shop.start()
+    shop.deploy(balances, 3, upgrade_from="shop-v2")
+    check(shop, 3)
+    shop.start(shop.add_machine(3))
+    shop.run(CUTOVER)
+    shop.sleep(3)
+    shop.expect_exact()
+
+
+@before_and_after_finish
+def a_savepoint_is_restored(shop):
+    restore = save(shop)
+    shop.pay(timestamp_ms=1)
+    with into(shop, "_b", 2):
+        shop.run(f"{restore} --into _b")
+        expect_totals(shop)
+    shop.try_to_run(FINISH, on=shop.add_machine(2))  # A restore requires it.
+    shop.run(restore, on=shop.add_machine(2))
+    expect_totals(shop, "totals")
+
+
+@before_and_after_finish
+def the_earlier_input_has_expired(shop):
+    for partition, end in shop.find_ends().items():
+        shop.kafka.delete_records(partition, end)
+    shop.expected.clear()
+    shop.pay()
+    with into(shop, "_b", 2):
+        expect_totals(shop)
+
+
+@before_and_after_finish
+def the_input_is_repartitioned(shop):
+    for suffix, is_in_agent in (("_b", False), ("_c", True)):
+        shop.deploy(partial(repartitioned, is_in_agent=is_in_agent), 2)
+        with into(shop, suffix, 2):
+            check(shop, 2)
+            shop.start(shop.add_machine(2))
+            shop.sleep(10)
+            assert not shop.worker.exits, (suffix, shop.worker.exits)
+            assert shop.read(f"totals{suffix}")[-1] == ("all", shop.expected.total())
+            shop.stop()
+
+
+def another_partitioner_is_no_rescale(shop):
+    def pay(shop):
+        for card in CARDS:  # Each key is where murmur2 puts it with one or two partitions.
+            where = {"partition": 0} if card < "card5" else {}
+            shop.kafka.append("payments", card.encode(), b"1", **where)
+
+    upgrade(shop, is_finished=True, pay=pay)
+    assert Partition("payments", 1) in shop.find_ends()
+    with into(shop, "_b", 2):
+        shop.start(shop.add_machine(2))
+    assert dict(shop.read("totals_b")) == dict.fromkeys(CARDS, 1), shop.worker.exits
+
+
+def the_plan_of_a_copy_acts_on_the_copy(shop):
+    shop.start()
+    shop.stop()
+    shop.deploy(balances, 2, upgrade_from="shop")
+    with into(shop, "_b", 2):
+        commands = [e["command"][:3] for e in check(shop, 2)["plan"]["steps"] if e["command"]]
+        assert commands == [["env", f"{SUFFIX_VARIABLE}=_b", "onceflow"]] * 3
+        shop.run("check MODULE:APP --no-probe", on=shop.add_machine(2))
+    assert "Deployment plan: blue/green upgrade" in shop.output
+
+
+for _each in (another_partitioner_is_no_rescale, the_plan_of_a_copy_acts_on_the_copy):
+    SCENARIOS[_each.__name__] = _each
+
+
+def run_scenario(name: str) -> None:
+    with temporary_run_directory() as directory, pytest.MonkeyPatch.context() as patch:
+        simulation = Simulation(0, directory)
+
+        def play():
+            shop = Shop(simulation, patch)
+            simulation.is_expected_exit = lambda ended: ended.code in (0, 2)
+            SCENARIOS[name](shop)
+
+        simulation.run(play)
+        assert not simulation.problems, simulation.problems
