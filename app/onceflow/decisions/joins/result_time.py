@@ -51,8 +51,12 @@ def build_match_time(
     """
     if after.state is None:  # The former match counts only for a tombstone.
         return EntryTime(before_ms if after.pair is None else NO_TIME, None, None)
-    if left.now_ms == NO_TIME and before is not None and before.status.is_pending:
-        response_ms = NO_TIME  # The left entry has caused this result, and its match may be old.
+    if before is not None and before.status.is_pending:  # The left entry has caused this result.
+        if left.now_ms == NO_TIME:
+            response_ms = NO_TIME  # Its match may be old.
+        elif response_ms is not None and after.state.right is None:
+            # The response has the subscription's time, and the entry may have changed since.
+            response_ms = left.now_ms
     return EntryTime(before_ms, response_ms, after.state.right)
 
 
