@@ -98,6 +98,20 @@ class RejectedStartCleaner:
         self._unpin_released_topics()
         if self.context.is_rescale_settling:
             return
+        found, used = await self.mark_unused_topics(rejection)
+        for name, count in sorted(rejection.inputs.items()):
+            if name in found and self._has_changed_unread(found[name], count):
+                await self._release_input(found[name], used, growth)
+
+    async def mark_unused_topics(
+        self, rejection: StartRejection
+    ) -> tuple[dict[str, TopicDescription], dict[str, int]]:
+        """Tell the `TopicCreator` which topics it may replace. This changes nothing in Kafka.
+
+        Returns:
+            The topics of the rejected start that exist, and the partition counts of its internal
+            topics that have had records.
+        """
         # The ACLs of a topic that the program no longer uses may have been revoked.
         found: dict[str, TopicDescription] = {}
         for name in (*rejection.internal, *rejection.inputs):
@@ -114,9 +128,7 @@ class RejectedStartCleaner:
         creator.delete_unused_topic = self._delete_topic
         if default not in (self.context.app.conf.topic_partitions, *used.values()):
             creator.replanned = {name for name in creator.unused if counts[name] == default}
-        for name, count in sorted(rejection.inputs.items()):
-            if name in found and self._has_changed_unread(found[name], count):
-                await self._release_input(found[name], used, growth)
+        return found, used
 
     async def _find_never_written(self, topics: Sequence[TopicDescription]) -> set[str]:
         """Return the names of the empty topics, without those that have lost their records."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE, RescaleStage
+from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.observe.log_events import LogEvent
@@ -10,14 +11,16 @@ from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
 async def check_partition_growth(runtime: EngineComponents, timeout_s: float) -> list[Finding]:
-    """Run a worker's check, which also finds the internal topics that keep their count."""
+    """Run a worker's check, which also finds the internal topics that are kept or replaced."""
     report = CheckFindingFactory("co-partitioning")
     runtime.clients.admin.timeout_s = timeout_s
     try:
         rescale = runtime.context.rescale = await runtime.offset_backup.read_rescale_state()
         if rescale is None or rescale.stage is RescaleStage.DONE:
-            await runtime.offset_backup.read_stable_metadata()
+            metadata = await runtime.offset_backup.read_stable_metadata()
             runtime.edge_observer.load()
+            if rejection := metadata.get(kinds.REJECTED_START):
+                await runtime.rejected_start.mark_unused_topics(rejection)
             await runtime.growth.check_declared_inputs()
         elif rescale.stage is RescaleStage.SETTLING:
             message = f"a rescale is not finished, so workers do not read {rescale.unread_input}"

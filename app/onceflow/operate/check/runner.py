@@ -438,6 +438,11 @@ class _PreflightCheckRunner:
         has_backup = runtime.offset_backup.topic in configs
         growth = await check_partition_growth(runtime, self.timeout_s) if has_backup else []
         topology = describe_topology(runtime)
+        # A worker replaces these topics of a rejected start, so they count as missing.
+        unused = {
+            e.name: e.partitions for e in topology.topics if e.name in runtime.topic_creator.unused
+        }
+        topics = {n: e for n, e in topics.items() if unused.get(n) in (None, e.partition_count)}
         may_make_topics = bool(self.target.app.conf.topic_allow_declare)
         missing = names - topics.keys() if may_make_topics else frozenset[str]()
         has_groups = not BrokerFeature.DESCRIBE_GROUPS.is_missing(versions)
