@@ -13,7 +13,7 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.advice.rescales import STOPPED
 from simulation.advice.restores import save
-from simulation.advice.shop import CARDS, Shop, balances, topic
+from simulation.advice.shop import CARDS, Shop, balances, get_record_key, topic
 from simulation.advice.upgrades import CUTOVER, FINISH
 from simulation.suffixed_copies import into
 
@@ -160,6 +160,74 @@ def the_input_is_repartitioned(shop):
             assert not shop.worker.exits, (suffix, shop.worker.exits)
             assert shop.read(f"totals{suffix}")[-1] == ("all", shop.expected.total())
             shop.stop()
+
+
+def regrouped(app, *, groupings, partitions=None):
+    """Declare balances by card behind these ``group_by()`` calls, as names and counts."""
+    balance, totals = app.Table("balance", default=int, partitions=partitions), topic(app, "totals")
+
+    @app.agent(topic(app, "payments"), name="book")
+    async def _(stream):
+        for name, count in groupings:
+            stream = stream.group_by(get_record_key, name=name, partitions=count)
+        async for card, cents in stream.items():
+            balance[card] += cents
+            await totals.send(key=card, value=balance[card])
+
+
+def rebuild(shop, **options):
+    shop.deploy(partial(regrouped, **options), 3, upgrade_from="shop-v2", rebuild=["balance"])
+    return shop.start(shop.add_machine(3))
+
+
+def reject_two_rebuilds(shop):
+    """Leave an empty changelog, and the input in a repartition topic with another count."""
+    shop.start()
+    shop.deploy(balances, 3, upgrade_from="shop-v2", rebuild=["balance"])
+    expect_rejection(shop, 3)
+    worker = rebuild(shop, groupings=[("a", 3)])
+    shop.sleep(15)
+    [ended] = worker.exits
+    assert "after the present one" in str(ended.error)
+
+
+def cut_over(shop):
+    shop.sleep(10)
+    shop.run(CUTOVER)
+    shop.pay()
+    shop.sleep(10)
+    assert dict(shop.read("totals")) == shop.expected
+
+
+@before_and_after_finish
+def the_table_is_adapted(shop):
+    reject_two_rebuilds(shop)
+    options = {"groupings": [("a", 3)], "partitions": 3}
+    shop.deploy(partial(regrouped, **options), 3, upgrade_from="shop-v2", rebuild=["balance"])
+    check(shop, 3)
+    rebuild(shop, **options)
+    cut_over(shop)
+
+
+@before_and_after_finish
+def a_second_group_by_is_added(shop):
+    reject_two_rebuilds(shop)
+    rebuild(shop, groupings=[("a", 3), ("b", 4)])
+    cut_over(shop)
+
+
+@before_and_after_finish
+def the_group_by_is_replaced(shop):
+    reject_two_rebuilds(shop)
+    worker = rebuild(shop, groupings=[("b", 4)])
+    shop.pay()
+    shop.sleep(10)
+    error = shop.run(CUTOVER, 4)
+    assert "no longer reads" in error
+    shop.stop(worker)
+    shop.follow(error, "reset")
+    rebuild(shop, groupings=[("b", 4)])
+    cut_over(shop)
 
 
 def another_partitioner_is_no_rescale(shop):

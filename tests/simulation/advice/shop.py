@@ -10,6 +10,8 @@ from collections import Counter
 from functools import partial
 from types import SimpleNamespace
 
+import faust
+
 import onceflow
 from harness.commands.command_line import find_advised_command, run_command
 from onceflow.errors import Unreachable
@@ -53,6 +55,10 @@ def balances(app, *, table="balance", inputs=("payments",), accepts=lambda _: Tr
 
     for name in inputs:
         app.agent(topic(app, name), name=name, **options)(book)
+
+
+def get_record_key(_value):
+    return faust.current_event().key
 
 
 def fail(_event):

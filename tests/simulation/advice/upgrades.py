@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from confluent_kafka import Consumer
@@ -11,7 +12,7 @@ from onceflow.operate.upgrade import cutover, finish
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.advice.imports import JAVA, OPENING, export
 from simulation.advice.refusals import CORRECT, RESET
-from simulation.advice.shop import CARDS, CONFIG, balances, fail, follows, topic
+from simulation.advice.shop import CARDS, CONFIG, balances, fail, follows, get_record_key, topic
 from simulation.advice.topics import expect_rows, with_outbox
 
 CUTOVER = "upgrade cutover MODULE:APP --execute --wait 30"
@@ -52,6 +53,27 @@ def renamed_table(shop):
     error = shop.run(CUTOVER, 4)
     assert "sums=balance" in error
     _reset_and_cut_over(shop, error, renamed, upgrade_from="shop", renamed="sums=balance")
+
+
+def _regrouped(app, *, name, delay_s=0):
+    balance, totals = app.Table("balance", default=int), topic(app, "totals")
+
+    @app.agent(topic(app, "payments"), name="payments")
+    async def _(stream):
+        async for card, cents in stream.group_by(get_record_key, name=name).items():
+            await asyncio.sleep(delay_s)
+            balance[card] += cents
+            await totals.send(key=card, value=balance[card])
+
+
+@follows("no longer reads")
+def renamed_group_by(shop):
+    settings = {"upgrade_from": "shop", "rebuild": ["balance"]}
+    _start_both(shop, partial(_regrouped, name="a", delay_s=3), **settings)
+    shop.stop()
+    shop.deploy(renamed := partial(_regrouped, name="b"), 2, **settings)
+    shop.start()
+    _reset_and_cut_over(shop, shop.run(CUTOVER, 4), renamed, **settings)
 
 
 @follows("These agents are paused")

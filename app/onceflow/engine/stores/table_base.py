@@ -501,14 +501,17 @@ class StoredTable(TableMapping[K, V]):
         """Return the partition count of ``topic``, which must be that of the table."""
         source_count = self.context.topology.partition_counts[topic]
         if source_count != self.partition_count:
+            regroup = f"a new group_by(..., partitions={self.partition_count})"
+            if topic in self.context.topology.repartition_topics:
+                regroup += " after the present one, which must stay because its topic has records"
             raise TopologyError(
                 f"The source topic {topic!r} for table {self.name!r} has {source_count} "
                 f"partitions, but the changelog topic {self.changelog_topic_name!r} has "
                 f"{self.partition_count}, so a key's state and its records would be on different "
                 "workers. The current transaction was not committed. Repartition the stream with "
-                f"a new group_by(..., partitions={self.partition_count}), or start with an empty "
-                f"table by giving it a new name and partitions={source_count}. A table that has "
-                "never had an entry can keep its name. See 'onceflow docs repartitioning'."
+                f"{regroup}. Or start with an empty table by giving it a new name and "
+                f"partitions={source_count}. A table that has never had an entry can keep its "
+                "name. See 'onceflow docs repartitioning'."
             )
         return source_count
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
 from onceflow.engine.failures.dead_letters import is_for_other_app
 from onceflow.engine.metadata import kinds
-from onceflow.engine.runtime.topology_description import find_reachable_nodes
+from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
@@ -97,10 +97,19 @@ def _has_partitioned_state(state: StoppedAppState, topic: str) -> bool:
     """Return whether records reach a table that is not global, without being repartitioned."""
     if state.topology is None:
         return False
+    existing = {f"topic:{each.topic}" for each in state.bounds}
+    regrouping = {
+        each.start
+        for each in state.topology.edges
+        if each.kind is EdgeKind.REPARTITIONS
+        and each.end in existing
+        and not each.end.endswith(PENDING_SUFFIX)
+    }
     edges = [
         each
         for each in state.topology.edges
-        if not each.end.startswith("topic:") or each.end.endswith(PENDING_SUFFIX)
+        if each.end not in regrouping
+        and (not each.end.startswith("topic:") or each.end.endswith(PENDING_SUFFIX))
     ]
     reached = find_reachable_nodes([f"topic:{topic}"], edges)
     return any(

@@ -302,7 +302,10 @@ def describe_missing_workers(active: VersionSnapshot, standby: VersionSnapshot) 
     for version in (active, standby):
         needed = {each for each in inputs if each.topic in version.topics or version is standby}
         needed |= {each for each in version.assigned if each.topic in shared}
-        unowned = sorted((needed | _find_partitions_to_drain(version)) - version.owners.keys())
+        # The report of a departed worker may name a former topic. Its unread records still count.
+        former = version.former_topics
+        needed |= {each for each in _find_partitions_to_drain(version) if each.topic not in former}
+        unowned = sorted(needed - version.owners.keys())
         if not version.members:
             problems.append(f"no worker of {version.name} is running")
         elif not version.assigned:

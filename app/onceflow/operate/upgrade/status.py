@@ -51,6 +51,7 @@ from onceflow.operate.upgrade.cutover_readiness import (
 )
 from onceflow.operate.upgrade.dead_letter_impact import ShadowFailures, count_shadow_failures
 from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, RebuiltTableReport
+from onceflow.operate.upgrade.stranded_input import find_stranded_input
 from onceflow.operate.upgrade.version_state_reader import VersionPairReader, VersionSnapshot
 
 if TYPE_CHECKING:
@@ -317,6 +318,9 @@ class CutoverRiskChecker:
             clients = self._runtime.clients
             rescale = await fetch_last_rescale(clients.config, clients.admin, active.name)
             risks.blockers.extend(iter_cutover_blockers(rescale, active.committed))
+        if not (is_paused or progress.is_rollback):
+            for message, is_certain in await find_stranded_input(self._runtime.clients, standby):
+                (risks.blockers if is_certain else risks.warnings).append(message)
         count, uncertain = await self._count_shadow_failures(standby.name)
         if uncertain:
             risks.warnings.append(

@@ -100,6 +100,14 @@ class VersionSnapshot(NamedTuple):
         return {topic for report in self.reports.values() for topic in report.between}
 
     @property
+    def former_topics(self) -> set[str]:
+        """The topics with committed offsets that the version's present code does not read."""
+        if (manifest := self.manifest) is None:
+            return set()
+        read = self.topics.union(manifest.repartition_topics)
+        return {each.topic for each in self.committed} - read
+
+    @property
     def owners(self) -> dict[Partition, str]:
         """The id of the worker instance that currently owns each partition.
 
