@@ -204,7 +204,7 @@ def the_table_is_adapted(shop):
     reject_two_rebuilds(shop)
     options = {"groupings": [("a", 3)], "partitions": 3}
     shop.deploy(partial(regrouped, **options), 3, upgrade_from="shop-v2", rebuild=["balance"])
-    check(shop, 3)
+    assert "would not start" not in json.dumps(check(shop, 3))
     rebuild(shop, **options)
     cut_over(shop)
 

@@ -192,6 +192,7 @@ async def _compare_partition_counts(
 ) -> list[Change]:
     tables = review.list_tables()[1]
     topics = {name for each in tables for name in (each.definition.changelog, *each.usage.inputs)}
+    topics -= runtime.topic_creator.unused  # A worker replaces these if their counts differ.
     described = await runtime.clients.admin.describe_topics(topics) if topics else {}
     counts = {name: each.partition_count for name, each in described.items()}
     default = runtime.app.conf.topic_partitions
