@@ -20,9 +20,9 @@ from harness.kafka.topics import fill, produce
 from harness.kafka.wire_format import Api
 from onceflow.errors import DataAtRisk, Fenced, TransactionAborted, Unreachable
 from onceflow.ids import Partition
+from onceflow.kafka import poll_thread
 from onceflow.kafka.backpressure import BackpressureState
-from onceflow.kafka.configuration import ClientHooks, GroupProtocol
-from onceflow.kafka.consumer_lag_stats import parse_consumer_stats
+from onceflow.kafka.configuration import GroupProtocol
 from onceflow.kafka.group_membership import close_group_member
 from onceflow.kafka.poll_thread import PollLimits
 from onceflow.kafka.records import UNREADABLE_NAME
@@ -639,21 +639,19 @@ async def test_a_header_whose_name_is_not_utf8_arrives_under_another_name(
     ]
 
 
-async def test_end_of_partition_is_delivered_after_the_preceding_records(kafka, admin, unique):
-    topic, told = unique("in"), []
+async def test_a_call_from_within_a_poll_follows_its_records(kafka, admin, unique, monkeypatch):
+    topic, told, split = unique("in"), [], poll_thread.split_by_partition
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 20_000, 1)
 
-    def tell(document):
-        for behind in parse_consumer_stats(document).values():
-            position = behind.last_stable_offset - behind.offset_lag
-            if behind.offset_lag >= 0:
-                reader.thread.post_after_records(
-                    lambda at: told.append((at, reader.delivered)), position
-                )
+    def tell_and_split(messages):
+        """Act as a callback of librdkafka, between the poll and the delivery of its records."""
+        end = messages[-1].offset() + 1
+        reader.thread.post_after_records(lambda at: told.append((at, reader.delivered)), end)
+        return split(messages)
 
-    hooks = ClientHooks(on_statistics=tell, statistics_interval_ms=1)
-    async with PollRecorder(kafka.bootstrap, unique("group"), hooks=hooks) as reader:
+    monkeypatch.setattr(poll_thread, "split_by_partition", tell_and_split)
+    async with PollRecorder(kafka.bootstrap, unique("group")) as reader:
         await reader.thread.subscribe([topic])
         await until(lambda: told and told[-1][0] == 20_000)
     assert all(delivered >= position for position, delivered in told)
