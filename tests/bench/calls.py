@@ -70,7 +70,7 @@ def measure_hanging(jobs, start, size, hangs):
         "wall_s": round(wall_s, 1),
         "per_wall_s": round(counted / wall_s),
         "alone_per_wall_s": round(without / wall_s),
-        "cores": [round(each / wall_s, 2) for each in cpu_s],
+        "cores_by_worker": [round(each / wall_s, 2) for each in cpu_s],
         "kept_share": round(counted / without, 3),
         "peak_rss_mb": peak_mb,
         "verified": is_counted and all(map(_has_right_answers, jobs)),
