@@ -91,6 +91,7 @@ class UpgradeState:
             have to wait for a long queue.
         reported: The `UpgradeRole.number` and the ``is_done`` flag of this worker's last
             progress report.
+        last_report: That report, if this instance of the worker has committed one.
         ready_limits: The offsets up to which this worker may read internal topics in the role
             READY. Other workers of this version may already be active. Their records must
             wait until this worker is active too, or the resulting output would be dropped. So
@@ -133,6 +134,7 @@ class UpgradeState:
         self.latest_role = self.role = STANDALONE_ROLE
         self.is_role_verified = self.is_delivered = True
         self.reported: tuple[int, bool] = (0, False)
+        self.last_report: WorkerUpgradeReport | None = None
         self.version_info = AppVersionInfo()
         self.limits: Mapping[Partition, int] = {}
         self.ready_limits: Mapping[Partition, int] = {}
@@ -223,7 +225,18 @@ class UpgradeState:
         This is needed when the worker's instance id has changed, because the last report has the
         old id.
         """
+        self.reported, self.last_report = (0, False), None
+
+    def withdraw_report(self) -> WorkerUpgradeReport | None:
+        """Return the report that a claim must publish, if any, and make a new one due.
+
+        A report covers only the tasks that the worker had. Otherwise, a cutover would take it for
+        that of the claimed tasks too, although they may have windows or timers left to close.
+        """
+        if self.last_report is None or not self.role.other:
+            return None
         self.reported = (0, False)
+        return self.last_report._replace(is_done=False)
 
     def should_consume_topic(self, topic: str) -> bool:
         """Return whether this version consumes a topic in its current upgrade role."""

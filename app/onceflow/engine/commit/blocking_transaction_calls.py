@@ -225,10 +225,14 @@ class KafkaTransactionRunner:
             effect.commit_epoch, effect.offsets, has_records=has_records
         ):
             return ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
+        is_claim = pending is not None and pending.kind is TransactionPurpose.CLAIM
+        if is_claim and (report := self.context.upgrade.withdraw_report()):
+            name = self.context.settings.worker_id or report.incarnation
+            self.offset_backup.store.put_once(kinds.UPGRADE_REPORT, name, report)
         # These are built on the event loop, because outbox delivery continues during the commit.
         self._sink_records = self.outbox_sinks.build_metadata_records(
             effect.offsets,
-            is_claim=pending is not None and pending.kind is TransactionPurpose.CLAIM,
+            is_claim=is_claim,
             is_release=pending is not None and pending.kind is TransactionPurpose.RELEASE,
         )
         self._sink_records += self.sink_losses.baselines.build_records()

@@ -342,7 +342,10 @@ class StandbyEpochListener(EpochListener):
 
     def add_progress_report_if_due(self) -> None:
         """Add the upgrade progress report to the current transaction, if a report is due."""
-        if self._is_reporting:
+        upgrade = self._upgrade
+        # Closing windows and firing timers may have left work since `on_drained`.
+        is_unfinished = upgrade.reported[1] and upgrade.role.other and self.list_cutover_blockers()
+        if self._is_reporting or is_unfinished:
             self._report = self.build_progress_report()
             name = self.context.settings.worker_id or self.context.incarnation
             self.offset_backup.store.put_once(kinds.UPGRADE_REPORT, name, self._report)
@@ -373,7 +376,7 @@ class StandbyEpochListener(EpochListener):
         """
         if self._report is not None:
             self._upgrade.reported = self._report.number, self._report.is_done
-            self._report = None
+            self._upgrade.last_report, self._report = self._report, None
         self.copier.on_commit(ended)
         for table in self._copied:
             if table.name in self._upgrade.plan.shared_reads:
