@@ -88,7 +88,7 @@ def work_together(run):
     feed_until(run, lambda: run.shown >= due)
 
 
-@pytest.mark.parametrize("former", ["0.2.0", "0.3.0", "0.5.0"], indirect=True)
+@pytest.mark.parametrize("former", ["0.2.0", "0.3.0", "0.5.0", "0.6.0"], indirect=True)
 @pytest.mark.parametrize("first", ["old", "new"])
 def test_two_releases_share_tables_and_sinks_through_kills_and_a_rollback(
     fault_kafka, postgres_place, tmp_path, former, first

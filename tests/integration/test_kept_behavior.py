@@ -121,7 +121,15 @@ def shop(tmp_path, kafka, unique):
 
 @pytest.mark.parametrize(
     "releases",
-    [["0.1.3"], ["0.2.0"], ["0.3.0"], ["0.5.0"], ["0.1.3", "0.2.0"], ["0.1.3", "0.2.0", "0.1.3"]],
+    [
+        ["0.1.3"],
+        ["0.2.0"],
+        ["0.3.0"],
+        ["0.5.0"],
+        ["0.6.0"],
+        ["0.1.3", "0.2.0"],
+        ["0.1.3", "0.2.0", "0.1.3"],
+    ],
     ids=",".join,
 )
 def test_results_stay_those_of_the_last_release_through_upgrade_and_rollback(shop, releases):
