@@ -35,6 +35,8 @@ from simulation.workers.directed_upgrades import (
     rebuild_past_a_failed_call,
     rollback_after_tombstones_expired,
     takeover_cancelled_while_reading_the_role,
+    takeover_of_due_timers,
+    timers_fall_due_after_the_report,
     worker_learns_of_cutover_late,
 )
 from simulation.workers.model import APP_ID
@@ -662,6 +664,7 @@ SCENARIOS = {
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
+        *(takeover_of_due_timers, timers_fall_due_after_the_report),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
         cutover_with_incomplete_lists,
         *(rebuild_past_a_failed_call, abort_under_backpressure, turn_of_a_blocked_partition),

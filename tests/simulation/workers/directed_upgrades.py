@@ -12,10 +12,13 @@ from confluent_kafka import Producer
 
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.ids import Partition
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.simulation.kafka import CommittedTransaction, Fate
 from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.worker import SimulatedWorker
+from simulation.workers.capacities import override_capacities
 from simulation.workers.model import (
     ALWAYS,
     APP_ID,
@@ -39,6 +42,8 @@ from simulation.workers.versions import app_id, internal_topics
 
 PATIENCE_S = 100
 OPEN_S = 8
+STALL_S = 0.5
+TIMER_KEYS = "klmnopqrstuv"
 TOMBSTONES_S = 10
 """The ``delete.retention.ms`` of a changelog whose tombstones expire during a run."""
 
@@ -82,7 +87,7 @@ class _Store:
     def check(self, version: int, **expected: int | None) -> None:
         """Check the values that the active version has for some keys."""
         self.process(version, **dict.fromkeys(expected, 0))
-        outputs = self._simulation.kafka.records("out")[-len(expected) :]
+        outputs = self._simulation.kafka.records("out")[-len(TIMER_KEYS) :]
         found = [(each.key.decode(), *json.loads(each.value)) for each in outputs]
         for problem in compare("value", found, expected.items()):
             self._simulation.report_problem(*problem)
@@ -214,6 +219,105 @@ def worker_learns_of_cutover_late(simulation: Simulation) -> None:
     simulation.wait_until(lambda: not kafka.lag(app_id(2), topics), PATIENCE_S)
     for problem in compare("send", [int(each.value) for each in kafka.records("out")], numbers):
         simulation.report_problem(*problem)
+
+
+def _reminding_app(version: int) -> Any:
+    """Return an application in which a window's result sets timers that are due at once.
+
+    Version 2 has a longer grace period, so it closes its windows only during the cutover.
+    """
+    flags = {"upgrade_from": APP_ID, "rebuild": ["counts", "timers"]} if version > 1 else {}
+    app = onceflow.App(APP_ID, version=version, topic_partitions=2, **flags)
+    results, out = app.topic(f"results-{version}"), app.topic("out")
+
+    async def forward(key: Any, _: int) -> None:
+        await results.send(value=key[0], partition=1)
+
+    async def remind(key: str, _: None) -> None:
+        await out.send(value=key)
+
+    counts = app.Table("counts", default=int, on_window_close=forward)
+    counts = counts.tumbling(10, grace=0 if version == 1 else 1000)
+    timers = app.Timers("timers", on_due=remind, grace=0)
+
+    @app.agent(app.topic("a", key_type=str))
+    async def count(stream):
+        async for event in stream.events():
+            counts[event.key] += 1
+
+    @app.agent(results)
+    async def set_timers(stream):
+        async for event in stream.events():
+            for key in TIMER_KEYS if event.value == "first" else ():
+                timers.set(key, at=event.timestamp - 1)
+
+    return app
+
+
+def _stall_ready_workers(
+    simulation: Simulation, workers: list[SimulatedWorker], *, is_taken_over: bool
+) -> None:
+    """Stall workers after each commit in the role READY, so that the command sees every one.
+
+    With ``is_taken_over``, the worker that has set the timers also leaves the group.
+    """
+    is_ready = False
+
+    def stall(worker: SimulatedWorker) -> None:
+        worker.pause()
+        simulation.sleep(STALL_S)
+        worker.resume()
+
+    def on_commit(transaction: CommittedTransaction) -> None:
+        nonlocal is_ready
+        is_ready |= any(b'"marker":"ready"' in (each.value or b"") for each in transaction.records)
+        for worker in workers if is_ready else ():
+            runtime = worker.runtime
+            if runtime and runtime.context.incarnation in transaction.transactional_id:
+                simulation.spawn(partial(stall, worker), "stall")
+                read = transaction.offsets.get(Partition("results-2", 1))
+                if is_taken_over and read and read.offset and len(workers) > 1:
+                    workers.remove(worker)
+                    worker.shut_down()
+
+    simulation.kafka.on_commit.append(on_commit)
+
+
+def _cut_over_to_slow_workers(simulation: Simulation, *, is_taken_over: bool) -> None:
+    """Cut over to two workers that fire one timer per commit. No timer may fire again."""
+    kafka, start_ms = simulation.kafka, int(START_WALL_S - HISTORICAL_AGE_S) * 1000
+    for topic in ("a", "results-1", "results-2", "out"):
+        kafka.create_topic(topic, 2)
+
+    def advance_watermark(to_s: int) -> None:
+        for number in range(2):
+            kafka.append("a", b"later", b"1", partition=number, timestamp_ms=start_ms + to_s * 1000)
+
+    kafka.append("a", b"first", b"1", partition=0, timestamp_ms=start_ms)
+    advance_watermark(100)
+    simulation.add_worker(partial(_reminding_app, 1)).start()
+    simulation.wait_until(lambda: len(kafka.records("out")) >= len(TIMER_KEYS), PATIENCE_S)
+    workers = [simulation.add_worker(partial(_reminding_app, 2)) for _ in range(2)]
+    _stall_ready_workers(simulation, workers, is_taken_over=is_taken_over)
+    with override_capacities([("engine.event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", 1)]):
+        for worker in workers:
+            worker.start()
+        simulation.sleep(2)
+        _switch(simulation, cut_over, _reminding_app)
+        advance_watermark(2000)
+        simulation.sleep(2 * STALL_S * len(TIMER_KEYS))
+    for problem in compare("send", [json.loads(e.value) for e in kafka.records("out")], TIMER_KEYS):
+        simulation.report_problem(*problem)
+
+
+def timers_fall_due_after_the_report(simulation: Simulation) -> None:
+    """A standby worker that is ready gets a result of the other one, which sets due timers."""
+    _cut_over_to_slow_workers(simulation, is_taken_over=False)
+
+
+def takeover_of_due_timers(simulation: Simulation) -> None:
+    """A standby worker that is ready takes over from one that has timers left to fire."""
+    _cut_over_to_slow_workers(simulation, is_taken_over=True)
 
 
 def _plan(agent: Agent, topics: str, version: Version) -> Plan:

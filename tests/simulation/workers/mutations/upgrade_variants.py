@@ -45,4 +45,16 @@ MUTATIONS = (
         Edit("engine.upgrade.table_copier", "return is_old and ", "return False and "),
         scenario="rollback_after_tombstones_expired",
     ),
+    Mutation(
+        "report-outlives-due-timers",
+        "A commit that leaves due timers behind keeps the worker's report that it is ready.",
+        Edit("engine.upgrade.epoch_listener", " or is_unfinished:", ":"),
+        scenario="timers_fall_due_after_the_report",
+    ),
+    Mutation(
+        "report-outlives-claim",
+        "A worker's report that it is ready also counts for the tasks that it claims later.",
+        Edit("engine.commit.blocking_transaction_calls", "if is_claim and (", "if False and ("),
+        scenario="takeover_of_due_timers",
+    ),
 )
