@@ -162,6 +162,42 @@ def the_input_is_repartitioned(shop):
             shop.stop()
 
 
+def first_payments(app, *, is_in_agent, is_regrouped=False):
+    """Count the first payments of all cards, which a key function recognizes with a table."""
+    seen, totals = app.Table("seen", partitions=4), topic(app, "totals")
+    count, source = app.Table("count", default=int), topic(app, "payments")
+    if is_regrouped:
+        source = app.group_by(source, get_record_key, name="card", partitions=4)
+
+    def get_kind(cents):
+        is_known, seen[card] = (card := get_record_key(cents)) in seen, True
+        return "again" if is_known else "first"
+
+    async def book(stream):
+        grouped = stream.group_by(get_kind, name="kind", partitions=2) if is_in_agent else stream
+        async for kind, _ in grouped.items():
+            count[kind] += 1
+            await totals.send(key=kind, value=count[kind])
+
+    if not is_in_agent:
+        source = app.group_by(source, get_kind, name="kind", partitions=2)
+    app.agent(source, name="book")(book)
+
+
+@before_and_after_finish
+def a_key_function_keeps_state(shop):
+    for suffix, is_in_agent in (("_b", False), ("_c", True)):
+        shop.deploy(partial(first_payments, is_in_agent=is_in_agent), 2)
+        with into(shop, suffix, 2):
+            [ended] = shop.start(shop.add_machine(2)).exits
+            assert REJECTION in str(ended.error)
+            shop.deploy(partial(first_payments, is_in_agent=is_in_agent, is_regrouped=True), 2)
+            shop.start(shop.add_machine(2))
+            shop.sleep(20)
+            assert dict(shop.read(f"totals{suffix}"))["first"] == len(CARDS), shop.worker.exits
+            shop.stop()
+
+
 def regrouped(app, *, groupings, partitions=None):
     """Declare balances by card behind these ``group_by()`` calls, as names and counts."""
     balance, totals = app.Table("balance", default=int, partitions=partitions), topic(app, "totals")

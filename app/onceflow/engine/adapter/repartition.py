@@ -50,6 +50,7 @@ from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_p
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import KEY_HEADER, RAW, build_key_header
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers, get_schema_aware_codec
+from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.partitioner import partition_for
@@ -222,6 +223,8 @@ class Repartitioner:
         self._stream = stream
         self._declared_key = key
         self._key = build_key_function(key)
+        for source in get_topic_names(stream.channel):
+            get_runtime(stream.app).graph.key_functions[source, str(target)] = self._key
         self._is_one_by_one = False
         """Whether records must be forwarded one by one instead of in bulk.
 

@@ -43,7 +43,7 @@ from onceflow.engine.topology.agent_inspection import (
     get_destinations,
     get_topic_names,
 )
-from onceflow.engine.topology.code_hints import find_names
+from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
 from onceflow.engine.topology.expected_edges import ExpectedEdges
 from onceflow.engine.topology.order_planning import OrderPlanner
 from onceflow.engine.topology.start_up import StartUp
@@ -96,6 +96,8 @@ class DataflowGraph:
         stored: The edges that this or another worker has observed, also with earlier code.
         groupings: The ``(key, partitions)`` arguments of each `App.group_by` call. Each call
             declares an agent that does the repartitioning. The agent's name is the dict key.
+        key_functions: The key function of each ``group_by`` that an agent has reached, by source
+            and target topic.
     """
 
     def __init__(
@@ -117,6 +119,7 @@ class DataflowGraph:
         self._polled_topics = frozenset[str]()
         self._order: OrderPlan
         self.groupings: dict[str, tuple[object, int | None]] = {}
+        self.key_functions: dict[tuple[str, str], object] = {}
         self._context = context
         self._topology = context.topology
         self._topology.on_change = self._invalidate
@@ -309,6 +312,14 @@ class DataflowGraph:
         )
         is_unknown = has_repartitioned or (is_starting and self.may_repartition(processor))
         return frozenset() if is_unknown else read
+
+    def find_inputs_of_key_functions(self, table: TableDeclaration) -> set[str]:
+        """Return the topics whose records use a table while ``group_by`` computes their keys."""
+        return {
+            source
+            for (source, _), function in self.key_functions.items()
+            if any(each is table for each in find_reachable_objects(function, [table]))
+        }
 
     def may_repartition(self, agent: str) -> bool:
         names = self._find_names(agent.removeprefix(AGENT))

@@ -81,7 +81,12 @@ async def check_no_input_before_rescale(
     Raises:
         InputBeforeRescaleError: such records would be read. The exit code is 2.
     """
-    feeds = {name for each in tables if not each.is_global for name in _find_feeds(graph, each)}
+    feeds = {
+        name
+        for each in tables
+        if not each.is_global
+        for name in _find_feeds(graph, each) | graph.find_inputs_of_key_functions(each)
+    }
     topics = feeds.difference(context.topology.repartition_topics)
     positions = {at: each.offset for at, each in metadata.scan(kinds.POSITION).items()}
     if not topics:
