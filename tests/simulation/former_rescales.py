@@ -175,9 +175,9 @@ def first_payments(app, *, is_in_agent, is_regrouped=False):
 
     async def book(stream):
         grouped = stream.group_by(get_kind, name="kind", partitions=2) if is_in_agent else stream
-        async for kind, _ in grouped.items():
-            count[kind] += 1
-            await totals.send(key=kind, value=count[kind])
+        async for event in grouped.events():
+            count[event.key] += 1
+            await totals.send(key=event.key, value=count[event.key])
 
     if not is_in_agent:
         source = app.group_by(source, get_kind, name="kind", partitions=2)

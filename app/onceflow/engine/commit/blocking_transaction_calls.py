@@ -34,7 +34,7 @@ from onceflow.engine.clients.offset_backup import WorkerEndpoint
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.upgrade_records import build_manifest_record
+from onceflow.engine.metadata.upgrade_records import build_manifest_record, put_worker_report
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import (
@@ -227,8 +227,7 @@ class KafkaTransactionRunner:
             return ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
         is_claim = pending is not None and pending.kind is TransactionPurpose.CLAIM
         if is_claim and (report := self.context.upgrade.withdraw_report()):
-            name = self.context.settings.worker_id or report.incarnation
-            self.offset_backup.store.put_once(kinds.UPGRADE_REPORT, name, report)
+            put_worker_report(self.offset_backup.store, self.context.settings.worker_id, report)
         # These are built on the event loop, because outbox delivery continues during the commit.
         self._sink_records = self.outbox_sinks.build_metadata_records(
             effect.offsets,

@@ -27,7 +27,7 @@ from onceflow.decisions.upgrade.table_manifest import (
 )
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
-from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.store import MetadataRecords, MetadataStore
 from onceflow.engine.metadata.values import AppVersionInfo, StateCorrection, WorkerUpgradeReport
 from onceflow.ids import Partition
 
@@ -129,6 +129,13 @@ def find_role(metadata: MetadataRecords) -> UpgradeRole:
         return role
     after = find_version_info(metadata).after
     return UpgradeRole(UpgradeStage.SHADOW, after) if after else STANDALONE_ROLE
+
+
+def put_worker_report(
+    store: MetadataStore, worker_id: str | None, report: WorkerUpgradeReport
+) -> None:
+    """Replace a worker's upgrade progress report, if the current transaction commits."""
+    store.put_once(kinds.UPGRADE_REPORT, worker_id or report.incarnation, report)
 
 
 def find_worker_reports(

@@ -17,6 +17,7 @@ from onceflow.engine.execution.record_delivery_pausing import release_lists
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.upgrade_records import put_worker_report
 from onceflow.engine.metadata.values import WorkerUpgradeReport
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_errors
 from onceflow.engine.stores.changelog_flush import produce_record_with_retry
@@ -346,9 +347,8 @@ class StandbyEpochListener(EpochListener):
         # Closing windows and firing timers may have left work since `on_drained`.
         is_unfinished = upgrade.reported[1] and upgrade.role.other and self.list_cutover_blockers()
         if self._is_reporting or is_unfinished:
-            self._report = self.build_progress_report()
-            name = self.context.settings.worker_id or self.context.incarnation
-            self.offset_backup.store.put_once(kinds.UPGRADE_REPORT, name, self._report)
+            report = self._report = self.build_progress_report()
+            put_worker_report(self.offset_backup.store, self.context.settings.worker_id, report)
 
     def before_table_changes_cleared(self) -> None:
         """Do the bookkeeping of a blue/green upgrade after a commit.
