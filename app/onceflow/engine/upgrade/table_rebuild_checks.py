@@ -102,13 +102,14 @@ async def check_no_input_before_rescale(
     if moved:
         carry = "Carry the tables over with upgrade_from="
         if context.original_app_id:
-            carry = "Restore a savepoint with 'onceflow savepoint restore --into'"
+            carry = "Restore a savepoint with 'onceflow savepoint restore --into' and a new suffix"
         raise InputBeforeRescaleError(
             f"{moved[min(moved)]} was rescaled, and records from before the rescale remain in "
             f"{', '.join(sorted(moved))}. {context.app.conf.id} would find the records of one key "
             "in two partitions, so its state would be wrong. No records were processed. "
             f"{carry}, or repartition the input: let the agents read "
-            "app.group_by(topic, key, name=..., partitions=...). See 'onceflow docs rescaling'."
+            "app.group_by(topic, key, name=..., partitions=...), with a key function that uses no "
+            "table. See 'onceflow docs rescaling'."
         )
 
 
