@@ -266,6 +266,45 @@ def the_group_by_is_replaced(shop):
     cut_over(shop)
 
 
+def grouped_by_the_app(app, *, name):
+    balance, totals = app.Table("balance", default=int), topic(app, "totals")
+
+    @app.agent(app.group_by(topic(app, "payments"), get_record_key, name=name), name="book")
+    async def _(stream):
+        async for card, cents in stream.items():
+            balance[card] += cents
+            await totals.send(key=card, value=balance[card])
+
+
+def upgrade_right_after_the_rescale(old_code, new_code, shop):
+    """The new version starts before a worker of the old one has described the new counts."""
+    shop.deploy(old_code)
+    shop.start()
+    shop.pay()
+    shop.stop()
+    shop.run(STOPPED)
+    shop.deploy(new_code, 2, upgrade_from="shop")
+    new = shop.start(shop.add_machine(2))
+    shop.start(shop.add_machine(1))
+    shop.sleep(10)
+    assert not new.exits, new.exits
+    shop.worker = new
+    cut_over(shop)
+
+
+for _name in "ab":  # With another name, the repartition topic has no counterpart to inherit from.
+    SCENARIOS[f"stream_group_by_{_name}_inherits_the_count"] = partial(
+        upgrade_right_after_the_rescale,
+        partial(regrouped, groupings=[("a", None)]),
+        partial(regrouped, groupings=[(_name, None)]),
+    )
+    SCENARIOS[f"app_group_by_{_name}_inherits_the_count"] = partial(
+        upgrade_right_after_the_rescale,
+        partial(grouped_by_the_app, name="a"),
+        partial(grouped_by_the_app, name=_name),
+    )
+
+
 def another_partitioner_is_no_rescale(shop):
     def pay(shop):
         for card in CARDS:  # Each key is where murmur2 puts it with one or two partitions.

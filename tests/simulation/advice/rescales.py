@@ -381,7 +381,7 @@ def upgrade_with_the_old_default_count(shop):
     shop.simulation.is_expected_exit = lambda ended: ended.code == 2
     shop.deploy(partial(_key_ordered, partitions=2), 2, upgrade_from="shop")
     [rejected] = shop.start(shop.add_machine(2)).exits
-    assert "To keep the state, set partitions=4 for balance, or" in str(rejected.error), rejected
+    assert "To keep the state, set partitions=4 for balance, and" in str(rejected.error), rejected
     shop.deploy(_key_ordered, 2, upgrade_from="shop")
     assert not shop.start(shop.add_machine(2)).exits, shop.worker.exits
     shop.run(CUTOVER)

@@ -153,7 +153,8 @@ def _advise_partition_counts(tables: Mapping[str, StandbyTablePlan], active: Man
     ]
     if not fixes:
         return ""
-    return f" To keep the state, set {', '.join(dict.fromkeys(fixes))}, or for its group_by()."
+    settings = ", ".join(dict.fromkeys(fixes))
+    return f" To keep the state, set {settings}, and for any group_by() that feeds such a table."
 
 
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:

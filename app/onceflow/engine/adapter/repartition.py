@@ -481,10 +481,16 @@ def _get_field(value: Any, name: str) -> Any:
 
 def derive_repartition_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
     """Declare the repartition topic of ``Stream.group_by``."""
-    app = source.app
-    if get_runtime(app).context.has_id_in_stream_topics:
+    app, runtime, agent = source.app, get_runtime(source.app), source.app.agents.get(prefix)
+    if runtime.context.has_id_in_stream_topics:
         prefix = f"{app.conf.id}-{prefix}" if prefix else app.conf.id
-    return _derive_prefixed_topic(source, name, partitions, prefix)
+    derived = _derive_prefixed_topic(source, name, partitions, prefix)
+    if agent is not None and runtime.topic_creator.inherited_counts:
+        tables = runtime.graph.get_agent_topics_and_tables(agent).tables
+        partitioned = [each for each in tables if not getattr(each, "is_global", False)]
+        changelogs = [str(each.changelog_topic_name) for each in partitioned]
+        runtime.topic_creator.inherit_count_of_tables(str(derived), changelogs)
+    return derived
 
 
 def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:

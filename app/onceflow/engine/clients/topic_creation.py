@@ -611,6 +611,15 @@ class TopicCreator:
             or self._app.conf.topic_partitions
         )
 
+    def inherit_count_of_tables(self, name: str, changelogs: Collection[str]) -> None:
+        """Size a repartition topic that the old version lacks for the tables that it feeds.
+
+        They have inherited their count, which a rescale may have raised above the default.
+        """
+        counts = {*map(self.planned_partition_count, changelogs)}
+        if len(counts) == 1 and not self.inherited_counts.keys().isdisjoint(changelogs):
+            self.inherited_counts = {name: counts.pop(), **self.inherited_counts}
+
     def find_kept_count(self, name: str, sources: Iterable[str]) -> int | None:
         """Return the count of a topic if it, or an input that it was sized for, has grown."""
         has_grown = not self.earlier_counts.keys().isdisjoint([name, *sources])

@@ -151,7 +151,7 @@ AGENT_BEHAVIOR = Kind(
 
 MANIFEST = Kind(
     "manifest ", keys.SINGLE, values.json(Manifest),
-    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+    Fate.KEPT, Fate.REWRITTEN, Fate.KEPT, Fate.KEPT,
 )
 """The main record of the manifest. It describes the deployed code, and every claim replaces it."""
 

@@ -70,6 +70,24 @@ def iter_stored_tables_records(
         yield kinds.STORED_TABLES.encode(None, None if empties_tables else stored)
 
 
+def iter_rescaled_manifest_records(
+    metadata: MetadataRecords, app_id: str, counts: Mapping[str, int]
+) -> Iterator[MetadataRecord]:
+    """Yield the manifest with the partition ``counts`` that a rescale has given to some topics.
+
+    A new version inherits its counts from there, and may start before the next claim.
+    """
+    if (main := metadata.get(kinds.MANIFEST)) is None:
+        return
+    tables = {
+        name: replace(each, partitions=counts.get(each.changelog, each.partitions))
+        for name, each in main.tables.items()
+    }
+    by_suffix = {name.removeprefix(f"{app_id}-"): count for name, count in counts.items()}
+    grouped = {name: by_suffix.get(name, n) for name, n in main.repartition_counts.items()}
+    yield kinds.MANIFEST.encode(None, replace(main, tables=tables, repartition_counts=grouped))
+
+
 def infer_manifest(app_id: str, topics: Mapping[str, RecordedTopicIdentity]) -> Manifest:
     """Return what its changelog topics show of an application that has published no manifest."""
     prefix, suffix = f"{app_id}-", "-changelog"

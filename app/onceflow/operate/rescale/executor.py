@@ -44,6 +44,7 @@ from onceflow.engine.clients.rescale_state_storage import (
 )
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.metadata.fates import build_rescale_tombstones
+from onceflow.engine.metadata.upgrade_records import iter_rescaled_manifest_records
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
 from onceflow.errors import DataAtRisk
@@ -178,8 +179,12 @@ class RescaleExecutor:
                 ended = self._move_rows_to_old_partitions(writer)
             else:
                 ended = self._move_rows_to_new_partitions(writer)
-            outdated = build_rescale_tombstones(self.facts.state.metadata)
-            writer.plan = replace(self._build_final_plan(), notes=outdated)
+            metadata = self.facts.state.metadata
+            counts = {name: each.count for name, each in ended.topics.items()}
+            counts |= ended.old_partition_counts_in_use
+            notes = build_rescale_tombstones(metadata)
+            notes += iter_rescaled_manifest_records(metadata, self.plan.app_id, counts)
+            writer.plan = replace(self._build_final_plan(), notes=notes)
             writer.final_records.append(self._update_progress_record(ended))
         return self.moved_rows
 
