@@ -87,7 +87,7 @@ class _Store:
     def check(self, version: int, **expected: int | None) -> None:
         """Check the values that the active version has for some keys."""
         self.process(version, **dict.fromkeys(expected, 0))
-        outputs = self._simulation.kafka.records("out")[-len(TIMER_KEYS) :]
+        outputs = self._simulation.kafka.records("out")[-len(expected) :]
         found = [(each.key.decode(), *json.loads(each.value)) for each in outputs]
         for problem in compare("value", found, expected.items()):
             self._simulation.report_problem(*problem)
