@@ -36,8 +36,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from onceflow_consensus import legacy_imports
-
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
     from onceflow.engine.adapter.agent import Agent
@@ -122,9 +120,6 @@ _MODULE_OF_EXPORT = {
     "is_transient_error": "onceflow.engine.failures.service_errors",
     "simulate": "onceflow.operate.simulation.seed_sweep",
 }
-
-
-legacy_imports.install(__name__)
 
 
 def __getattr__(name: str) -> Any:

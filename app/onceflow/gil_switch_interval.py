@@ -1,8 +1,7 @@
 """Shortens the GIL switch interval while latency-sensitive threads are working.
 
 By default, a CPU-bound thread holds the GIL for 5 ms before another thread may run. While an agent
-is busy, a thread that reads from Kafka therefore waits 5 ms each time it needs the GIL. The event
-loop can wait just as long for the GIL after each HTTP response that it sends.
+is busy, a thread that reads from Kafka therefore waits 5 ms each time it needs the GIL.
 """
 
 from __future__ import annotations

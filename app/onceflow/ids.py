@@ -44,6 +44,9 @@ MIN_OFFSET: int = -(2**62)
 SCHEME = "onceflow"
 """The broker URL scheme that selects onceflow's engine, as in ``onceflow://host:port``."""
 
+PENDING_AGENT_SUFFIX = "-pending"
+"""Ends the name of the agent that fills the pending topic of an agent in key order."""
+
 PATTERN_SUFFIX = "-onceflow-pattern"
 """The name suffix of the empty *placeholder topic* of a pattern; see `commit.pattern_watcher`."""
 

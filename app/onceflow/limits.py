@@ -425,7 +425,7 @@ EXPIRED_ROWS_PER_EPOCH = 2_000
 
 Deleting that many takes about 4 ms. At the default commit interval, the limit allows 20,000
 deletions a second. An application cannot create windows that fast for long. If commits are slow,
-`engine.event_time.window_closing` raises the limit.
+`engine.punctuation.window_closing` raises the limit.
 """
 
 OFFSETS_S_MAX = 5.0

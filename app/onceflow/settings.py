@@ -22,8 +22,7 @@ import difflib
 import inspect
 import re
 import tomllib
-import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
 from enum import StrEnum
 from itertools import pairwise
@@ -44,7 +43,6 @@ from pydantic import (
 )
 
 from onceflow.decisions.commit.crash_points import CrashAt, crash_at
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.memory_budget import (
     DEFAULT_BUDGET_BYTES,
     BufferSizes,
@@ -66,49 +64,34 @@ and the local Kafka.
 FAUST_BROKER_VARIABLE = "BROKER_URL"
 KAFKA_PREFIX = "kafka."
 KAFKA_PORT = 9092
-ALIASES: Mapping[str, str] = {
-    "record_timeout_s": "record_bound_s",
-    "revoke_timeout_s": "revoke_bound_s",
-    "shadow_calls": "silent_calls",
-    "state_history": "keep_past",
-    "verify_state_history": "verify_past",
-}
-"""Maps the preferred name of a setting to its original name.
-
-Both names are accepted wherever a setting can be given. The attributes of `Settings` and the
-output of ``onceflow config`` use the original names.
-"""
-PREFERRED_NAMES = {original: alias for alias, original in ALIASES.items()}
 
 _PORT_MAX = 65_535
 _MIB = 1024 * 1024
-SIMILAR = 0.8
-"""The similarity (0 to 1) at which an unknown name counts as a misspelling of a known name.
+_SERVICE_LINK = re.compile(
+    r"\w+_(SERVICE_(HOST|PORT(_\w+)?)=|PORT_\d+_(TCP|UDP|SCTP)(_ADDR|_PORT|_PROTO)?=|PORT=\w+://)"
+)
+"""Matches ``NAME=value`` of the environment variables that Kubernetes defines for each service.
 
-An ``ONCEFLOW_*`` variable or a keyword argument with such a name is reported. An unknown
-name below this threshold passes the spelling check.
+For example, a service named ``onceflow`` gives ``ONCEFLOW_PORT=tcp://10.0.0.1:9464``. If the
+service is named ``onceflow-http``, only that value tells its variable from a mistaken setting.
 """
-_STRICTLY_SPELT = """
-    after clock_ahead_ms commit_bytes commit_early_ms commit_interval_max_ms commit_interval_ms
-    commit_records coordinator coordinator_cluster coordinator_tls coordinator_token_file
-    crash_point group_protocol http http_advertised http_exposure http_state_token_file http_tls_ca
-    http_tls_cert http_tls_key http_token http_token_file idle_after_ms in_flight_bytes
-    in_flight_records kafka keep_past log_format on_error on_retries_exhausted on_stop processes
-    record_bound_s renamed retries_max retry_backoff_ms revoke_bound_s run_records
-    schema_registration schema_registry schema_registry_tls schema_registry_token schema_subjects
-    session_timeout_ms silent_calls state_memory_bytes worker_id"""
-"""The settings whose misspelt variable is an error. For other settings, it causes a warning.
-
-Never add a name: a deployment may already use a similar variable for its own purposes.
-"""
-_SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT(_\d+_[A-Z]+(_[A-Z]+)?)?$")
-"""Matches the environment variables that Kubernetes and Docker define for each service.
-
-For example, they define ``ONCEFLOW_PORT`` for a service named ``onceflow``. The variables
-for a service named ``onceflow-coordinator`` resemble settings, and must not be reported
-as misspelled settings.
-"""
-_OTHER_VARIABLES = frozenset({"BROKER", "FILE", "GROUP_BY_NAMES", "INTO", "INTO_INPUTS"})
+_OTHER_VARIABLES = (
+    "BROKER",
+    "CACHE",
+    "DEMO_APP",
+    "DEMO_BREAK",
+    "DEMO_BROKER",
+    "DEMO_POSTGRES",
+    "DEMO_SCHEMA",
+    "DEMO_SINKS",
+    "DEMO_VERSION",
+    "FILE",
+    "GROUP_BY_NAMES",
+    "INTO",
+    "INTO_INPUTS",
+    "META_ENDPOINTS",
+    "SIMULATION_DIRECTORY",
+)
 """``ONCEFLOW_*`` variables that are not settings, because other code reads them."""
 
 _NUMERIC_OPTION = re.compile(r"(\.ms|bytes|messages|\.size)$")
@@ -163,7 +146,7 @@ class HttpExposure(StrEnum):
     ALLOW = "allow"
 
 
-class SilentCalls(StrEnum):
+class ShadowCalls(StrEnum):
     """Whether a new version may call external services in shadow mode."""
 
     REFUSE = "refuse"
@@ -258,21 +241,20 @@ class Settings(BaseModel):
     The delay doubles with each retry, up to 5 s or this value, whichever is larger. An agent can
     override this setting."""
 
-    record_bound_s: Annotated[float, Field(gt=0, le=450)] = 15
+    record_timeout_s: Annotated[float, Field(gt=0, le=450)] = 15
     """Processing timeout: the seconds that an agent may spend on one record before the record
     counts as failed. A call that blocks the event loop cannot be interrupted, and may pass although
     it takes longer. The transaction timeout is twice this value, and by default brokers reject a
     transaction timeout above 900 s (transaction.max.timeout.ms)."""
 
-    revoke_bound_s: Annotated[float, Field(gt=0, le=60)] = 5
+    revoke_timeout_s: Annotated[float, Field(gt=0, le=60)] = 5
     """Seconds that a worker may take to commit its open transaction when a rebalance revokes a
     partition. After that, the transaction is aborted."""
 
     drain_timeout_s: Annotated[float, Field(ge=0, le=3600)] = 10
     """Seconds that a graceful shutdown first waits for the calls in flight of agents with ahead= or
     in_order="key". Calls that take longer are cancelled, and the next owner repeats them. If you
-    raise it, raise your service manager's stop timeout too. With the behaviour of 0.3.0 or earlier,
-    the default is 0."""
+    raise it, raise your service manager's stop timeout too."""
 
     session_timeout_ms: Annotated[int, Field(ge=6_000, le=1_800_000)] = 10_000
     """Session timeout of the consumer group: the milliseconds without a heartbeat after which Kafka
@@ -312,7 +294,7 @@ class Settings(BaseModel):
     """Blue/green upgrade: the tables and agents that have a different name in the old version, as
     "new=old,new=old"."""
 
-    silent_calls: SilentCalls = SilentCalls.REFUSE
+    shadow_calls: ShadowCalls = ShadowCalls.REFUSE
     """Whether agents may call external services in shadow mode or with --into. In both
     cases, a call would duplicate one that the active version makes. "refuse" blocks the call
     and makes the worker exit with code 2. "allow" lets the call through.
@@ -402,12 +384,12 @@ class Settings(BaseModel):
     """Maximum batch size: the number of consecutive records of one partition that are passed to an
     agent as one unit of work. It must not exceed in_flight_records."""
 
-    keep_past: Annotated[str, Field(pattern=r"^(off|[1-9][0-9]{0,4}[smhd])$")] = "off"
+    state_history: Annotated[str, Field(pattern=r"^(off|[1-9][0-9]{0,4}[smhd])$")] = "off"
     """Retention of the state history, such as "24h" (units: s, m, h, d), or "off". It determines
     how far back "onceflow replay" and "onceflow audit" can go. Changelogs keep every write for that
     long, which needs disk on the brokers and makes a restore take longer."""
 
-    verify_past: Literal["on", "off"] = "on"
+    verify_state_history: Literal["on", "off"] = "on"
     """Whether "onceflow replay", "audit" and "state --at" verify that the state history is
     complete. They do so by scanning the changelogs for signs that Kafka has removed old
     values. With "off", the commands trust the present topic settings. They can then show
@@ -458,21 +440,10 @@ class Settings(BaseModel):
     written with the latest registered schema, and a missing schema is an error.
     """
 
-    compatibility: Literal[
-        "auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
-    ] = "auto"
-    """The onceflow release whose behaviour the application keeps where releases differ, for
-    example in whether validators run when a table entry is read. "auto" keeps the behaviour that
-    the application has had so far. For a new application, and in tests, it means this release.
-    Workers store the value in Kafka, and "onceflow check" shows what is in effect.
-    """
-
-    typed_keys: Literal["auto", "plain", "quoted"] = "auto"
-    """Whether typed keys are written as "plain" text or as "quoted" JSON strings. A typed key
-    has a type such as UUID, an enum, a date, a NewType or "str | None". The setting applies
-    to topics without a key serializer. The two forms can send the same key to different
-    partitions. "auto" keeps the form that the application has used so far, and means "plain"
-    for a new application. Workers can always read both forms.
+    compatibility: str = "auto"
+    """Has no effect, because all applications follow the same rules; you can remove it. It accepts
+    "auto" and the releases from 0.4.0 on. Those before had other rules, and are rejected: follow
+    the steps in 'onceflow docs upgrading' first.
     """
 
     topic_ids: Literal["required", "optional"] = "required"
@@ -560,16 +531,16 @@ class Settings(BaseModel):
         sources: dict[str, Source] = {}
         layers = (
             (Source.FILE, _read_file(file)),
-            (Source.ENVIRONMENT, _read_environment(environ, SETTING_NAMES)),
+            (Source.ENVIRONMENT, _read_environment(environ)),
             (Source.ARGUMENT, arguments),
         )
         for source, layer in layers:
-            for name, value in resolve_aliases(layer, source).items():
+            for name, value in layer.items():
                 if name.startswith(KAFKA_PREFIX):
                     options[name.removeprefix(KAFKA_PREFIX)] = value
                     sources[name] = source
                 elif name not in cls.model_fields:
-                    raise ConfigError(_describe_unknown_setting(name, source, SETTING_NAMES))
+                    raise ConfigError(_describe_unknown_setting(name, source))
                 elif name == "kafka":
                     for option, setting in _flatten_options(value, source).items():
                         options[option] = setting
@@ -596,20 +567,8 @@ class Settings(BaseModel):
             "in_flight_records": max(sizes.in_flight_records, self.run_records),
             "commit_bytes": ByteSize(sizes.commit_bytes),
         }
-        return self._replace_defaults(derived)
-
-    def with_kept_defaults(self, kept: frozenset[KeptBehavior]) -> Self:
-        """Return these settings with the defaults that earlier releases had."""
-        defaults: dict[str, object] = {}
-        if KeptBehavior.CALLS_NOT_DRAINED in kept:
-            defaults["drain_timeout_s"] = 0
-        if KeptBehavior.FIXED_STATE_MEMORY in kept and not self.is_explicit("memory_budget_bytes"):
-            defaults["state_memory_bytes"] = ByteSize(256 * _MIB)
-        return self._replace_defaults(defaults)
-
-    def _replace_defaults(self, defaults: Mapping[str, object]) -> Self:
         return self.model_copy(
-            update={name: each for name, each in defaults.items() if not self.is_explicit(name)}
+            update={name: each for name, each in derived.items() if not self.is_explicit(name)}
         )
 
     @property
@@ -657,6 +616,18 @@ class Settings(BaseModel):
             return tuple(name.strip() for name in value.split(",") if name.strip())
         return tuple(cast("list[object]", value)) if isinstance(value, list | set) else value
 
+    @field_validator("compatibility")
+    @classmethod
+    def _check_compatibility(cls, value: str) -> str:
+        if value != "auto" and not re.fullmatch(r"\d+\.\d+\.\d+", value):
+            raise ValueError('must be "auto" or a release. It has no effect, so remove it')
+        if re.match(r"0\.[0-3]\.", value):
+            raise ValueError(
+                "the rules of that release no longer exist, so results can differ. Follow the "
+                "steps in 'onceflow docs upgrading', and then remove the setting"
+            )
+        return value
+
     @field_validator("http")
     @classmethod
     def _check_http(cls, value: str) -> str:
@@ -680,9 +651,9 @@ class Settings(BaseModel):
 
     @model_validator(mode="after")
     def _check_combinations(self) -> Self:
-        if self.commit_interval_ms > self.record_bound_s * 1000:
+        if self.commit_interval_ms > self.record_timeout_s * 1000:
             raise ValueError(
-                "commit_interval_ms must not exceed record_timeout_s (record_bound_s): a "
+                "commit_interval_ms must not exceed record_timeout_s: a "
                 "transaction can stay open for one commit interval plus one slow record, and it "
                 "times out after twice record_timeout_s"
             )
@@ -706,14 +677,14 @@ class Settings(BaseModel):
         return dict([each.split("=") for each in (self.renamed or "").split(",") if each])
 
     @property
-    def keep_past_ms(self) -> int:
+    def state_history_ms(self) -> int:
         """The retention of the state history, or 0 if it is off."""
-        return read_span_ms(self.keep_past) or 0
+        return read_span_ms(self.state_history) or 0
 
     @property
     def transaction_timeout_ms(self) -> int:
         """Kafka's transaction timeout: always twice the processing timeout."""
-        return round(self.record_bound_s * 2000)
+        return round(self.record_timeout_s * 2000)
 
     @property
     def max_poll_interval_ms(self) -> int:
@@ -729,7 +700,7 @@ class Settings(BaseModel):
         configured = self.kafka.get("max.poll.interval.ms")
         if configured is not None:
             return int(str(configured))
-        slow_ms = round(self.record_bound_s * 1000) + 60_000
+        slow_ms = round(self.record_timeout_s * 1000) + 60_000
         return max(300_000, self.session_timeout_ms, slow_ms)
 
     @property
@@ -762,8 +733,6 @@ class Settings(BaseModel):
     def explain(self) -> list[Explained]:
         """List all settings with value, origin and description. Secrets are masked."""
         docs = _read_field_docstrings()
-        for name in docs.keys() & PREFERRED_NAMES.keys():
-            docs[name] += f" The preferred name of this setting is {PREFERRED_NAMES[name]}."
         derived = {each.name for each in fields(BufferSizes)}
         if self.memory_budget_bytes != DEFAULT_BUDGET_BYTES:
             derived.add("memory_budget_bytes")  # It follows the container's limit.
@@ -798,29 +767,8 @@ class Settings(BaseModel):
         return rows
 
 
-SETTING_NAMES = (*Settings.model_fields, *ALIASES)
+SETTING_NAMES = tuple(Settings.model_fields)
 """Every name under which a setting can be given."""
-
-
-def resolve_aliases(
-    values: Mapping[str, object], source: Source, aliases: Mapping[str, str] = ALIASES
-) -> dict[str, object]:
-    """Return ``values`` with each setting's alias replaced by its original name.
-
-    For example, ``record_timeout_s`` becomes ``record_bound_s``. ``source`` says where the
-    values came from, such as the environment, and is used only in the error message.
-
-    Raises:
-        ConfigError: Both names of a setting are given, with different values.
-    """
-    for alias, original in aliases.items():
-        if alias in values and original in values and values[alias] != values[original]:
-            raise ConfigError(
-                f"{alias} = {values[alias]!r} conflicts with {original} = {values[original]!r} "
-                f"({source}): they are two names for the same setting. Nothing was started. "
-                f"Keep only {alias}."
-            )
-    return {aliases.get(name, name): value for name, value in values.items()}
 
 
 def settings_file(environ: Mapping[str, str], directory: Path) -> Path | None:
@@ -855,7 +803,7 @@ def url_arguments(url: str) -> dict[str, object]:
         if name in found:
             raise ConfigError(f"The broker URL sets {name} twice. Remove one of the values.")
         found[name] = value
-    return resolve_aliases(found, Source.ARGUMENT)
+    return found
 
 
 def host_port(host: str, port: int) -> str:
@@ -882,7 +830,7 @@ def bootstrap_of(broker: str) -> str:
     return ",".join(servers)
 
 
-def _read_environment(environ: Mapping[str, str], names: Sequence[str]) -> dict[str, object]:
+def _read_environment(environ: Mapping[str, str]) -> dict[str, object]:
     found: dict[str, object] = {}
     options: dict[str, object] = {}
     for variable, raw in environ.items():
@@ -894,15 +842,10 @@ def _read_environment(environ: Mapping[str, str], names: Sequence[str]) -> dict[
         name = rest.lower()
         if name.startswith("kafka__"):
             options[name.removeprefix("kafka__").replace("_", ".")] = value
-        elif name in names and name != "kafka":
+        elif name in SETTING_NAMES and name != "kafka":
             found[name] = value
-        elif rest in _OTHER_VARIABLES or _SERVICE_LINK.search(rest):
-            continue
-        elif difflib.get_close_matches(name, _STRICTLY_SPELT.split(), n=1, cutoff=SIMILAR):
-            raise ConfigError(_describe_unknown_setting(name, Source.ENVIRONMENT, names))
-        elif similar := difflib.get_close_matches(name, names, n=1, cutoff=SIMILAR):
-            meant = ENVIRONMENT_PREFIX + PREFERRED_NAMES.get(similar[0], similar[0]).upper()
-            warnings.warn(f"onceflow ignores {variable}. Did you mean {meant}?", stacklevel=1)
+        elif rest not in _OTHER_VARIABLES and not _SERVICE_LINK.match(f"{variable}={value}"):
+            raise ConfigError(_describe_unknown_variable(rest))
     return found | {"kafka": options} if options else found
 
 
@@ -987,14 +930,33 @@ def _parse_address(value: str) -> HttpAddress:
     return HttpAddress(host.strip("[]"), int(port))
 
 
-def _describe_unknown_setting(name: str, source: Source, names: Sequence[str]) -> str:
-    similar = difflib.get_close_matches(name, names, n=1)
-    hint = (
-        f"Did you mean {PREFERRED_NAMES.get(similar[0], similar[0])}?"
-        if similar
-        else ("Run 'onceflow config --explain' to list all settings.")
+def advise_on_unknown_name(name: str, known: Iterable[str], listing: str, prefix: str = "") -> str:
+    """Return the remedy for an unknown name: the nearest known name, or where to find them all.
+
+    ``prefix`` is the common beginning of all names, which does not count as a resemblance.
+    """
+    similar = difflib.get_close_matches(name, sorted(known), n=1)
+    hint = f"Did you mean {prefix}{similar[0]}?" if similar else f"See {listing}."
+    return f"{hint} If the name worked before an upgrade, see 'onceflow docs upgrading'."
+
+
+def _describe_unknown_setting(name: str, source: Source) -> str:
+    advice = advise_on_unknown_name(name, SETTING_NAMES, "'onceflow docs reference/settings'")
+    return f"There is no setting {name} ({source}); nothing was started. {advice}"
+
+
+def _describe_unknown_variable(name: str) -> str:
+    """Return the error for the variable that has ``name`` after the prefix."""
+    known = {*map(str.upper, SETTING_NAMES), *_OTHER_VARIABLES, "KAFKA__<PROPERTY>"} - {"KAFKA"}
+    if name.startswith("KAFKA_"):
+        known.add(name.replace("_", "__", 1))
+    advice = advise_on_unknown_name(
+        name, known, "'onceflow docs reference/settings'", ENVIRONMENT_PREFIX
     )
-    return f"There is no setting {name} ({source}); nothing was started. {hint}"
+    return (
+        f"There is no setting {ENVIRONMENT_PREFIX}{name} (environment); nothing was started. "
+        f"{advice} A variable of your own needs another prefix."
+    )
 
 
 def _explain_errors(error: ValidationError, sources: Mapping[str, Source]) -> str:
@@ -1009,8 +971,7 @@ def _explain_errors(error: ValidationError, sources: Mapping[str, Source]) -> st
         )
         value_text = f" = {redacted}" if is_safe_to_print else ""
         where = f" ({sources[name]})" if name in sources else ""
-        alias = f" (also named {PREFERRED_NAMES[name]})" if name in PREFERRED_NAMES else ""
-        lines.append(f"{name}{value_text}{where}: {reason}{alias}")
+        lines.append(f"{name}{value_text}{where}: {reason}")
     return "Invalid settings; nothing was started. Fix the following:\n  " + "\n  ".join(lines)
 
 

@@ -48,7 +48,7 @@ spec:
               labelSelector: { matchLabels: *labels }
       containers:
         - name: member
-          image: registry.example.org/onceflow:0.6.0
+          image: registry.example.org/onceflow:0.7.0
           args:
             - meta
             - serve

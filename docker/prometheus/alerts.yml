@@ -168,9 +168,9 @@ groups:
           summary: "{{ $labels.app }}: all workers are down; nothing is being processed"
           runbook_url: app/docs/alerts.md#onceflownoworkerleft
 
-      # The versions of an application have different ids, but share the label lineage. A worker of
-      # a release without the role metric counts as active. A cutover takes seconds, and is
-      # cancelled after 45 s at the latest.
+      # The versions of an application have different ids, but share the label lineage. A worker that
+      # reports no role counts as active. A cutover takes seconds, and is cancelled after 45 s at
+      # the latest.
       - alert: OnceflowNoActiveVersion
         expr: >-
           count by (lineage) (

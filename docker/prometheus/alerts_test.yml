@@ -425,7 +425,7 @@ tests:
             exp_annotations:
               summary: "shop: no version is active; no output is being emitted"
               runbook_url: "app/docs/alerts.md#onceflownoactiveversion"
-  - name: "OnceflowNoActiveVersion is silent: a cutover to a third version, an earlier release that is active, and no upgrade"
+  - name: "OnceflowNoActiveVersion is silent: a cutover to a third version, a worker that reports no role, and no upgrade"
     interval: 1m
     input_series:
       - series: 'onceflow_build_info{job="w", instance="a:1", app="shop"}'

@@ -23,7 +23,7 @@ from bench.load import SEED, fill
 from bench.places import RunFailed
 from bench.topics import ends_of, make_topics, partitions_of, read_columns
 from bench.watch import CommittedOffsets, wait_idle, watch
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.state.timer_codec import ROWS_FROM, unpack_timer_or_session_row
 from onceflow.state.window_key_codec import GRACE_KEY, from_changelog_key, split_window_key
 

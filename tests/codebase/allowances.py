@@ -54,10 +54,3 @@ DRIVER_REPLACEMENTS = {
     "RecordIntake.poll": "so does the consumer, which has no thread",
 }
 """The fields of components that `TopologyDriver` replaces before the start."""
-
-CHANGED_SURFACE: dict[str, str] = {
-    "onceflow.App.agent(call_bound_s=60)": "the default is now None, which means 60",
-    "onceflow.App.windowed_aggregate(**options)": "every argument that it accepted now has a name",
-    "variable ONCEFLOW_SESSION_TIMEOUT_MS": "the setting is there; only the demo names it no more",
-}
-"""Entries of a ``surface*.json`` that the current version has removed or changed."""

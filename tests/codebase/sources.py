@@ -44,7 +44,7 @@ class Module:
 
     @property
     def subpackage(self) -> str:
-        """The subpackage: ``engine`` for ``onceflow.engine.execution.record_delivery_pausing``."""
+        """The subpackage: ``engine`` for ``onceflow.engine.execution.gate``."""
         return self.name.split(".")[1] if "." in self.name else ""
 
 

@@ -1,11 +1,10 @@
 """The public surface of onceflow as data. Run it to record the surface of a release.
 
-PYTHONPATH=tests .venv/bin/python tests/codebase/surface.py COMMIT
+PYTHONPATH=tests .venv/bin/python tests/codebase/surface.py
 
-That writes ``surface-COMMIT.json``. ``test_surface`` compares today's surface with each such file,
-and with ``surface.json``, which has what the releases before them offered. *Calls* are functions,
-methods and commands with their parameters: ``name`` or ``name=default``, behind ``*`` those that
-have to be named. *Facts* are texts that are there or not.
+That writes ``surface.json``, with which ``test_surface`` compares later code. *Calls* are
+functions, methods and commands with their parameters: ``name`` or ``name=default``, behind ``*``
+those that have to be named. *Facts* are texts that are there or not.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from __future__ import annotations
 import inspect
 import json
 import re
-import sys
 import typing
 from enum import Enum
 from importlib import import_module
@@ -37,7 +35,7 @@ from onceflow.observe.metric_definitions import (
     MEMBER_CATALOGUE,
 )
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
-from onceflow.settings import ALIASES, Settings
+from onceflow.settings import Settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -63,7 +61,7 @@ MODULES = (
     "onceflow.testing.outbox_contract",
     "onceflow.testing.participant_contract",
 )
-"""The public modules. Old paths of internal ones are checked by ``test_legacy_names``."""
+"""The public modules."""
 
 FOR_THE_ENGINE = {
     *("WindowWrapper", "ValueType", "committed", "drop", "seal", "settle", "publish_message"),
@@ -200,7 +198,6 @@ def operating() -> Iterator[str]:
     for name, field in Settings.model_fields.items():
         yield f"setting {name}={getattr(field.default, 'value', field.default)}"
         yield from (f"setting {name} {choice}" for choice in choices(field.annotation))
-    yield from (f"setting {alias} means {name}" for alias, name in ALIASES.items())
     for spec in (
         *CATALOGUE,
         *AUDIT_CATALOGUE,
@@ -219,6 +216,7 @@ def operating() -> Iterator[str]:
             yield from (f"{name} is a {base}" for base in bases)
     sources = "\n".join(module.text for module in production())
     yield from (f"http {path}" for path in re.findall(r'\.add_\w+\(\s*"(/[^"]*)"', sources))
+    yield from (f"variable ONCEFLOW_{name.upper()}" for name in Settings.model_fields)
     yield from (f"variable {name}" for name in re.findall(r"\bONCEFLOW_[A-Z_]*[A-Z]\b", sources))
 
 
@@ -252,13 +250,12 @@ def offered(found: Surface) -> Surface:
     }
 
 
-def written(found: Surface) -> str:
+def written(found: Surface, release: str) -> str:
     """JSON with a line for each entry."""
     calls = (f"{json.dumps(name)}: {json.dumps(call)}" for name, call in found["calls"].items())
     facts = map(json.dumps, found["facts"])
-    return "\n".join(
-        ['{"calls": {', ",\n".join(calls), '}, "facts": [', ",\n".join(facts), "]}", ""]
-    )
+    head = f'{{"release": "{release}", "calls": {{'
+    return "\n".join([head, ",\n".join(calls), '}, "facts": [', ",\n".join(facts), "]}", ""])
 
 
 def surface() -> Surface:
@@ -272,4 +269,4 @@ def surface() -> Surface:
 
 
 if __name__ == "__main__":
-    KEPT.with_name(f"surface-{sys.argv[1]}.json").write_text(written(offered(surface())), "utf-8")
+    KEPT.write_text(written(offered(surface()), onceflow.__version__), "utf-8")

@@ -35,7 +35,6 @@ ON_REAL_BROKERS = {
 WITHOUT_EXIT_CODE_4 = (
     "cli",
     "coordinator.transaction_log_client.build_in_doubt_row",
-    "decisions.compatibility",
     "demo",
     "engine.adapter.consumer",
     "engine.adapter.worker",
@@ -79,7 +78,6 @@ WITHOUT_EXIT_CODE_4 = (
     "operate.upgrade.finish._explain_nothing_to_remove",
     "operate.upgrade.status.describe_window_overlap",
     "operate.upgrade.version_state_reader.check_can_take_over",
-    "settings",
     "supervisor",
 )
 """The packages, modules and functions whose advice is part of other output."""

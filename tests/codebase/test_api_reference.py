@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import json
 import re
 from importlib import import_module
 
@@ -11,22 +10,12 @@ import pytest
 
 import onceflow
 from codebase.sources import expect_none
-from codebase.surface import KEPT, classes_of_an_app
-from onceflow import errors
 from onceflow.settings import SETTING_NAMES
 from onceflow.testing import TopologyDriver
 from reference import api, docstrings
 
 PACKAGES = ("onceflow", "onceflow.sinks", "onceflow.testing")
 
-NOT_FOR_PROGRAMS = {
-    *("data", "expires", "follower", "found", "grace", "kind", "logger", "members", "rows"),
-    *("at", "place", "prepare_value", "read", "table", "setup_method", "teardown_method"),
-}
-"""Members that ``surface.json`` lists, although only the engine or pytest uses them."""
-
-TYPE_NAMES = {"CommitEpoch", "E", "Incarnation"}
-"""Aliases of ``int`` and ``str`` and a type variable, which the contract suites import."""
 
 DOCUMENTED = {
     **{name: import_module(name) for name in PACKAGES},
@@ -64,31 +53,6 @@ def test_every_exported_name_is_in_the_reference():
     exported = {f"{package}.{name}" for package in PACKAGES for name in DOCUMENTED[package].__all__}
     exported -= {f"onceflow.{name}" for name in api.ALIASES}
     expect_none(exported - {f"{each.module}.{each.name}" for each in api.CLASSES})
-
-
-def test_every_name_of_the_kept_surface_is_in_the_reference():
-    kept, of_an_app = json.loads(KEPT.read_text("utf-8")), classes_of_an_app()
-    names = [name for name in (*kept["calls"], *kept["facts"]) if " " not in name]
-    documented = {each.value for each in api.CLASSES}
-    missing, checked = [], 0
-    for name in names:
-        owner, _, member = name.rpartition(".")
-        imported = re.fullmatch(r"(onceflow[a-z_.]*)\.([A-Z]\w*)(?:\.(\w+))?", name)
-        if owner in of_an_app:
-            kind = of_an_app[owner]
-        elif imported and imported[2] not in {*vars(errors), *TYPE_NAMES}:
-            kind, member = getattr(import_module(imported[1]), imported[2]), imported[3]
-        else:
-            continue
-        checked += 1
-        if member is None:
-            is_found = kind in documented
-        else:
-            is_found = member in {*described_members(kind), *NOT_FOR_PROGRAMS, "exit_code"}
-        if not is_found:
-            missing.append(name)
-    assert checked > 300
-    expect_none(missing)
 
 
 def test_every_parameter_is_described():

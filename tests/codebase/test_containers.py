@@ -244,7 +244,7 @@ def test_variables_of_compose_are_read():
 
 
 def test_workers_get_the_time_that_draining_takes():
-    bound_s = 2 * Settings.load({}, {}).record_bound_s
+    bound_s = 2 * Settings.load({}, {}).record_timeout_s
     for service in ours().values():
         if service["command"][0] == "worker":
             assert int(service["stop_grace_period"].removesuffix("s")) > bound_s
@@ -412,7 +412,7 @@ def test_pods_are_started_with_what_the_code_reads():
         Settings.load({}, service["environment"])
         assert container["securityContext"]["readOnlyRootFilesystem"]
         assert not pod["enableServiceLinks"]
-    bound_s = 2 * Settings.load({}, {}).record_bound_s
+    bound_s = 2 * Settings.load({}, {}).record_timeout_s
     assert pods()["worker"]["terminationGracePeriodSeconds"] > bound_s
 
 

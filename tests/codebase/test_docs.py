@@ -15,15 +15,9 @@ from onceflow.observe.metric_definitions import (
     EXIT_CATALOGUE,
     MEMBER_CATALOGUE,
 )
-from onceflow.settings import SETTING_NAMES
-from reference.log_events import RETIRED
 
 GUIDES = ROOT / "app" / "docs"
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(GUIDES.rglob("*.md"))]
-OTHER_VARIABLES = frozenset(
-    {"BROKER", "CACHE", "DEMO_POSTGRES", "FILE", "GROUP_BY_NAMES", "INTO", "META_ENDPOINTS"}
-)
-"""Variables with the prefix that are read elsewhere than as settings."""
 
 
 def guide(name: str) -> str:
@@ -37,12 +31,6 @@ def named(pattern: str) -> set[tuple[str, str]]:
         for document in DOCUMENTS
         for found in re.findall(pattern, document.read_text("utf-8"))
     }
-
-
-def unknown_variables(names: set[tuple[str, str]]) -> list[str]:
-    """Variables that are neither a setting, nor an option of librdkafka, nor read elsewhere."""
-    known = {name.upper() for name in SETTING_NAMES} | OTHER_VARIABLES
-    return [f"{place}: {name}" for place, name in names if name.split("__")[0] not in known]
 
 
 TABLES = {"onceflow_markers", "onceflow_progress", "onceflow_refused", "onceflow_target"}
@@ -62,21 +50,16 @@ def test_log_events_in_documents_exist():
     found = named(r"\b(?:log|logs|logged as|log\s+events?)\s+`([a-z]+_[a-z_]+)`")
     found |= named(r'"event": ?"([a-z_]+)"')
     assert found
-    expect_none(f"{place}: {name}" for place, name in found if name not in set(LogEvent))
+    expect_none(
+        f"{place}: {name}"
+        for place, name in found
+        if name not in set(LogEvent) and not place.endswith(("CHANGELOG.md", "upgrading.md"))
+    )
 
 
 def test_every_log_event_is_logged_somewhere():
     logged = {name for m in production() for name in re.findall(r"LogEvent\.([A-Z_]+)", m.text)}
-    expect_none({event.name for event in LogEvent if event not in RETIRED} - logged)
-
-
-def test_variables_in_documents_are_read():
-    expect_none(unknown_variables(named(r"\bONCEFLOW_([A-Z_]+)\b")))
-
-
-def test_a_variable_that_nobody_reads_is_recognised():
-    assert unknown_variables({("a.md", "HTTP"), ("a.md", "KAFKA__ACKS")}) == []
-    assert unknown_variables({("a.md", "HTPP")}) == ["a.md: HTPP"]
+    expect_none({event.name for event in LogEvent} - logged)
 
 
 def test_headers_of_dead_letters_are_those_of_the_guide():

@@ -28,7 +28,7 @@ NOT_FOR_A_RECORD = {
 }
 
 COMMITTING = (
-    "onceflow.engine.clients.upgrade_role_enforcement",
+    "onceflow.engine.context.upgrade_role_enforcement",
     "onceflow.engine.commit.",
     "onceflow.engine.stores.changelog_flush",
 )

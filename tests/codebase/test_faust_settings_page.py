@@ -13,7 +13,6 @@ from onceflow.engine.adapter.faust_settings import (
     TRANSLATIONS,
     USED_BY_FAUST,
 )
-from onceflow.settings import PREFERRED_NAMES
 
 
 def rows(heading: str) -> dict[str, str]:
@@ -26,9 +25,7 @@ def rows(heading: str) -> dict[str, str]:
 
 def test_translated_settings_are_listed_with_their_targets():
     listed = {name: cell.split("`")[1] for name, cell in rows("Translated settings").items()}
-    assert listed == {
-        name: PREFERRED_NAMES.get(to.name, to.name) for name, to in TRANSLATIONS.items()
-    }
+    assert listed == {name: to.name for name, to in TRANSLATIONS.items()}
 
 
 def test_settings_without_effect_are_listed():

@@ -90,11 +90,6 @@ SOURCES = {
             "cli.rescale:build_rescale_document",
             "operate.rescale.unread_records:TopicBacklog",
         ],
-        "`succession`": [
-            "cli.legacy_upgrade_commands:build_succession_document",
-            "cli.upgrade:describe_unshared_topics",
-            "decisions.upgrade.cutover:UpgradeStage",
-        ],
         "`upgrade status`": [
             "cli.upgrade:build_upgrade_status_document",
             "cli.upgrade:describe_table_status",
@@ -145,13 +140,13 @@ SOURCES = {
             "observe.health:TaskState",
         ],
         "Query responses": [
-            "engine.runtime.query_service:build_response",
-            "engine.runtime.query_service:build_value_response",
-            "engine.runtime.query_service:_format_row",
-            "engine.runtime.query_service:QueryService._query_page",
-            "engine.runtime.query_service:QueryService.build_freshness_info",
+            "engine.queries.query_service:build_response",
+            "engine.queries.query_service:build_value_response",
+            "engine.queries.query_service:_format_row",
+            "engine.queries.query_service:QueryService._query_page",
+            "engine.queries.query_service:QueryService.build_freshness_info",
             "engine.tables.row_decoders:WindowBounds",
-            "http.key_lookup_fast_path:encode_http_reply",
+            "http.server:_build_query_response",
         ],
         "Worker status": ["observe.status_page_data:WorkerStatusDocument"],
         "Coordinator health checks": [

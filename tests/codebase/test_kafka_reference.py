@@ -12,9 +12,10 @@ from onceflow.decisions.event_time.window_closing_rules import (
     LATE_WINDOWS_HEADER,
 )
 from onceflow.decisions.standby_placement import StandbyHint
-from onceflow.engine.clients import topic_creation, worker_context
+from onceflow.engine.clients import topic_creation
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_topic_name
+from onceflow.engine.context import worker_context
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME
 from onceflow.engine.execution.record_event import DELIVERY_HEADER
 from onceflow.engine.failures.dead_letters import HEADERS

@@ -29,7 +29,7 @@ LEVELS_KEPT = {
         sink_table_changed sqlite_on_network_mount iceberg_snapshot_lost sink_topic_truncated
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
         sensor_failed table_read_ahead tls_not_used fetch_stalled
-        local_time_guessed agent_starts_late
+        agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
         dead_letters_not_counted partitioners_differ partitioner_changed
@@ -40,14 +40,14 @@ LEVELS_KEPT = {
         order_not_guaranteed partition_waiting
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
         changelog_truncated
-        value_changes_in_transit sink_time_suspicious
+        value_changes_in_transit
         private_fields_omitted broker_feature_missing authentication_failed token_refresh_failed
         rows_in_clear changelog_config table_wait_over table_keys_changed table_begins_late
         edge_observed_late subscribed_late repartition_topic_shared
         global_table_conflict late_after_silence positions_recalled positions_not_kept
         watermark_behind markers_not_passed
-        compatibility_assumed compatibility_differs producer_cluster_unknown
-        producer_cluster_ignored
+        rules_changed producer_cluster_unknown
+
         memory_budget_shrinks_fetches memory_limit_unknown
         past_not_kept memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
@@ -62,16 +62,16 @@ LEVELS_KEPT = {
         late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
         event_time_cycle expired_window_chained
         callback_before_record expiry_undid_write idle_timeout_missing
-        state_reinterpreted grace_shortened field_renamed field_removed field_dropped
+        state_reinterpreted field_renamed field_removed field_dropped
         calls_not_blocked cutover_cancelled deduplication_late
-        callback_rows_deferred callback_rows_rerouted callback_rows_undelivered
-        concurrency_ignored key_order_ignored calls_conflict too_many_partitions commits_slow
+        callback_rows_deferred callback_rows_rerouted
+        concurrency_ignored calls_conflict too_many_partitions commits_slow
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """
         partitions_added pattern_topic_joined pattern_topic_excluded
         epoch_size_limited task_deferred warming_up store_deleted
-        compatibility_kept calls_draining
+        calls_draining
         topic_released iceberg_table_created iceberg_columns_added
         topic_created worker_started worker_stopping worker_stopped partitions_assigned
         partitions_revoked task_taken_over task_restoring task_restored task_running

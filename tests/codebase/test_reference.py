@@ -22,7 +22,7 @@ from onceflow.observe.metric_definitions import (
     MEMBER_CATALOGUE,
 )
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
-from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, Settings
+from onceflow.settings import SETTING_NAMES, Settings
 from onceflow.supervisor.restart_policy import REACTIONS
 from reference.log_events import described
 from reference.markdown import inline, paragraphs, sections, table, with_code
@@ -70,7 +70,7 @@ def test_the_pages_do_not_depend_on_the_terminal_or_the_environment(tmp_path):
         "HOME": str(tmp_path),
         "LC_ALL": "C",
         "ONCEFLOW_HTTP": "off",
-        "ONCEFLOW_RECORD_BOUND_S": "7",
+        "ONCEFLOW_RECORD_TIMEOUT_S": "7",
         "PYTHONPATH": str(ROOT / "tests"),
         "USER": "somebody-else",
     }
@@ -88,12 +88,10 @@ def test_the_pages_do_not_depend_on_the_terminal_or_the_environment(tmp_path):
 def test_every_setting_is_listed_with_its_variable():
     listed = entries("settings.md")
     expect_none(
-        name
-        for name in SETTING_NAMES
-        if f"`ONCEFLOW_{name.upper()}" not in listed.get(PREFERRED_NAMES.get(name, name), "")
+        name for name in SETTING_NAMES if f"`ONCEFLOW_{name.upper()}" not in listed.get(name, "")
     )
     explained = (row.name for row in Settings.load({}, {}).explain())
-    assert listed.keys() >= {PREFERRED_NAMES.get(name, name) for name in explained}
+    assert listed.keys() >= set(explained)
 
 
 def test_every_metric_is_listed_with_its_type_and_labels():

@@ -1,14 +1,17 @@
-"""No part of the public surface of a release is removed or changed unnoticed."""
+"""No part of the public surface of the last release is removed or changed unnoticed."""
 
 from __future__ import annotations
 
+import fnmatch
 import json
+import re
+from itertools import chain
 from typing import TYPE_CHECKING
 
-from codebase.allowances import CHANGED_SURFACE
-from codebase.sources import expect_none
+from codebase.intended_breaks import ANNOUNCED, INTERNAL
+from codebase.sources import ROOT, expect_none
 from codebase.surface import KEPT, Surface, surface, written
-from harness.releases.versions import COMMITS
+from harness.releases.versions import CHANGELOG, COMMITS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,16 +52,22 @@ def differences(former: Surface, present: Surface) -> Iterator[str]:
             yield f"{name}()"
 
 
-def test_what_an_earlier_version_offered_is_there():
-    earlier = [json.loads(path.read_text("utf-8")) for path in KEPT.parent.glob("surface*.json")]
-    present = surface()
-    found = {each for former in earlier for each in differences(former, present)}
-    expect_none(found ^ CHANGED_SURFACE.keys())
+def test_what_the_last_release_offered_is_there_or_is_an_intended_break():
+    found = {*differences(json.loads(KEPT.read_text("utf-8")), surface())}
+    intended = {each: fnmatch.filter(found, each) for each in chain(INTERNAL, *ANNOUNCED.values())}
+    unlisted = found.difference(*intended.values())
+    expect_none([*unlisted, *(f"unused: {each}" for each in intended if not intended[each])])
 
 
-def test_the_surface_of_the_last_release_is_kept():
-    *_, commit = COMMITS.values()
-    assert KEPT.with_name(f"surface-{commit}.json").exists()
+def test_users_are_told_of_every_intended_break():
+    newest = re.split(r"^## [\d.]+$", CHANGELOG.read_text("utf-8"), flags=re.MULTILINE)[1]
+    told = newest + (ROOT / "app" / "docs" / "upgrading.md").read_text("utf-8")
+    expect_none(name for name in ANNOUNCED if not re.search(rf"`(\w+\.)*{name}\b", told))
+
+
+def test_the_kept_surface_is_that_of_the_last_release():
+    *_, release = COMMITS
+    assert json.loads(KEPT.read_text("utf-8"))["release"] == release
 
 
 def test_changes_that_break_programs_are_recognised():
@@ -81,4 +90,4 @@ def test_changes_that_break_programs_are_recognised():
 
 def test_the_written_surface_reads_as_it_was():
     sample: Surface = {"calls": {"f": ["a", "b='\"'"], "g": []}, "facts": ["x", "y"]}
-    assert json.loads(written(sample)) == sample
+    assert json.loads(written(sample, "1.2.3")) == {"release": "1.2.3", **sample}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import subprocess
 import tomllib
-from typing import get_args
 
 import pytest
 
@@ -13,7 +12,7 @@ from codebase.sources import ROOT, expect_none
 from corpus.catalogue import RELEASES
 from harness.releases.checkouts import PATHS
 from harness.releases.versions import CHANGELOG, COMMITS, RELEASE_ROW
-from onceflow.decisions.compatibility import CURRENT_RELEASE
+from onceflow.engine.metadata.stored_facts import CURRENT_RELEASE
 from onceflow.settings import Settings
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
@@ -33,10 +32,12 @@ def test_the_changelog_has_a_section_for_each_release_and_for_this_version():
     assert sections == list(dict.fromkeys([PROJECT["version"], *reversed(COMMITS)]))
 
 
-def test_the_compatibility_setting_knows_each_release_and_this_version():
+def test_workers_store_this_version():
     assert PROJECT["version"] == CURRENT_RELEASE
-    values = get_args(Settings.model_fields["compatibility"].annotation)
-    assert set(values) == {"auto", *COMMITS, CURRENT_RELEASE}
+
+
+def test_the_compatibility_setting_accepts_this_version():
+    assert Settings.load({"compatibility": CURRENT_RELEASE}, {}).compatibility == CURRENT_RELEASE
 
 
 def test_the_first_change_after_a_release_opens_the_next_version():

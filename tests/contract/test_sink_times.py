@@ -297,9 +297,37 @@ def test_postgresql_finds_one_number_in_a_long_column_of_text(postgres_place):
     assert place.sql("SELECT c FROM t") == [(AT,)] * 201
 
 
-def test_postgresql_drops_a_date_in_the_servers_spelling_with_one_warning(postgres_place, caplog):
+def test_postgresql_rejects_a_date_that_a_time_column_would_drop(postgres_place):
     with closing(PostgreSQL(postgres_place.dsn(), table="t", create_table={"c": "time"})) as sink:
         sink.open(postgres_place.scope)
-        Writer(sink).write(*[{"c": "30-Dec-1899 10:00"}] * 2)
-    assert postgres_place.sql("SELECT c FROM t") == [(time(10),)] * 2
-    assert caplog.text.count("sink_time_suspicious") == 1
+        with pytest.raises(SerializationError, match="its date would be lost"):
+            sink.encode({"c": "30-Dec-1899 10:00"})
+        Writer(sink).write({"c": "10:00 AM"})
+    assert postgres_place.sql("SELECT c FROM t") == [(time(10),)]
+
+
+@pytest.mark.parametrize("is_arrow", [False, True])
+@pytest.mark.parametrize(
+    ("number", "unit", "expected"),
+    [
+        (SECONDS * 1000, None, AT),
+        (-5000, None, iso("1969-12-31T23:59:55Z")),
+        (253_402_214_400_000, None, iso("9999-12-31T00:00Z")),
+        (SECONDS, "s", AT),
+        (SECONDS, "ms", iso("1970-01-20T21:43:40.8Z")),
+        (SECONDS, None, None),
+    ],
+)
+def test_parquet_rejects_an_integer_in_another_unit(tmp_path, number, unit, expected, is_arrow):
+    schema = pa.schema({"c": pa.timestamp("ms", "UTC")})
+    row = pa.table({"c": [number]}) if is_arrow else {"c": number}
+    with closing(Files(tmp_path, format="parquet", schema=schema, time_unit=unit)) as sink:
+        sink.open(SCOPE)
+        if expected is None:
+            for _ in range(2):
+                with pytest.raises(SerializationError, match=r"time_unit=\{'c': 's'\}"):
+                    sink.encode(row)
+        else:
+            Writer(sink).write(row)
+    found = [pq.read_table(each)["c"][0].as_py() for each in tmp_path.glob("*.parquet")]
+    assert found == ([] if expected is None else [expected])

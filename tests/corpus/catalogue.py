@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 RELEASES = ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
-"""Oldest first. A rollback is supported to the last one."""
+"""Oldest first. The working tree continues from the data of each."""
+LAST = RELEASES[-1]
+"""The release whose programs keep their results, and to which a rollback is supported."""
 
 T0_S = 1_767_225_600
 """2026-01-01T00:00:00Z, from which the programs count their timestamps."""
@@ -69,7 +71,7 @@ class Workload(NamedTuple):
 
 
 class Deployment(StrEnum):
-    """A way to run a program without the setting ``compatibility``."""
+    """A way to run a progress program."""
 
     NEW = "new"
     FAUST = "faust"
@@ -80,7 +82,6 @@ class ProgressProgram(NamedTuple):
     """A user program whose milestones are compared. Its output may depend on timing."""
 
     declare: Callable[..., Workload]
-    releases: tuple[str, ...]
     deployments: tuple[Deployment, ...]
     module: str
 
@@ -102,16 +103,15 @@ def program(since=RELEASES[0], *, variants=None, has_failures=False):
     return register
 
 
-def progress_program(since=RELEASES[0], *, variants=None, deployments=tuple(Deployment)):
+def progress_program(*, variants=None, deployments=tuple(Deployment)):
     """Like `program`, for a function that returns a `Workload`.
 
     ``deployments`` are those in which the working tree must reach all milestones.
     """
 
     def register(function):
-        releases, module = RELEASES[RELEASES.index(since) :], function.__module__
         for name, declare in _expand(function, variants):
-            _PROGRESS_PROGRAMS[name] = ProgressProgram(declare, releases, deployments, module)
+            _PROGRESS_PROGRAMS[name] = ProgressProgram(declare, deployments, function.__module__)
         return function
 
     return register

@@ -21,6 +21,7 @@ INDEX_TIME = re.compile(rb"^\[(\d+),")
 """The packed sessions of a key begin with the time of the key's index entry."""
 BOOKKEEPING = ("-onceflow-positions", "-outbox")
 """Endings of topics whose records name the worker process. Continued runs depend on them."""
+INTERNAL_TOPICS = ("-changelog", "-changelog-internal", "-repartition", "-rows")
 
 
 def whole_output(result):
@@ -31,6 +32,21 @@ def whole_output(result):
 def later_output(result):
     """Like `whole_output`, but without the records of the first half."""
     return _output_after(result, result.first_half)
+
+
+def carried_state(result):
+    """The final entries of tables, and the values that the second half has sent to other topics.
+
+    Both show a lost entry. Partitions, keys and headers are left out, because stored data decides
+    how keys are written, and internal topics, because it decides their names.
+    """
+    return {
+        name: sorted((Row(value=row.value) for row in rows), key=repr)
+        if name in result.log.records
+        else rows
+        for name, rows in later_output(result).items()
+        if name not in result.sinks and not name.endswith(INTERNAL_TOPICS)
+    }
 
 
 def _output_after(result, earlier):

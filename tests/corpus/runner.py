@@ -202,10 +202,7 @@ def main(sources):
     logging.disable(logging.CRITICAL)
     known = programs()
     for line in sys.stdin:
-        name, part, compatibility, is_faust, directory = json.loads(line)
-        os.environ.pop("ONCEFLOW_COMPATIBILITY", None)
-        if compatibility:
-            os.environ["ONCEFLOW_COMPATIBILITY"] = compatibility
+        name, part, is_faust, directory = json.loads(line)
         os.chdir(directory)
         if name in known:
             job = run(known[name], Part[part])

@@ -29,16 +29,15 @@ JOBS_PER_PROCESS = 150
 
 
 class Step(NamedTuple):
-    """A part of the input on one version, with the working tree's setting ``compatibility``."""
+    """A part of the input on one version."""
 
     version: str
     part: Part = Part.WHOLE
-    compatibility: str | None = None
     is_faust: bool = False
     """Whether a progress program gets a ``faust.App``."""
 
     def __str__(self):
-        parts = self.version, self.part.name, self.compatibility, self.is_faust and "faust"
+        parts = self.version, self.part.name, self.is_faust and "faust"
         return "-".join(filter(None, parts))
 
 
@@ -152,9 +151,7 @@ class Runs:
             if not sources.exists():
                 unpack_release(step.version, sources)
             self._runners[key] = Runner("corpus.runner", sources, self._directory / f"{key}.log")
-        self._runners[key].run(
-            [name, step.part.name, step.compatibility, step.is_faust, str(place)]
-        )
+        self._runners[key].run([name, step.part.name, step.is_faust, str(place)])
 
 
 def _read_with_imports(module):

@@ -1,4 +1,4 @@
-"""Exit codes and health checks of correct programs are the same as on 0.2.0."""
+"""Exit codes and health checks of correct programs are the same as on the last release."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ from urllib.request import urlopen
 import pytest
 from confluent_kafka import Producer
 
+from corpus.catalogue import LAST
 from corpus.runs import TREE
 from harness.releases.checkouts import REPOSITORY, python_path, unpack_release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-
-RELEASE = "0.2.0"
 
 ENRICH = """
 import onceflow
@@ -58,11 +57,11 @@ async def report(stream):
 """
 
 
-@pytest.fixture(scope="module", params=[RELEASE, TREE])
+@pytest.fixture(scope="module", params=[LAST, TREE])
 def sources(request, tmp_path_factory):
     if request.param == TREE:
         return REPOSITORY
-    unpack_release(RELEASE, directory := tmp_path_factory.mktemp("release"))
+    unpack_release(LAST, directory := tmp_path_factory.mktemp("release"))
     return directory
 
 
@@ -90,21 +89,25 @@ def fetch(url):
         return response.status, response.read().decode()
 
 
-@pytest.mark.parametrize("cents", [range(6), range(-2, 0)], ids=["changed-copy", "invalid-input"])
-def test_simulate_accepts_a_correct_program(sources, tmp_path, cents):
+@pytest.mark.parametrize(
+    ("cents", "code"), [(range(6), 0), (range(-2, 0), 1)], ids=["changed-copy", "invalid-input"]
+)
+def test_simulate_accepts_a_correct_program_if_it_processes_input(sources, tmp_path, cents, code):
     (tmp_path / "shop.py").write_text(ENRICH)
     lines = [json.dumps({"customer": f"c{n % 2}", "cents": n}) for n in cents]
     (tmp_path / "orders.jsonl").write_text("\n".join(lines))
     line = "simulate shop:app orders.jsonl --key customer --seeds 1"
-    with running(sources, tmp_path, line, ONCEFLOW_COMPATIBILITY=RELEASE) as process:
-        assert process.wait() == 0, (tmp_path / "log").read_text()
+    with running(sources, tmp_path, line) as process:
+        assert process.wait() == code, (tmp_path / "log").read_text()
 
 
 @pytest.mark.kafka
-def test_health_checks_pass_while_the_database_of_an_outbox_is_locked(sources, tmp_path, kafka):
+def test_a_worker_is_active_but_not_ready_while_the_database_of_an_outbox_is_locked(
+    sources, tmp_path, kafka
+):
     name, broker, log = f"outage-{uuid.uuid4().hex}", kafka.bootstrap, tmp_path / "log"
     (tmp_path / "shop.py").write_text(REPORT.format(name=name, broker=broker))
-    settings = {"ONCEFLOW_COMPATIBILITY": RELEASE, "ONCEFLOW_HTTP": "127.0.0.1:0"}
+    settings = {"ONCEFLOW_HTTP": "127.0.0.1:0"}
 
     def wait_until(condition):
         while not (result := condition()):
@@ -121,8 +124,5 @@ def test_health_checks_pass_while_the_database_of_an_outbox_is_locked(sources, t
             producer.produce(name, "1")
             producer.flush(60)
             wait_until(lambda: "participant_unavailable" in log.read_text())
-            if sources == REPOSITORY:
-                wait_until(lambda: "outbox_stalled" in fetch(f"{url}health/active")[1])
-            else:
-                time.sleep(30)  # The release reports nothing when this threshold has passed.
-            assert [fetch(f"{url}health/{each}")[0] for each in ("active", "ready")] == [200, 200]
+            wait_until(lambda: "outbox_stalled" in fetch(f"{url}health/active")[1])
+            assert [fetch(f"{url}health/{each}")[0] for each in ("active", "ready")] == [200, 503]

@@ -1,4 +1,4 @@
-"""Small user programs write the same on every release, and survive an upgrade and a rollback."""
+"""Small programs give the results of the last release, and continue from the data of every one."""
 
 from __future__ import annotations
 
@@ -6,16 +6,14 @@ from contextlib import closing
 
 import pytest
 
-from corpus.catalogue import RELEASES, Deployment, programs, progress_programs
-from corpus.comparison import differences, later_output, observable_differences, whole_output
+from corpus.catalogue import LAST, RELEASES, Deployment, programs, progress_programs
+from corpus.comparison import carried_state, differences, later_output, whole_output
 from corpus.intended import INTENDED, Comparison
 from corpus.results import Part
 from corpus.runs import TREE, Runs, Step
-from onceflow.decisions.compatibility import CURRENT_RELEASE
+from onceflow import __version__
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
-
-LAST = RELEASES[-1]
 
 
 @pytest.fixture(scope="module")
@@ -28,21 +26,14 @@ def comparisons(runs, name):
     """Yield each comparison of a program with its release, differences, and the run in question."""
     if not programs()[name].releases:
         return
+    former = runs.result(name, Step(LAST))
+    present = runs.result(name, Step(TREE))
+    yield Comparison.OUTPUT, LAST, differences(whole_output(former), whole_output(present)), present
     for release in programs()[name].releases:
-        # Workers of the last release read the working tree's internal data, so that must match too.
-        compare = differences if release == LAST else observable_differences
-        former = runs.result(name, Step(release))
-        present = runs.result(name, Step(TREE, compatibility=release))
-        found = compare(whole_output(former), whole_output(present))
-        yield Comparison.OUTPUT, release, found, former
-        # An upgrade needs no setting, except from the first release, which cannot be detected.
-        setting = release if release == RELEASES[0] else None
-        upgraded = runs.result(
-            name, Step(release, Part.FIRST_HALF), Step(TREE, Part.SECOND_HALF, setting)
-        )
-        found = compare(later_output(present), later_output(upgraded))
-        yield Comparison.UPGRADE, release, found, upgraded
-    expected = later_output(runs.result(name, Step(LAST)))
+        upgraded = runs.result(name, Step(release, Part.FIRST_HALF), Step(TREE, Part.SECOND_HALF))
+        select = later_output if release == LAST else carried_state
+        yield Comparison.UPGRADE, release, differences(select(present), select(upgraded)), upgraded
+    expected = later_output(former)
     for comparison, *steps in (
         (Comparison.DOWNGRADE, Step(TREE, Part.FIRST_HALF)),
         (Comparison.ROLLBACK, Step(LAST, Part.FIRST_QUARTER), Step(TREE, Part.SECOND_QUARTER)),
@@ -66,7 +57,7 @@ def surprises(name, comparison, release, found):
 
 
 @pytest.mark.parametrize("name", programs())
-def test_a_program_is_compatible_with_every_release(runs, name):
+def test_a_program_has_the_last_results_and_continues_from_every_release(runs, name):
     whole = runs.result(name, Step(TREE))
     restarted = runs.result(name, Step(TREE, Part.FIRST_HALF), Step(TREE, Part.SECOND_HALF))
     assert not whole.error
@@ -76,7 +67,7 @@ def test_a_program_is_compatible_with_every_release(runs, name):
     assert not any(row.key is None for rows in tables.values() for row in rows), tables
     assert sum(map(bool, later_output(whole).values())) > 1, "there is nothing but the input"
     assert not differences(later_output(whole), later_output(restarted))
-    assert programs()[name].since in (*RELEASES, CURRENT_RELEASE)
+    assert programs()[name].since in (*RELEASES, __version__)
     report = []
     for comparison, release, found, result in comparisons(runs, name):
         if lines := surprises(name, comparison, release, found):
@@ -87,20 +78,20 @@ def test_a_program_is_compatible_with_every_release(runs, name):
 
 
 def find_lost_progress(runs, name, version):
-    """Yield the milestones that ``version`` misses, by compatibility setting or deployment."""
-    program = progress_programs()[name]
-    missed = {e: runs.result(name, Step(e)).missed for e in program.releases if e != version}
-    assert not all(missed.values()), f"the program works on no release: {missed}"
-    steps = {each: Step(version, compatibility=each) for each in missed}
-    steps |= {e.value: Step(version, is_faust=e is Deployment.FAUST) for e in program.deployments}
-    for label, step in reversed(steps.items()):
+    """Yield the milestones that ``version`` misses, by deployment."""
+    deployments = progress_programs()[name].deployments
+    for deployment in dict.fromkeys((Deployment.NEW, *deployments)):
+        step = Step(version, is_faust=deployment is Deployment.FAUST)
         result = runs.result(name, step)
-        if lost := result.missed.difference(missed.get(label, ())):
-            yield f"progress {label}: missed {sorted(lost)} {result.error or ''}"
+        lost = result.missed
+        if deployment not in deployments:
+            lost -= runs.result(name, step._replace(version=LAST)).missed
+        if lost:
+            yield f"progress {deployment}: missed {sorted(lost)} {result.error or ''}"
 
 
 @pytest.mark.parametrize("name", progress_programs())
-def test_a_program_makes_the_progress_of_every_release(runs, name):
+def test_a_program_reaches_its_milestones(runs, name):
     if report := [*find_lost_progress(runs, name, TREE)]:
         pytest.fail("\n".join(report), pytrace=False)
 

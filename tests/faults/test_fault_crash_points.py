@@ -43,7 +43,7 @@ def test_repeated_kills_at_a_crash_point_cause_no_loss_or_duplicates(run_app, po
 @pytest.mark.parametrize("point", TAKING_OVER)
 def test_a_worker_killed_while_taking_over_causes_no_loss_or_duplicates(run_app, point, tmp_path):
     # What a half-way claim leaves open ends with the transaction's timeout, of twice this bound.
-    with run_app(ONCEFLOW_RECORD_BOUND_S="5") as run:
+    with run_app(ONCEFLOW_RECORD_TIMEOUT_S="5") as run:
         run.feed(300)
         run.worker()
         run.wait_rows()

@@ -48,7 +48,7 @@ def test_a_zombie_commits_nothing_after_its_partitions_moved(run_app, protocol):
 
 def test_a_pause_beyond_the_transaction_timeout_but_within_the_session_is_survived(run_app):
     # A transaction may last 2 s here: Kafka aborts under the frozen worker.
-    with run_app(ONCEFLOW_RECORD_BOUND_S="1") as run:
+    with run_app(ONCEFLOW_RECORD_TIMEOUT_S="1") as run:
         worker = run.worker()
         for _ in range(2):
             run.feed()
@@ -63,7 +63,7 @@ def test_an_agent_that_blocks_the_process_beyond_the_transaction_timeout_is_surv
     run_app, tmp_path
 ):
     stall = {"FAULT_STALL_S": "4.5", "FAULT_STALL_FILE": str(tmp_path / "stalled")}
-    with run_app(ONCEFLOW_RECORD_BOUND_S="1", allowed={"Traceback"}, **stall) as run:
+    with run_app(ONCEFLOW_RECORD_TIMEOUT_S="1", allowed={"Traceback"}, **stall) as run:
         run.feed(special={300: "stall"})
         run.worker()
         run.finish()

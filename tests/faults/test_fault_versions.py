@@ -1,4 +1,4 @@
-"""Workers of an earlier release and this one run in one application and use each other's data."""
+"""Workers of the last release and this one run in one application and use each other's data."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 
+LAST_RELEASE = [*COMMITS][-1]
 NAMES = "abcd"
 
 # Workers of tests are forks of a process that has imported the present version.
@@ -31,11 +32,11 @@ runpy.run_module("faust", run_name="__main__", alter_sys=True)
 """
 
 
-@pytest.fixture(params=["0.1.1"])
-def former(request, tmp_path):
-    """How a worker of a former version is started, in the present environment."""
+@pytest.fixture
+def former(tmp_path):
+    """How a worker of the last release is started, in the present environment."""
     place = tmp_path / "former"
-    unpack_release(request.param, place)
+    unpack_release(LAST_RELEASE, place)
     program = place / "anew.py"
     program.write_text(ANEW.format(program=PROGRAM.format(place=str(place))))
     return {"program": str(program), "PYTHONPATH": python_path(place)}
@@ -88,7 +89,6 @@ def work_together(run):
     feed_until(run, lambda: run.shown >= due)
 
 
-@pytest.mark.parametrize("former", ["0.2.0", "0.3.0", "0.5.0", "0.6.0"], indirect=True)
 @pytest.mark.parametrize("first", ["old", "new"])
 def test_two_releases_share_tables_and_sinks_through_kills_and_a_rollback(
     fault_kafka, postgres_place, tmp_path, former, first
@@ -128,8 +128,8 @@ def test_two_releases_share_tables_and_sinks_through_kills_and_a_rollback(
 def test_a_whole_application_is_exact_through_rolling_restarts_with_the_last_release(
     fault_kafka, postgres_place, tmp_path, releases, delivery
 ):
-    """Only commits without a two-phase sink omit offsets. A new application has newer behaviour."""
-    unpack_release([*COMMITS][-1], tmp_path / "old")
+    """Only commits without a two-phase sink omit offsets."""
+    unpack_release(LAST_RELEASE, tmp_path / "old")
     first, *later = ({"old": tmp_path / "old", "new": REPOSITORY}[e] for e in releases.split("-"))
     with ShopRun(fault_kafka.bootstrap, postgres_place, tmp_path, delivery) as run:
         run.start("a", first)

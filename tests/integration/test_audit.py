@@ -53,7 +53,7 @@ class Shop(AppWithWorkers):
         self.sent = 0
 
     def start(self, **environ):
-        return self.program.start("one", ONCEFLOW_KEEP_PAST="1h", **environ)
+        return self.program.start("one", ONCEFLOW_STATE_HISTORY="1h", **environ)
 
     def order(self, customers, number=1):
         """Send an order of each customer."""

@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.releases.checkouts import REPOSITORY, python_path, unpack_release
+from harness.releases.checkouts import REPOSITORY
 from harness.waiting import until
 from harness.workers.app_workers import Program, Worker
 from harness.workers.fork_server import script
@@ -40,12 +40,6 @@ SOURCE = """
         async for card, cents in stream.items():
             spent[card] += cents
             await totals.send(value=spent[card])
-"""
-
-# Workers are forks of a process that has imported the working tree.
-NEW_INTERPRETER = """
-import os, sys
-os.execv(sys.executable, [sys.executable, "-m", "faust", "-A", "program", *sys.argv[1:]])
 """
 
 
@@ -77,17 +71,6 @@ class Shop(Program):
 
     def boot(self, machine):
         worker = self.start(machine)
-        worker.wait_ready()
-        return worker
-
-    def boot_last_release(self, machine):
-        place = self.directory / "release"
-        unpack_release("0.2.0", place)
-        (place / "start.py").write_text(NEW_INTERPRETER)
-        environ = {**self.environ, "PYTHONPATH": python_path(place)}
-        program = str(place / "start.py")
-        worker = Worker(machine, self.directory, environ, program=program, place=self.directory)
-        self.workers.append(worker)
         worker.wait_ready()
         return worker
 
@@ -200,21 +183,3 @@ def test_an_application_without_a_complete_copy_continues_only_on_request(shop, 
     shop.payments *= 1 if way == "accept" else 2
     shop.boot("a")
     assert (shop.pay("ann", 1), shop.pay("bob", 1)) == (1 if way == "accept" else 1001, 6)
-
-
-def test_compaction_of_what_the_last_release_overwrote_is_no_loss(shop):
-    config = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.dirty.ratio": "0"}
-    shop.create_changelog(config)
-    worker = shop.boot("a")
-    shop.pay("ann", 1)
-    worker.stop()
-    worker = shop.boot_last_release("a")
-    until(lambda: shop.pay("ann", 1) and shop.read(shop.changelog)[0][2] != b"1")
-    worker.stop()
-    (file,) = worker.directory.rglob("changelog-checkpoints.json")
-    assert json.loads(file.read_text().splitlines()[0])["tables"]["spent"]["offset"] == 1
-    for machine in ("b", "a"):
-        worker = shop.boot(machine)
-        assert shop.pay("ann", 1) == shop.payments
-        worker.stop()
-        assert "changelog_truncated" not in worker.log()

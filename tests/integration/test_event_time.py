@@ -31,8 +31,8 @@ SOURCE = """
     import os
     import time
     import onceflow
-    from onceflow.engine.clients.worker_context import get_context
-    from onceflow.engine.clients.run_mode import Clock
+    from onceflow.engine.context.worker_context import get_context
+    from onceflow.engine.context.run_mode import Clock
 
     now_ms = Clock.wall_ms
     Clock.wall_ms = lambda clock: now_ms(clock) + int(os.environ.get("AHEAD_MS", "0"))

@@ -24,7 +24,7 @@ assert onceflow.__file__.startswith(os.environ.get("RELEASE", "")), onceflow.__f
 name = os.environ["APP"]
 app = onceflow.App(
     name, broker=os.environ["BROKER"], topic_partitions=1, web_enabled=False,
-    compatibility="0.3.0", idle_after_ms=3_600_000, state_history="1h",
+    idle_after_ms=3_600_000, state_history="1h",
 )
 ended = app.topic(name + "-ended", key_type=str, value_serializer="json")
 
@@ -118,11 +118,10 @@ def site(tmp_path, kafka, unique):
 @pytest.mark.parametrize("names", ["aaa", "abc"], ids=["same-store", "restored"])
 def test_a_rollback_and_a_second_upgrade_keep_all_sessions(site, names):
     for phase, name in enumerate(names):
-        is_old = phase == 1
-        worker = site.start_release("0.3.0", name) if is_old else site.start(name)
+        worker = site.start_release("0.6.0", name) if phase == 1 else site.start(name)
         site.click(range(6 * phase, 6 * phase + 6))
         worker.stop()
-        assert (site.count_early_entries(6 * phase + 5) == 0) is is_old
+        assert site.count_early_entries(6 * phase + 5)
     site.run_command("audit program:app")
     assert site.run("last").wait() == 0, site.tails()
     assert site.read_results() == list_expected()

@@ -18,7 +18,7 @@ from harness.kafka.topics import produce
 from harness.waiting import POLL_INTERVAL_S, until
 from harness.workers.app_workers import Program
 from onceflow.engine.clients.kafka_clients import transactional_ids
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
@@ -59,7 +59,7 @@ HELD_SOURCE = """
     import onceflow
 
     app = onceflow.App(
-        os.environ["APP"], broker=os.environ["BROKER"], topic_partitions=1, record_bound_s=120
+        os.environ["APP"], broker=os.environ["BROKER"], topic_partitions=1, record_timeout_s=120
     )
     copies = app.topic("held-out", value_type=int)
 

@@ -513,17 +513,17 @@ def test_a_strong_read_needs_no_acl_for_the_internal_topics_of_kafka(busy, monke
 def test_the_printed_acls_suffice_for_every_start_and_every_command(
     place, busy, rules, monkeypatch
 ):
-    monkeypatch.setenv("ONCEFLOW_KEEP_PAST", "1h")
+    monkeypatch.setenv("ONCEFLOW_STATE_HISTORY", "1h")
     needed = busy.build_document("topology", "APP", "--resources", "--rules", rules)
     allow(busy.admin, "clerk", needed["rights"])
     for topic in needed["topics"]:
         topic["config"].pop("min.compaction.lag.ms", None)  # A worker has to raise it.
         busy.topic(topic["name"], topic["partitions"], **topic["config"])
 
-    monkeypatch.setenv("ONCEFLOW_KEEP_PAST", "off")
+    monkeypatch.setenv("ONCEFLOW_STATE_HISTORY", "off")
     live(busy, "one", 2, Worker.kill)
     # It restores the table, takes over what the other one held, and keeps the past from now on.
-    monkeypatch.setenv("ONCEFLOW_KEEP_PAST", "1h")
+    monkeypatch.setenv("ONCEFLOW_STATE_HISTORY", "1h")
     live(busy, "two", 4, Worker.stop)
     found = read_committed_records(busy.bootstrap, f"for-others-{busy.app_id}")
     assert [int(each.value) for each in found] == [1, 3, 4, 6]

@@ -6,7 +6,7 @@ programs in ``kept/0.3.0`` ran. Record ``n`` of each input has the event time ``
 - ``orderkeep`` ran on two workers with standby replicas. It had got the even moves below 800 and
   the odd moves below 400, so 200 moves wait in sorted topics for the idle partition. One refund has
   put the edge from ``refunds`` to ``sales`` into the manifest.
-- ``sinkkeep`` keeps the behaviour of 0.2.0. It had got 800 payments, with a cutover to version 2
+- ``sinkkeep`` ran with the rules of 0.2.0. It had got 800 payments, with a cutover to version 2
   after 300. The last 300 have not reached Iceberg. SQLite rejects one row in 100. ``backups`` has
   the file and SQLite sinks after 200 and after 500 payments.
 """
@@ -117,9 +117,7 @@ def iceberg_rows(archive):
 def finish_payments(archive):
     """Process the remaining payments, and assert that each sink has each row once."""
     send_alternating(archive, "payments", range(800, PAYMENTS))
-    log = archive.run(SINK_WORKER, **VERSION_2).splitlines()
-    kept = {json.loads(line)["release"] for line in log if '"compatibility_kept"' in line}
-    assert kept == {"0.2.0"}
+    archive.run(SINK_WORKER, **VERSION_2)
     totals = [
         (n, str(Decimal(sum(range(n % USERS, n + 1, USERS))).scaleb(-2))) for n in range(PAYMENTS)
     ]

@@ -148,15 +148,15 @@ def test_declared_classes_and_a_paused_agent_of_an_earlier_version_continue(arch
 
 
 @pytest.mark.parametrize(
-    ("name", "roles", "option", "active"),
+    ("name", "roles", "command", "active"),
     [
-        ("keep-follow", ["speaks", "follows"], "--switch", {0: 1, 1300: 2}),
-        ("keep-switched", ["rests", "speaks"], "--back", {0: 1, 700: 2, 1300: 1}),
+        ("keep-follow", ["active", "standby"], "cutover", {0: 1, 1300: 2}),
+        ("keep-switched", ["inactive", "active"], "rollback", {0: 1, 700: 2, 1300: 1}),
     ],
-    ids=["switch", "back"],
+    ids=["cutover", "rollback"],
 )
 def test_blue_green_versions_of_an_earlier_version_keep_their_roles(
-    archive, name, roles, option, active
+    archive, name, roles, command, active
 ):
     """``active`` has the version that must answer the orders from each number on."""
 
@@ -173,10 +173,10 @@ def test_blue_green_versions_of_an_earlier_version_keep_their_roles(
 
     workers = [worker_of(1), worker_of(2)]
     process(range(1000, 1300))
-    versions = archive.document("succession versionkeep:app", **version(2))["versions"]
+    versions = archive.document("upgrade status versionkeep:app", **version(2))["versions"]
     found = {each["app"]: each["role"] for each in versions}
     assert [found[name], found[f"{name}-v2"]] == roles
-    archive.run(f"succession versionkeep:app {option}", **version(2))
+    archive.run(f"upgrade {command} versionkeep:app --execute", **version(2))
     process(range(1300, ORDERS))
     last = active[1300]
     assert [each.stop() for each in workers] == [0, 0]

@@ -121,7 +121,7 @@ sentry_sdk.init(
     _experiments={{"transport_compression_algo": "gzip"}},
 )
 logging.root.addHandler(EventHandler(level="ERROR"))
-OPTIONS = {{"on_error": "stop", "retries": 0}}
+OPTIONS = {{"on_error": "stop", "retries_max": 0}}
 """
     code, log = run(kafka, unique("logs"), tmp_path, set_up, ["fatal"])
     assert code != 0, log

@@ -45,7 +45,7 @@ SOURCE = """
     if "BELIEVES" in os.environ:  # that a partition which is open is still its own
         from onceflow.decisions.query_routing import PartitionOwnershipStatus
         from onceflow.engine.clients.kafka_clients import KafkaClients
-        from onceflow.engine.runtime.query_service import QueryService
+        from onceflow.engine.queries.query_service import QueryService
         from onceflow.kafka.committed_offsets import OffsetReadConsistency
 
         QueryService.get_ownership_from_marker = lambda *_: PartitionOwnershipStatus.OURS

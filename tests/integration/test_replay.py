@@ -26,7 +26,7 @@ SOURCE = """
     import os, onceflow
 
     place = os.environ["APP"]
-    app = onceflow.App(place, broker=os.environ["BROKER"], topic_partitions=2, keep_past="1h")
+    app = onceflow.App(place, broker=os.environ["BROKER"], topic_partitions=2, state_history="1h")
     orders = app.topic(place + "-orders", key_type=str, value_type=int)
     counted = app.topic(place + "-counted", value_serializer="json")
     closed = app.topic(place + "-closed", value_serializer="json")
@@ -211,7 +211,7 @@ def test_an_external_call_stops_a_replay_and_tasks_do_not_run(shop, tmp_path):
 
 @pytest.mark.parametrize("before", ["pass", "await loaded.wait()"])
 def test_an_agent_that_waits_for_a_task_ends_a_replay(shop, tmp_path, before):
-    source = SOURCE.replace('"1h"', '"1h", record_bound_s=1') + WAITING.format(before=before)
+    source = SOURCE.replace('"1h"', '"1h", record_timeout_s=1') + WAITING.format(before=before)
     waiting = Shop(tmp_path, shop.program.bootstrap, shop.app_id, source)
     assert "audit: load_rates" in " ".join(waiting.run("replay", "--last", "1h", code=2).split())
 
@@ -282,7 +282,7 @@ WIDE = """
     import os, operator, onceflow
 
     place = os.environ["APP"]
-    app = onceflow.App(place, broker=os.environ["BROKER"], topic_partitions=2, keep_past="1h")
+    app = onceflow.App(place, broker=os.environ["BROKER"], topic_partitions=2, state_history="1h")
     orders = app.topic(place + "-orders", key_type=str, value_type=int)
     payments = app.topic(place + "-payments", key_type=str, value_type=int)
     counted = app.topic(place + "-counted", value_serializer="json")

@@ -12,7 +12,7 @@ from confluent_kafka.admin import NewPartitions
 from harness.commands.operated_app import TOTALS, AppWithWorkers, apps_in_folder
 from harness.kafka.topics import read_committed_records
 from onceflow import limits
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.errors import Unreachable
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter
 from onceflow.kafka.partitioner import partition_for

@@ -117,7 +117,7 @@ def remote(kafka):
 def program(kafka, remote, tmp_path, unique):
     """A worker that has copied the number 0."""
     made = Program(tmp_path, PROGRAM, bootstrap=kafka.bootstrap, app_id=unique("copy"), static=True)
-    environ = {"REMOTE": f"onceflow://{remote.bootstrap}", "ONCEFLOW_RECORD_BOUND_S": "10"}
+    environ = {"REMOTE": f"onceflow://{remote.bootstrap}", "ONCEFLOW_RECORD_TIMEOUT_S": "10"}
     made.restart = lambda: made.start("one", **environ)
     made.add = lambda number: made.send(f"{made.app_id}-in", [(None, b"%d" % number, 0, None)])
     try:

@@ -163,17 +163,16 @@ def test_skipping_a_message_discards_valid_rows_only_on_request(shop, is_fixed):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("release", "values", "messages", "warns"),
+    ("values", "messages", "warns"),
     [
-        ("0.4.0", [PAIR], 1, False),
-        ("0.4.0", [{"yields": PAIR}] * 2, 2, True),
-        ("0.3.0", [{"yields": PAIR}], 2, False),
+        ([PAIR], 1, False),
+        ([{"yields": PAIR}] * 2, 2, True),
     ],
-    ids=["one list", "a range of merged messages", "no merge"],
+    ids=["one list", "a range of merged messages"],
 )
-def test_valid_messages_are_skipped_as_in_0_3_0(shop, release, values, messages, warns):
+def test_valid_messages_can_be_skipped(shop, values, messages, warns):
     shop.send_rows({"id": 0})
-    worker = shop.program.start("one", INTERVAL_S="3600", ONCEFLOW_COMPATIBILITY=release)
+    worker = shop.program.start("one", INTERVAL_S="3600")
     for count, value in enumerate(values, 1):
         shop.program.wait_values(f"{shop.app_id}-lake-outbox", count)
         shop.send_rows(value)
@@ -186,7 +185,7 @@ def test_valid_messages_are_skipped_as_in_0_3_0(shop, release, values, messages,
     code, out, err = shop.run("outbox", "resume", "APP", f"--offset=0={end}", "--execute")
     assert (code, "including valid rows" in out) == (0, warns), err
     summaries = [each.summary.model_dump_json() for each in shop.table.refresh().snapshots()]
-    assert {"onceflow." in each for each in summaries} == {release == "0.3.0"}
+    assert {"onceflow." in each for each in summaries} == {False}
     shop.send_rows(last := {"id": 3})
     assert shop.wait_for_rows(shop.program.start("one"), 1) == [last]
 

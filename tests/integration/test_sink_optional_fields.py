@@ -15,7 +15,6 @@ from pyarrow import parquet
 
 import onceflow
 from harness.sinks.sql_targets import ALL, open_target
-from onceflow.decisions.compatibility import Compatibility
 from onceflow.errors import RowsRefused, SerializationError
 from onceflow.sinks import Delete, Files
 from onceflow.testing import TopologyDriver
@@ -97,32 +96,17 @@ def test_a_declared_field_still_needs_its_column(database, base):
         database.open().encode(Refund(id=1, cents=2))
 
 
-def test_an_application_of_0_1_3_writes_the_declared_fields(database):
-    class Account(Order):
-        digest: str = pydantic.Field(exclude=True)
-
-        @pydantic.field_serializer("id")
-        def show(self, number):
-            return f"#{number}"
-
-    recreate(database, "digest text NOT NULL", "n int DEFAULT 7")
-    database.open().bind_compatibility(Compatibility("0.1.3"))
-    database.put(Account(id=1, digest="a", n="x"), [Account(id=2, digest="b")])
-    assert database.rows() == [(1, "a", 7), (2, "b", 7)]
-
-
 @SQLITE
-def test_earlier_releases_can_read_a_message_with_optional_fields(database):
+def test_a_message_with_optional_fields_keeps_its_format(database):
     released = msgspec.defstruct("Message", [("version", int), ("pieces", list)], array_like=True)
     [message] = database.open().encode(Order(id=1)).payload
     assert msgspec.msgpack.decode(message, type=released) == released(1, [[["id"], False, [[1]]]])
 
 
 @SQLITE
-@pytest.mark.parametrize("release", ["0.1.3", "auto"])
-async def test_agents_and_callbacks_write_the_same_rows(database, release, tmp_path):
+async def test_agents_and_callbacks_write_the_same_rows(database, tmp_path):
     recreate(database, "n int")
-    app = onceflow.App("shop", topic_partitions=1, compatibility=release)
+    app = onceflow.App("shop", topic_partitions=1)
     schema = {"id": int, "n": int | None}
     sinks = [
         database.create_sink(),
@@ -144,10 +128,9 @@ async def test_agents_and_callbacks_write_the_same_rows(database, release, tmp_p
     async with TopologyDriver(app, tmp_path / "data", sinks="real") as driver:
         await driver.feed("orders", 1, key="ann")
         await driver.finish()
-    n = 5 if release == "auto" else None
-    assert database.rows() == [(1, n), (2, n)]
+    assert database.rows() == [(1, 5), (2, 5)]
     stored = parquet.read_table(tmp_path / "parquet").sort_by("id")
-    assert stored.to_pydict() == {"id": [1, 2], "n": [n, n]}
+    assert stored.to_pydict() == {"id": [1, 2], "n": [5, 5]}
     lines = "".join(each.read_text() for each in tmp_path.glob("json/*.jsonl")).splitlines()
-    names = {"id", "n", "label"} if n else {"id"}
+    names = {"id", "n", "label"}
     assert [json.loads(line).keys() for line in lines] == [names, names]

@@ -1,4 +1,4 @@
-"""Standby replicas on a real broker: a failover, and a group with a worker of 0.2.0."""
+"""Standby replicas on a real broker: a failover, and a group with a worker of 0.6.0."""
 
 from __future__ import annotations
 
@@ -117,9 +117,9 @@ def test_a_lost_workers_tasks_continue_from_their_standby_replicas(group):
 
 
 @pytest.mark.long
-def test_a_worker_without_standby_replicas_of_an_earlier_release_shares_the_group(group, tmp_path):
+def test_a_worker_of_the_last_release_shares_the_group(group, tmp_path):
     release = tmp_path / "release"
-    unpack_release("0.2.0", release)
+    unpack_release("0.6.0", release)
     earlier = group.join("b", PYTHONPATH=python_path(release), NEW_INTERPRETER="1")
     assert f"IMPORTED {release}" in earlier.log()
     group.send_every_key()
@@ -130,7 +130,7 @@ def test_a_worker_without_standby_replicas_of_an_earlier_release_shares_the_grou
     group.assert_exact()
     wait_for_metric(survivor, "standby_lag_records", [0])
 
-    # The earlier release first takes tasks over, and then loses all of them.
+    # The worker of 0.6.0 first takes tasks over, and then loses all of them.
     for worker in (lost, earlier):
         group.send_every_key()
         assert worker.running, worker.tail()

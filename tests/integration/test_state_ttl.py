@@ -57,7 +57,7 @@ class Shop(AppWithWorkers):
         self.environ = {
             "ONCEFLOW_HTTP": f"127.0.0.1:{self.port}",
             "ONCEFLOW_HTTP_STATE_TOKEN_FILE": str(token),
-            "ONCEFLOW_KEEP_PAST": "1h",
+            "ONCEFLOW_STATE_HISTORY": "1h",
         }
 
     def order(self, keys, seconds, count=1):

@@ -14,7 +14,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PartitionReleaseState,
     parse_marker,
 )
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
@@ -100,7 +100,7 @@ def assert_proves_nothing(metadata):
     assert (marker.released, marker.with_participants) == (PartitionReleaseState.RELEASED, 0)
 
 
-def test_a_strong_read_commits_no_offset_that_earlier_versions_read(shop):
+def test_a_strong_read_commits_no_offset_for_a_topic_of_the_application(shop):
     worker = shop.program.start("w", ASKS="yes", **SETTINGS)
     worker.wait_log("strong read: 300")
     assert worker.stop() == 0
@@ -118,7 +118,7 @@ def test_a_strong_read_commit_on_the_offset_backup_topic_is_a_valid_marker(shop)
     assert_proves_nothing(shop.stored(shop.positions).metadata)
 
 
-def test_commands_ignore_old_strong_read_metadata_and_a_worker_replaces_it(shop):
+def test_commands_and_workers_ignore_old_strong_read_metadata(shop):
     assert shop.run_to_end() == 0
     shop.commit(shop.positions, 0, OLD_NOTE)
     # A reset of 0.1.3 also backed the witness up as if it were an input.
@@ -140,21 +140,10 @@ def test_commands_ignore_old_strong_read_metadata_and_a_worker_replaces_it(shop)
             code, out, err = shop.run(*words)
             assert code == 0, err
             assert shop.positions not in out
-    assert shop.stored(shop.positions).metadata == OLD_NOTE
 
     assert shop.run_to_end() == 0
     assert shop.totals(2) == [300, 800]
-    assert_proves_nothing(shop.stored(shop.positions).metadata)
-
-
-def test_a_worker_replaces_old_strong_read_metadata_that_appears_while_it_runs(shop):
-    worker = shop.program.start("w", **SETTINGS)
-    shop.totals(1)
-    shop.commit(shop.positions, 0, OLD_NOTE)
-    shop.order(500)
-    assert shop.totals(2) == [300, 800]
-    assert worker.stop() == 0
-    assert_proves_nothing(shop.stored(shop.positions).metadata)
+    assert shop.stored(shop.positions).metadata == OLD_NOTE
 
 
 def test_the_same_metadata_on_an_input_partition_still_stops_with_code_4(shop):

@@ -12,6 +12,7 @@ from contextlib import closing
 import pytest
 
 from harness.releases.checkouts import python_path, unpack_release
+from harness.waiting import until
 from harness.workers.app_workers import Program
 from harness.workers.fork_server import script
 from onceflow.ids import Partition
@@ -156,15 +157,16 @@ def test_an_upgrade_that_release_0_1_3_began_is_completed(bank, tmp_path):
     bank.start(1, release=release)
     assert bank.results(1000) == [[1, 1000], [1, 1]]
     bank.start(2, "--after", bank.name, release=release)
-    bank.upgrade(2, "cutover", "--execute")
-    assert bank.results(1) == [[2, 1001], [2, 4]]
-    bank.upgrade(2, "rollback", "--execute")
-    assert bank.results(10) == [[1, 1011], [1, 3]]
+    until(lambda: bank.upgrade(2, "status")["versions"][1]["workers"])
     for worker in bank.processes[:2]:
         worker.terminate()
         assert worker.wait() == 0
     first = bank.start(1)
     bank.start(2)
+    bank.upgrade(2, "cutover", "--execute")
+    assert bank.results(1) == [[2, 1001], [2, 4]]
+    bank.upgrade(2, "rollback", "--execute")
+    assert bank.results(10) == [[1, 1011], [1, 3]]
     bank.upgrade(2, "cutover", "--execute")
     first.terminate()
     assert first.wait() == 0

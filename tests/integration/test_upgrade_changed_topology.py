@@ -133,10 +133,10 @@ class Versions:
         """Return whether the windows that begin then were told, of each country."""
         return sum(at_s == begin_s for _, at_s, _ in self.told("window")) == 3
 
-    def change(self, option):
+    def change(self, step):
         """Let the other version take over."""
         new = {"APP": f"{self.place}-v2", "PLACE": self.place}
-        self.program.command("succession", option, **new)
+        self.program.command("upgrade", step, "--execute", **new)
 
 
 @pytest.fixture
@@ -155,13 +155,13 @@ def test_a_version_with_other_names_and_partitions_takes_over_and_rolls_back(ver
         f"{versions.place}-v2", ONCEFLOW_AFTER=versions.place, ONCEFLOW_RENAMED=renamed
     )
     with pytest.raises(AssertionError, match=r"watermark is not advancing.* or with --now"):
-        versions.change("--switch")
+        versions.change("cutover")
     versions.send(ODD, SWITCH)
-    versions.change("--switch")
+    versions.change("cutover")
     versions.send(SWITCH, BACK)
     # What the new version has not closed by then, the old one closes, in windows of its own.
     until(lambda: versions.has_closed(BACK_CLOSED_S), versions.program.tails)
-    versions.change("--back")
+    versions.change("rollback")
     versions.send(BACK, END)
     last = json.dumps({"number": -1, "country": "end"}).encode()
     ends_ms = (time_of(END) + 100) * 1000

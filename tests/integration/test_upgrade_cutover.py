@@ -111,10 +111,10 @@ class Versions:
         return worker
 
     def command(self, *options):
-        """Start ``onceflow succession`` of the new version."""
+        """Start ``onceflow upgrade`` of the new version."""
         environ = {"BROKER": f"onceflow://{self.program.bootstrap}", **self.environment("new")}
         return subprocess.Popen(
-            [script("onceflow"), "succession", "program:app", *options, "-o", "json"],
+            [script("onceflow"), "upgrade", *options, "program:app", "-o", "json"],
             env={**os.environ, **environ},
             cwd=self.program.directory,
             stdout=subprocess.PIPE,
@@ -198,12 +198,12 @@ def versions(tmp_path, kafka, unique, postgres_place):
 def test_a_new_version_takes_over_and_the_old_one_comes_back(versions):
     versions.begin()
     versions.start("new").wait_ready()
-    document = versions.done("--switch")
-    assert [each["role"] for each in document["versions"]] == ["rests", "speaks"]
+    assert versions.done("cutover", "--execute")["active"] == f"{versions.place}-v2"
+    assert [each["role"] for each in versions.done("status")["versions"]] == ["active", "inactive"]
     versions.wait_speaks("new")
-    versions.done("--back")
+    versions.done("rollback", "--execute")
     versions.wait_speaks("old")
-    assert versions.done()["gap_s"] is None
+    assert versions.done("rollback", "--execute")["paused_s"] is None
     versions.verify()
 
 
@@ -213,13 +213,13 @@ def test_a_new_version_takes_over_and_the_old_one_comes_back(versions):
 def test_a_cutover_survives_the_kill_of_any_process(versions, victim, role):
     versions.begin()
     versions.start("new").wait_ready()
-    command = versions.command("--switch")
+    command = versions.command("cutover", "--execute")
     changing = versions.workers["old" if role == "finishes" else "new"]
     changing.wait_log(f'"role":"{role}"')
     if victim == "command":
         command.kill()
         command.communicate()
-        command = versions.command("--switch")
+        command = versions.command("cutover", "--execute")
     else:
         versions.workers[victim].kill()
         versions.start(victim)
@@ -232,12 +232,12 @@ def test_a_cutover_survives_the_kill_of_any_process(versions, victim, role):
 def test_the_old_version_is_reactivated_if_the_command_dies(versions):
     versions.begin()
     versions.start("new").wait_ready()
-    command = versions.command("--switch")
+    command = versions.command("cutover", "--execute")
     versions.workers["old"].wait_log('"role":"finishes"')
     command.kill()
     command.communicate()
     versions.wait_speaks("old")
-    versions.done("--switch")
+    versions.done("cutover", "--execute")
     versions.wait_speaks("new")
     versions.verify()
 
@@ -249,7 +249,7 @@ def test_a_cutover_waits_for_an_unresponsive_sink(versions):
     rows = versions.program.directory / f"{versions.place}.db"
     with closing(sqlite3.connect(rows, isolation_level=None)) as other:
         other.execute("begin exclusive")
-        command = versions.command("--switch")
+        command = versions.command("cutover", "--execute")
         versions.workers["old"].wait_log('"role":"finishes"')
         with pytest.raises(subprocess.TimeoutExpired):
             command.wait(3)

@@ -119,8 +119,8 @@ def test_each_order_is_in_one_result_although_window_size_and_grace_change(versi
     new = versions.start(f"{versions.place}-v2", ONCEFLOW_AFTER=versions.place)
     environ = {"APP": f"{versions.place}-v2", "PLACE": versions.place}
     with pytest.raises(AssertionError, match="session windows of less_gap close earlier"):
-        versions.program.command("succession", "--switch", **environ)
-    versions.program.command("succession", "--switch", "--accept", **environ)
+        versions.program.command("upgrade", "cutover", "--execute", **environ)
+    versions.program.command("upgrade", "cutover", "--execute", "--accept", **environ)
     versions.send(SWITCH, END)
     for name in ("orders", "paid"):  # no pair: it ends all windows, and is in none of them
         last = (name.encode(), b"%d" % END, 0, (time_of(END) + 3_600) * 1000)

@@ -122,7 +122,7 @@ async def test_results_match_closing_second_by_second(seed, tmp_path, monkeypatc
     assert sum(map(len, found.values())) > 20
     assert fewer < steps
     for bound, value in (
-        ("event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)[seed % 3]),
+        ("punctuation.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)[seed % 3]),
         ("stores.window_expiry.EXPIRED_ROWS_PER_EPOCH", (2, 7)[seed % 2]),
         ("event_time.window_and_timer_callbacks.CLOSING_S_MAX", seed % 5 > 0),
     ):

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 import onceflow
 from harness.sampling import examples
 from onceflow.errors import SerializationError
+from onceflow.testing import TopologyDriver
 
 
 class Point(faust.Record):
@@ -147,8 +148,8 @@ def test_decoded_objects_match_faust(name, raw):
     same(outcome(topic.codecs.decode_value, raw), outcome(faust_value))
 
 
-async def test_an_encoding_error_names_the_topic():
-    # Without the setting, the first send would ask Kafka which release the application last ran.
-    sender = onceflow.App("sender", broker="onceflow://localhost:1", compatibility="0.3.0")
-    with pytest.raises(SerializationError, match="A record for auto cannot be encoded"):
-        await sender.topic("auto").send(value=object())
+async def test_an_encoding_error_names_the_topic(tmp_path):
+    sender = onceflow.App("sender")
+    async with TopologyDriver(sender, tmp_path):
+        with pytest.raises(SerializationError, match="A record for auto cannot be encoded"):
+            await sender.topic("auto").send(value=object())

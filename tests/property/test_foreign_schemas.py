@@ -17,7 +17,6 @@ from harness.sampling import examples
 from harness.steps import limit_steps
 from onceflow.errors import ConfigError
 from onceflow.schemas import json_validation
-from onceflow.schemas.avro_reader import _AvroReaderFactory
 from onceflow.schemas.json_validation import create_json_validator
 from onceflow.schemas.registered_schema import (
     RegisteredSchema,
@@ -278,9 +277,9 @@ def test_patterns_are_applied_as_json_schema_says(schema, value, reason):
 
 
 def test_repeatedly_referenced_types_are_built_once():
-    named = {"E": {"type": "enum", "name": "E", "symbols": ["A"] * 1_000}}
-    readers = _AvroReaderFactory(named)
-    assert readers.create_reader("E") is readers.create_reader("E")
+    enum = {"type": "enum", "name": "E", "symbols": [f"S{at}" for at in range(500)]}
+    fields = [{"name": f"f{at}", "type": "E" if at else enum} for at in range(500)]
+    assert use("AVRO", json.dumps(record(*fields))) == (None, None)
     imported = "message M {" + "int32 a = 1;" * 1_000 + "}"
     why, _ = use("PROTOBUF", 'import "a";' * 1_000, references={"a": imported})
     assert why is not None

@@ -13,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
+from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.gate_hooks import NO_HOOKS
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import InvariantViolation
 from onceflow.ids import AttemptId, Partition

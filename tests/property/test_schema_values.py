@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 from contextlib import nullcontext, suppress
+from decimal import Decimal
 
 import fastavro
 import pytest
@@ -269,6 +270,8 @@ def with_a_flag(part):
     ("schema", "value"),
     [
         ({"type": "array", "items": "null"}, b"\xfe\xff\xff\xff\xff\x7f\0"),
+        ({"type": "array", "items": "null"}, b"\x80\x89\x7a\0"),
+        ({"type": "array", "items": doubled(8)}, b"\x80\x89\x7a\0"),
         ({"type": "array", "items": doubled(0)}, b"\xfe\xff\xff\xff\xff\x7f\0"),
         ({"type": "array", "items": with_a_flag(doubled(8))}, b"\xd0\x0f" + b"\1" * 1_000 + b"\0"),
         ({"type": "map", "values": doubled(8)}, b"\xd0\x0f" + b"\0" * 1_001),
@@ -276,7 +279,7 @@ def with_a_flag(part):
     ],
 )
 def test_a_huge_count_of_zero_size_values_is_rejected(schema, value):
-    with limit_steps(300_000), pytest.raises(ValueError, match="too many zero-length values"):
+    with limit_steps(300_000), pytest.raises(ValueError, match=r"zero-length values|take no bytes"):
         reader(schema)[1](value)
 
 
@@ -284,3 +287,92 @@ def test_a_small_count_of_zero_size_values_is_read():
     assert reader({"type": "array", "items": "null"})[1](b"\6\0") == [None] * 3
     found = reader({"type": "array", "items": with_a_flag(doubled(0))})[1](b"\4\1\0\0")
     assert found == [{"flag": flag, "part": {"a": None, "b": None}} for flag in (True, False)]
+
+
+def record_of(name, **fields):
+    described = [{"name": field, "type": kind} for field, kind in fields.items()]
+    return {"type": "record", "name": name, "fields": described}
+
+
+def writer(schema):
+    spec = SchemaWriterSpec("orders", "value", "AVRO", None, None, lambda _: None, bytes)
+    return writer_of(RegisteredSchema(1, SchemaDefinition("AVRO", json.dumps(schema), {})), spec)
+
+
+@pytest.mark.parametrize(
+    ("schema", "value"),
+    [
+        (record_of("R", next=["null", "R"]), b"\2" * 200_000 + b"\0"),
+        (record_of("R", next={"type": "array", "items": "R"}), b"\2" * 200_000 + b"\0" * 200_001),
+        (record_of("R", next={"type": "map", "values": "R"}), b"\2\0" * 200_000 + b"\0" * 200_001),
+        (record_of("R", next="R"), b""),
+    ],
+    ids=["union", "array", "map", "endless"],
+)
+def test_deeply_nested_data_is_rejected(schema, value):
+    with pytest.raises(RecursionError):
+        reader(schema)[1](value)
+
+
+def test_a_list_of_ninety_nine_linked_records_is_read():
+    found = reader(record_of("R", next=["null", "R"]))[1](b"\2" * 98 + b"\0")
+    for _ in range(98):
+        found = found["next"]
+    assert found == {"next": None}
+
+
+@pytest.mark.parametrize(
+    ("stored", "value"),
+    [({"type": "bytes"}, b"\4\x30\x39"), ({"type": "fixed", "name": "F", "size": 2}, b"\x30\x39")],
+)
+def test_a_decimal_is_exact_and_fastavro_is_unchanged_for_the_program(stored, value):
+    schema = record_of("R", price=stored | {"logicalType": "decimal", "precision": 3, "scale": 2})
+    parsed, read = reader(schema)
+    assert read(value) == {"price": Decimal("123.45")}
+    for given_schema in (schema, parsed):
+        assert fastavro.schemaless_reader(io.BytesIO(value), given_schema) == {"price": 123}
+
+
+def test_a_schema_cannot_declare_the_logical_type_of_the_reader():
+    schema = record_of("R", a="int") | {"logicalType": "onceflow-conversion"}
+    assert reader(schema)[1](b"\2") == {"a": 1}
+
+
+def test_only_the_records_of_a_union_with_several_are_named():
+    enum = {"type": "enum", "name": "E", "symbols": ["X"]}
+    schema = record_of(
+        "R",
+        plain=record_of("error", a="int"),
+        kind=enum,
+        several=["E", "error", record_of("B", a="int")],
+        one=["E", "error"],
+    )
+    _, read = reader(schema)
+    assert read(b"\2\0\2\4\2\6") == {
+        "plain": {"a": 1},
+        "kind": "X",
+        "several": {"a": 2, "-type": "error"},
+        "one": {"a": 3},
+    }
+    assert read(b"\2\0\0\0\0\0") == {"plain": {"a": 1}, "kind": "X", "several": "X", "one": "X"}
+
+
+def test_a_record_with_a_type_name_is_also_written_outside_of_a_union():
+    schema = record_of("R", plain=record_of("A", a="int"), either=["A", record_of("B", a="int")])
+    named = {"a": 1, "-type": "B"}
+    written = writer(schema)({"plain": {"a": 2, "-type": "A"}, "either": named})
+    assert reader(schema, 5)[1](written) == {"plain": {"a": 2}, "either": named}
+
+
+@pytest.mark.parametrize(
+    ("branches", "value", "index"),
+    [
+        ([record_of("A", a="int"), {"type": "map", "values": "int"}], {"a": 1}, 0),
+        ([record_of("A", a="int"), {"type": "map", "values": "int"}], {"a": 1, "b": 2}, 1),
+        ([{"type": "array", "items": "int"}, "bytes"], b"b", 1),
+    ],
+)
+def test_a_union_has_the_same_branch_in_a_recursive_record(branches, value, index):
+    for following in ("null", ["null", "R"]):
+        write = writer(record_of("R", value=branches, next=following))
+        assert write({"value": value, "next": None})[5] == 2 * index

@@ -22,7 +22,6 @@ from pydantic_core import TzInfo
 import onceflow
 from harness.driver.table_driver import TableDriver, make_app
 from harness.sampling import seeds
-from onceflow.decisions.compatibility import list_behaviors
 from onceflow.engine.serde.value_codec import ValueCodec
 from onceflow.serialization.stored_value import encode_hint, encode_write_time
 from onceflow.serialization.tables import value_templates
@@ -272,15 +271,6 @@ def test_an_ordinary_value_gets_a_template(cls, zone):
     row = codec.encode_value(value)
     assert codec._templates.encode(value) == row
     assert codec._templates.decode(row) == value
-
-
-def test_templates_are_not_used_once_the_behavior_of_an_earlier_release_is_kept():
-    codec = codec_of(Model)
-    row = codec.encode_value(Model(**MEMBERS))
-    codec.compatibility.kept = list_behaviors("0.1.0")
-    del codec._templates
-    assert describe(codec.decode_value(row)) == describe(codec._decode_any(row))
-    assert codec.encode_value(Model(**MEMBERS)) == codec._encode_any(Model(**MEMBERS))[0]
 
 
 @pytest.mark.parametrize("cls", [Record, Data, Model])

@@ -62,7 +62,7 @@ PAGES = (
             Class(
                 ":App",
                 "topic agent Table GlobalTable SetTable SetGlobalTable Timers join group_by "
-                "deduplicate windowed_aggregate is_shadow is_silent",
+                "deduplicate windowed_aggregate is_shadow",
             ),
             Class(":is_transient_error"),
         ),
@@ -320,17 +320,14 @@ def public_api_section() -> list[str]:
     return [
         "## What is public",
         markdown.paragraphs(
-            "The public API consists of everything that the manual of any release documents, and "
-            "of the names that the public packages export. Public names keep working in later "
-            "releases. These are the names that a program can import:"
+            "The public API consists of everything that this manual documents, and of the names "
+            "that the public packages export. If a release removes or changes one of them, "
+            "[Upgrading onceflow](../upgrading.md) says what to do. These are the names that a "
+            "program can import:"
         ),
         markdown.table(("Module", "Names"), [(f"`{key}`", names[key]) for key in sorted(names)]),
         markdown.paragraphs(
-            "All other modules, names and members are internal and can change in any release. "
-            "If a program imports an internal module or top-level name of the releases up to "
-            "0.2.0 that has moved, it gets the object with a `DeprecationWarning`, or an error if "
-            "the object was removed. The members and signatures of such objects are not preserved, "
-            "and assigning to an old name has no effect on onceflow."
+            "All other modules, names and members are internal and can change in any release."
         ),
     ]
 

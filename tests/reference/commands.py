@@ -25,7 +25,7 @@ describes what they print with `--output json`.
 Commands write results to standard output and messages to standard error.
 
 A command that has the option `--execute` is a dry run without it. **All other commands act
-immediately**, including `succession --switch`, `succession --back`, `txn resolve` and `handback`.
+immediately**, including `txn resolve` and `handback`.
 """
 
 EXIT_CODES = f"""

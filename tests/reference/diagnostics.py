@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from onceflow.observe.diagnostics import ADVICE, DIAGNOSTICS, NEVER_ERRORS
 from onceflow.observe.log_events import LogEvent
-from reference.log_events import RETIRED, described
+from reference.log_events import described
 from reference.markdown import page, paragraphs, sections
 
 FIRSTS = {
@@ -30,16 +30,13 @@ These diagnostics are [advice](../diagnostics.md#advice), which fails no test an
 
 
 def _describe_effect(name: LogEvent) -> str:
-    if name in RETIRED:
-        return ""
     if name in ADVICE:
         return " It is [advice](../diagnostics.md#advice)."
     return " It remains a warning in strict mode." if name in NEVER_ERRORS else ""
 
 
 def pages() -> dict[str, str]:
-    reported = [name for name in DIAGNOSTICS if name not in RETIRED]
-    advice = "\n".join(f"- [`{name}`](#{name})" for name in reported if name in ADVICE)
+    advice = "\n".join(f"- [`{name}`](#{name})" for name in DIAGNOSTICS if name in ADVICE)
     parts, events = [INTRODUCTION.format(advice=advice)], described()
     for title, names in sections(DIAGNOSTICS, FIRSTS).items():
         parts.append(f"## {title}")

@@ -23,8 +23,6 @@ FIRSTS = {
 }
 """The titles of sections, by the event with which they begin."""
 
-RETIRED = {LogEvent.GRACE_SHORTENED}
-"""The events that nothing logs. Programs may have their names in ``ignore_diagnostics``."""
 
 INTRODUCTION = """
 # Log events
@@ -79,8 +77,10 @@ def pages() -> dict[str, str]:
         for name in names:
             levels, meaning, action = events[name]
             if name in DIAGNOSTICS:
-                kind = "Not reported" if name in RETIRED else "A warning"
-                parts += [f"### `{name}`", f"{kind}; see [its diagnostic](diagnostics.md#{name})."]
+                parts += [
+                    f"### `{name}`",
+                    f"A warning; see [its diagnostic](diagnostics.md#{name}).",
+                ]
                 continue
             parts += [f"### `{name}`", f"**Level:** {' or '.join(levels)}", paragraphs(meaning)]
             if action:

@@ -7,7 +7,7 @@ from typing import Literal, get_args, get_origin
 
 from pydantic import ByteSize
 
-from onceflow.settings import ENVIRONMENT_PREFIX, PREFERRED_NAMES, Settings
+from onceflow.settings import ENVIRONMENT_PREFIX, Settings
 from reference.markdown import page, paragraphs, table, with_code
 from reference.source import attribute_docs
 
@@ -16,9 +16,9 @@ GROUPS = {
     "commit_records "
     "commit_bytes",
     "Error handling and timeouts": "on_error on_retries_exhausted retries_max retry_backoff_ms "
-    "record_bound_s",
+    "record_timeout_s",
     "Workers and the consumer group": "processes worker_id on_stop session_timeout_ms "
-    "revoke_bound_s drain_timeout_s group_protocol accept_added_partitions log_format",
+    "revoke_timeout_s drain_timeout_s group_protocol accept_added_partitions log_format",
     "Standby replicas": "standby_replicas failure_domain warm_up_timeout_s state_cleanup_delay_s",
     "Diagnostics": "strict ignore_diagnostics",
     "Event time": "idle_after_ms clock_ahead_ms",
@@ -27,8 +27,8 @@ GROUPS = {
     "HTTP server": "http http_tls_cert http_tls_key http_token http_token_file http_exposure "
     "http_state_token_file http_tls_ca http_advertised",
     "Upgrades and state history": (
-        "upgrade_from rebuild after renamed silent_calls keep_past verify_past compatibility "
-        "typed_keys idempotency_keys"
+        "upgrade_from rebuild after renamed shadow_calls state_history verify_state_history "
+        "compatibility idempotency_keys"
     ),
     "Schema Registry": "schema_registry schema_registry_token schema_registry_tls schema_subjects "
     "schema_registration",
@@ -59,7 +59,8 @@ A setting takes its value from the first of these sources that has one:
 6. The default.
 
 Sizes in bytes accept a unit, as in `256MiB` or `256Mi`. `onceflow config shop:app --explain`
-shows the effective value of each setting and its source.
+shows the effective value of each setting and its source. An unknown name is an error in arguments,
+in the broker URL, in the file, and among the `ONCEFLOW_` variables.
 """
 
 OTHER_VARIABLES = """
@@ -112,13 +113,10 @@ def type_of(name: str) -> str:
 
 
 def setting(name: str, doc: str) -> str:
-    title = PREFERRED_NAMES.get(name, name)
-    if title != name:
-        doc += f" Its original name, {name} ({ENVIRONMENT_PREFIX}{name.upper()}), also works."
-    variable = ENVIRONMENT_PREFIX + title.upper() + ("__<PROPERTY>" if name == "kafka" else "")
+    variable = ENVIRONMENT_PREFIX + name.upper() + ("__<PROPERTY>" if name == "kafka" else "")
     row = shown(Settings.model_fields[name].default), type_of(name), f"`{variable}`"
     return page(
-        f"### `{title}`",
+        f"### `{name}`",
         paragraphs(with_code(doc)),
         table(("Default", "Type", "Environment variable"), [row]),
     )

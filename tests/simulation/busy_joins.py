@@ -6,8 +6,8 @@ import json
 from unittest.mock import patch
 
 import onceflow
-from onceflow.engine.event_time import window_closing
 from onceflow.engine.joins import foreign_key_join, join_buffer
+from onceflow.engine.punctuation import window_closing
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 

@@ -124,7 +124,7 @@ def after_a_rescale(shop, declare, count):
 
 @scenario(split=(4,), shuffle=(3,))
 def while_the_state_moves(shop, count):
-    """The command has chosen the old partitions, as that of 0.5.0 always does."""
+    """The command has chosen the old partitions, because it has not seen the rescale."""
     dead_letter_a_round(shop, keyed)
     rescale(shop, count, STOPPED)
     with pytest.MonkeyPatch.context() as patch:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import onceflow
 from onceflow.simulation.runner import temporary_run_directory
@@ -35,7 +35,6 @@ class Scenario:
     retry_after_s: int = 0
     is_bad: Callable[[int], bool] = lambda _: False
     key_of: Callable[[int], int] = lambda n: n
-    settings: dict = field(default_factory=dict)
     until_s: float = 120
 
 
@@ -78,7 +77,7 @@ class Service:
 
 
 def create_app(scenario, call):
-    app = onceflow.App("calls", topic_partitions=PARTITIONS, **scenario.settings)
+    app = onceflow.App("calls", topic_partitions=PARTITIONS)
     source, out = app.topic("in", value_type=int), app.topic("out", value_type=int)
 
     async def receive(stream):
@@ -169,18 +168,7 @@ BUSY_HOSTS = {
     for style, slots in SLOTS.items()
     for service in ("busy host", "bad records")
 }
-OLD_PROGRAMS = {
-    f"0.3.0, {style}{name}": Scenario(
-        style, "bad records", options, 20, 20, lambda n: n == 0, settings={"compatibility": "0.3.0"}
-    )
-    for style, name, options in [
-        ("ahead", "", {}),
-        ("plain", "", {}),
-        ("key order", "", {"concurrency": 4}),
-        ("ahead", " with a rate limit", {"rate_limit": 100}),
-    ]
-}
-SCENARIOS = BAD_RECORDS | OUTAGES | QUOTAS | BUSY_HOSTS | OLD_PROGRAMS
+SCENARIOS = BAD_RECORDS | OUTAGES | QUOTAS | BUSY_HOSTS
 
 
 def play(name):

@@ -321,7 +321,7 @@ def another_partitioner_is_no_rescale(shop):
 def the_plan_of_a_copy_acts_on_the_copy(shop):
     shop.start()
     shop.stop()
-    shop.deploy(balances, 2, upgrade_from="shop")
+    shop.deploy(balances, 2, upgrade_from="shop", ignore_diagnostics=["copy_is_standby"])
     with into(shop, "_b", 2):
         commands = [e["command"][:3] for e in check(shop, 2)["plan"]["steps"] if e["command"]]
         assert commands == [["env", f"{SUFFIX_VARIABLE}=_b", "onceflow"]] * 3

@@ -136,7 +136,7 @@ def partitions_return(shop):
 
 
 def worker_without_notices(shop):
-    """Like one of 0.3.0, each worker in turn says nothing about its timer."""
+    """Each worker in turn stays busy, and so says nothing about its timer."""
     for number, worker in enumerate(shop.workers):
         idle = worker.runtime.tasks.watermarks.idle
         idle._is_busy = lambda: True

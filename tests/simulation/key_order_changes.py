@@ -19,11 +19,9 @@ class Desk:
         self.simulation, self.kafka, self.exits, self.rounds = simulation, simulation.kafka, [], 0
         simulation.is_expected_exit = lambda ended: not self.exits.append(ended)
         self.kafka.create_topic("tickets", 4, {})
-        self.logged = []
-        simulation.on_log.append(lambda record: self.logged.extend(str(record.msg).split()[:1]))
 
-    def make_app(self, name="answer", *, has_key_order=True, call_s=0, discards=False, **settings):
-        app = onceflow.App("desk", topic_partitions=4, **settings)
+    def make_app(self, name="answer", *, has_key_order=True, call_s=0, discards=False):
+        app = onceflow.App("desk", topic_partitions=4)
         counts = app.Table("counts", default=int)
         options = {"concurrency": 4, "in_order": "key"} if has_key_order else {}
 
@@ -80,10 +78,9 @@ def added_in_a_rolling_restart(desk):
     return f"{desk.describe()}, ready {sum(ready)}"
 
 
-def run_and_find_input(desk, **options):
+def run_and_find_input(desk):
     """Return which topic the agent reads, for its worker and for a command."""
-    desk.logged.clear()
-    worker = desk.start(**options)
+    worker = desk.start()
     desk.send()
     apps = [worker.runtime.app]
     desk.stop(worker)
@@ -93,23 +90,14 @@ def run_and_find_input(desk, **options):
 
     desk.simulation.run_command(lambda: asyncio.to_thread(load))
     [topic] = {each.agents["answer"].channel.get_topic_name() for each in apps}
-    return topic + " with a warning" * ("key_order_ignored" in desk.logged)
+    return topic
 
 
-def ignored_until_adopted(desk):
-    found = [run_and_find_input(desk, compatibility=each) for each in ("0.3.0", "auto", "0.4.0")]
-    return f"{found[1]}, {found[2]}; {desk.describe()}"
-
-
-def lose_the_release(desk, release):
-    run_and_find_input(desk, compatibility=release)
+def without_the_offset_backup(desk):
+    run_and_find_input(desk)
     desk.kafka.delete_topic("desk-onceflow-positions")
     [found] = {run_and_find_input(desk) for _ in range(2)}
     return f"{found}; {desk.describe()}"
-
-
-ignored_with_unknown_release = partial(lose_the_release, release="0.3.0")
-kept_with_unknown_release = partial(lose_the_release, release="auto")
 
 
 def leave_pending_records(desk, **change):

@@ -6,7 +6,7 @@ import time
 from unittest.mock import patch
 
 import onceflow
-from onceflow.engine.event_time import window_closing
+from onceflow.engine.punctuation import window_closing
 from onceflow.engine.stores import window_expiry
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation

@@ -143,17 +143,6 @@ def pause_in_history(doors):
     assert (fields["table"], fields["topic"], fields["partition"]) == ("open", "doors", QUIET)
 
 
-def hour_of_an_existing_application(doors):
-    doors.send(QUIET, 2 * DAY_S)
-    doors.start(compatibility="0.3.0")
-    for down_s in (3000, 600):
-        doors.stay_live(15)
-        assert not doors.is_on_time()
-        doors.restart(down_s)
-    doors.stay_live(15)
-    assert doors.is_on_time()
-
-
 def short_timeout_of_an_empty_partition(doors):
     doors.idle_after_s = 2
     number = doors.send(LIVE, DAY_S)
@@ -190,13 +179,6 @@ def long_timeout_of_an_empty_sender(doors):
     doors.simulation.sleep(30)
     assert not doors.has_fired(1)
     assert doors.simulation.wait_until(lambda: doors.has_fired(1), 20)
-
-
-def empty_partition_of_an_existing_application(doors):
-    doors.idle_after_s = 3600
-    doors.start(workers=1, compatibility="0.3.0")
-    doors.stay_live(10)
-    assert doors.is_on_time()
 
 
 def expired_transaction_marker(doors):

@@ -14,12 +14,12 @@ from onceflow.simulation.sinks import SimulatedTwoPhaseSink
 from simulation import outbox_recovery
 
 
-def _for_task(app, load_s=3):
+def _for_task(app):
     ready = asyncio.Event()
 
     @app.task
     async def connect():
-        await asyncio.sleep(load_s)
+        await asyncio.sleep(3)
         ready.set()
 
     return ready.wait
@@ -227,7 +227,7 @@ def endless_wait(shop):
     shop.expect_output([0])
 
 
-def merged_set_up(waiting, regroups, expected, shop, **settings):
+def merged_set_up(waiting, regroups, expected, shop):
     """A price is newer than an order, and overtakes it only if the order's agent waits for it."""
 
     def declare(app, wait, source, out):
@@ -251,7 +251,7 @@ def merged_set_up(waiting, regroups, expected, shop, **settings):
 
         app.agent(source, sink=[out])((bill, regroup)[regroups])
 
-    shop.deploy(declare, waiting, **settings)
+    shop.deploy(declare, waiting)
     shop.append("a", 0)
     shop.append("b", 1)
     shop.worker.start()
@@ -295,9 +295,6 @@ SCENARIOS |= {
     "shared_topic_after_an_abort": shared_topic_after_an_abort,
     "merge_in_a_deadlock": partial(merged_set_up, lambda _: None, False, 5),
     "merge_with_a_load": partial(merged_set_up, lambda _: partial(asyncio.sleep, 25), False, 0),
-    "merge_of_0_3_0_with_a_slow_task": partial(
-        merged_set_up, partial(_for_task, load_s=25), False, 0, compatibility="0.3.0"
-    ),
     "merge_with_a_repartition": partial(merged_set_up, _for_task, True, 0),
 }
 play = partial(outbox_recovery.play, scenarios=SCENARIOS, shop=WaitingShop)

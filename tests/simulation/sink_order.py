@@ -89,7 +89,7 @@ def _run(simulation, seed):
     ]
     for topic in ("orders", "unrelated", "shop-timers-rows"):
         kafka.create_topic(topic, 2)
-    for number in range(-OLD_ROWS, 0):  # as an earlier release leaves them
+    for number in range(-OLD_ROWS, 0):  # These still wait in the callback's rows topic.
         row = {"task": 0, "number": number, "by": "old", "record": number}
         kafka.append("shop-timers-rows", None, json.dumps(row).encode(), partition=0)
     has_outage = seed % 3 == 0

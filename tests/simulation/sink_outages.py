@@ -28,7 +28,7 @@ class Shop(outbox_recovery.Shop):
         self.rounds = 0
 
     def make_app(self):
-        app = onceflow.App("shop", topic_partitions=2, on_error="wait", **self.settings)
+        app = onceflow.App("shop", topic_partitions=2, on_error="wait")
         self.declare_payments(app)
         self.declare_orders(app)
         return app
@@ -137,8 +137,9 @@ class Shop(outbox_recovery.Shop):
         self.sleep(ROUND_S)
 
 
-def survive_outage(source, sink, release, shop):
-    shop.source, shop.sink, shop.settings = source, sink, {"compatibility": release}
+def survive_outage(source, sink, shop):
+    shop.source = source
+    shop.sink = sink
     shop.start()
     shop.expect_orders(DELAY_S_MAX)
     shop.database.is_available = False
@@ -151,7 +152,7 @@ def survive_outage(source, sink, release, shop):
             shop.worker.start()
             shop.sleep(10)
         shop.expect_orders(DELAY_S_MAX)
-    if sink == "outbox" or (release == "0.3.0" and source != "agent"):
+    if sink == "outbox":
         assert len(shop.kafka.records("approved")) == shop.rounds * 4
     shop.database.is_available = True
     wanted = {*range(shop.rounds * 4 - 2)}
@@ -208,7 +209,6 @@ SCENARIOS = {
     for each in product(
         ("agent", "window", "event", "wall", "expiry"),
         ("function", "two_phase", "outbox"),
-        ("0.3.0", "0.4.0"),
     )
 }
 play = partial(outbox_recovery.play, scenarios=SCENARIOS, shop=Shop)

@@ -21,7 +21,6 @@ class Service:
     def __init__(self, simulation):
         self._scheduler = simulation.scheduler
         self.requests = []
-        self._connections = [*range(32)]  # Python's default pool never has more threads.
 
     def note(self, value):
         """Return the seconds since the first request."""
@@ -54,15 +53,6 @@ class Service:
     async def blocking(self, value):
         self.note(value)
         await asyncio.to_thread(time.sleep, 40)
-
-    async def pooled(self, value):
-        def query():
-            connection = self._connections.pop()
-            time.sleep(1)
-            self._connections.append(connection)
-
-        self.note(value)
-        await asyncio.to_thread(query)
 
 
 def create_app(call, style, options, settings):
@@ -102,16 +92,8 @@ SCENARIOS = {
     "plain retry after": ("limited", "plain", {}),
     "bad records": ("rejecting_even", "ahead", {"at_once": 1, "on_error": "wait"}),
     "threads": ("blocking", "ahead", {}),
-    "threads of 0.3.0": ("pooled", "ahead", {"on_error": "skip"}),
-    "stop of 0.3.0": ("slow_at_first", "ahead", {}),
-    "stop of 0.3.0 with a drain time": ("slow_at_first", "ahead", {}),
 }
-SETTINGS = {
-    "stop too soon": {"drain_timeout_s": 1},
-    "threads of 0.3.0": {"compatibility": "0.3.0"},
-    "stop of 0.3.0": {"compatibility": "0.3.0"},
-    "stop of 0.3.0 with a drain time": {"compatibility": "0.3.0", "drain_timeout_s": 10},
-}
+SETTINGS = {"stop too soon": {"drain_timeout_s": 1}}
 
 
 def play(scenario):

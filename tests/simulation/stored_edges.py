@@ -7,6 +7,7 @@ from functools import partial
 
 import onceflow
 from harness.hidden_references import hide
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.rebuilds import Upgrade
@@ -32,11 +33,15 @@ def sums(app, topics=("payments", "deposits"), uses=None, *, prefix="", is_hidde
         app.agent(topic, name=prefix + name, uses=uses if name == "deposits" else None)(add)
 
 
-def _restart(upgrade, declare=sums, **options):
+def _stop(upgrade):
     worker = upgrade.workers[1]
     worker.restart_s = None
     worker.stop()
     upgrade.simulation.wait_until(lambda: worker.process is None, 60)
+
+
+def _restart(upgrade, declare=sums, **options):
+    _stop(upgrade)
     upgrade.start(1, declare, **options)
 
 
@@ -116,27 +121,52 @@ def regroup(app):
     return app
 
 
-def _run_two_applications(upgrade, **settings):
+def regroup_without_id(app):
+    """Leave topics with Faust's names, which lack the application id."""
+    get_runtime(app).context.has_shared_topic_names = True
+    return regroup(app)
+
+
+def _run_two_applications(upgrade, declare):
     for name in ("shop", "canary"):
-        create = partial(onceflow.App, name, topic_partitions=1, **settings)
-        upgrade.simulation.add_worker(lambda create=create: regroup(create())).start()
+        create = partial(onceflow.App, name, topic_partitions=1)
+        upgrade.simulation.add_worker(lambda create=create: declare(create())).start()
     upgrade.send(("ann", 1))
     upgrade.simulation.sleep(70)
     return _emitted(upgrade), upgrade.simulation.scheduler.paths["log.repartition_topic_shared"]
 
 
 def two_new_applications(upgrade):
-    return _run_two_applications(upgrade)
+    return _run_two_applications(upgrade, regroup)
 
 
 def two_existing_applications(upgrade):
-    return _run_two_applications(upgrade, compatibility="0.2.0")[1]
+    return _run_two_applications(upgrade, regroup_without_id)[1]
 
 
-def names_outlast_the_setting(upgrade):
-    upgrade.start(1, regroup, {"compatibility": "0.2.0"})
-    _restart(upgrade, regroup, settings={"compatibility": "0.3.0"})
-    return [name for name in upgrade.kafka.topics() if name.endswith("-repartition")]
+def _continue_with_an_unread_record(upgrade):
+    """Return the output, and the repartition topics that have carried the last record."""
+    upgrade.send(("ann", 1))
+    _stop(upgrade)
+    upgrade.kafka.append("bill-payments-size-repartition", b"2", b"2")
+    upgrade.start(1, regroup)
+    upgrade.send(("ann", 3))
+    upgrade.simulation.sleep(5)
+    names = [each for each in upgrade.kafka.topics() if each.endswith("-repartition")]
+    used = [name for name in names if any(e.key == b"3" for e in upgrade.kafka.records(name))]
+    return _emitted(upgrade), used
+
+
+def existing_names_are_kept(upgrade):
+    upgrade.start(1, regroup_without_id)
+    return _continue_with_an_unread_record(upgrade)
+
+
+def last_used_names_are_kept(upgrade):
+    upgrade.start(1, regroup)
+    upgrade.send(("ann", 0))
+    _restart(upgrade, regroup_without_id)
+    return _continue_with_an_unread_record(upgrade)
 
 
 def play(name: str) -> str:

@@ -12,9 +12,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from onceflow.decisions.compatibility import list_behaviors
 from onceflow.engine.adapter.worker import print_inputs
-from onceflow.engine.clients.worker_context import get_compatibility, offset_backup_topic_name
+from onceflow.engine.context.worker_context import get_stored_facts, offset_backup_topic_name
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.values import KeyFormatRecord
 from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
@@ -197,18 +198,24 @@ def a_restored_copy(shop):
 
 
 @scenario
-def a_copy_of_a_later_version_keeps_its_behaviour(shop):
+def only_a_successor_inherits_the_key_format(shop):
+    """A copy shares no state and no output topic with its original."""
+
+    async def read_key_format(app):
+        facts = get_stored_facts(app)
+        return facts.has_quoted_keys, facts.has_converted_keys
+
     declare = partial(forward, names=["payments", "pay.de"])
-    shop.deploy(declare, 2, compatibility="0.3.0")
-    run(shop, version=2)
-    shop.deploy(declare, 2)
-
-    async def read_kept(app):
-        return get_compatibility(app).kept
-
-    with into(shop, "_b", 2):
-        kept = shop.start(shop.add_machine(2)).call(read_kept, 10)
-    assert kept == list_behaviors("0.3.0")
+    shop.deploy(declare)
+    run(shop)
+    record = kinds.KEY_FORMAT.encode(None, KeyFormatRecord(is_quoted=True, is_inherited=True))
+    shop.kafka.append(offset_backup_topic_name("shop"), *record, partition=0)
+    with into(shop, "_b"):
+        assert shop.start(shop.add_machine()).call(read_key_format, 10) == (False, False)
+        shop.stop()
+    assert shop.start(shop.add_machine()).call(read_key_format, 10) == (True, True)
+    shop.deploy(declare, 2, upgrade_from="shop")
+    assert shop.start(shop.add_machine(2)).call(read_key_format, 10) == (True, True)
 
 
 def _rescale(shop, version):
@@ -269,16 +276,32 @@ def the_key_check_knows_the_rescale_of_the_predecessor(shop):
     assert [e["level"] for e in _check(shop, 2) if e["check"] == "keys"] == ["ok"]
 
 
+def a_copy_does_not_become_a_standby(shop, setting):
+    shop.deploy(balances)
+    shop.start()
+    shop.deploy(balances, 2, **{setting: "shop"})
+    with into(shop, "_b", 2):
+        [failure] = [e for e in _check(shop, 2, code=1) if e["level"] == "failure"]
+        assert "would make it the standby of shop" in failure["message"]
+        assert "would make it the standby of shop" in _read_rejection(shop)
+        shop.deploy(balances, 2)
+        _expect_totals_of_copy(shop, 2)
+
+
 def a_copy_may_replace_its_original(shop, setting):
     def list_advice():
         return [e["level"] for e in _check(shop, 2) if e["subject"] == "copy_is_standby"]
 
     shop.deploy(balances)
     shop.start()
-    shop.deploy(balances, 2, strict=True, web_enabled=False, **{setting: "shop"})
-    assert list_advice() == []
+    settings = {"strict": True, "web_enabled": False, setting: "shop"}
+    shop.deploy(balances, 2, ignore_diagnostics=["copy_is_standby"], **settings)
     paths = shop.simulation.scheduler.paths
     with into(shop, "_b", 2):
+        assert list_advice() == []
+        shop.start(shop.add_machine(2))
+        shop.stop()
+        shop.deploy(balances, 2, **settings)
         assert list_advice() == ["warning"]
         logged = paths["log.copy_is_standby"]
         shop.start(shop.add_machine(2))
@@ -296,6 +319,9 @@ def a_copy_may_replace_its_original(shop, setting):
 for _setting in ("upgrade_from", "after"):
     SCENARIOS[f"a_copy_with_{_setting}"] = partial(
         a_copy_may_replace_its_original, setting=_setting
+    )
+    SCENARIOS[f"a_refused_copy_with_{_setting}"] = partial(
+        a_copy_does_not_become_a_standby, setting=_setting
     )
 
 

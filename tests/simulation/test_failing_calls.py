@@ -7,7 +7,6 @@ from simulation.failing_calls import (
     BAD_RECORDS,
     BUSY_HOSTS,
     CALL_S,
-    OLD_PROGRAMS,
     OUTAGE_S,
     OUTAGES,
     QUOTAS,
@@ -82,13 +81,6 @@ def test_a_quota_causes_no_retry_storm_and_uses_up_no_retries(outcome, name):
     assert len(outcome["refused"]) < (2 if scenario.retry_after_s else 5) * scenario.records
     is_retried = scenario.options.get("on_error") != "dead_letter"
     assert len(outcome["dead_letters"]) <= (0 if is_retried else scenario.records / 4)
-
-
-@pytest.mark.parametrize("name", cases(OLD_PROGRAMS, "plain", "rate limit"))
-def test_an_application_of_0_3_0_waits_for_a_retry_after_only_on_request(outcome, name):
-    scenario = OLD_PROGRAMS[name]
-    assert outcome["dead_letters"] == [0]
-    assert (outcome["last_result_s"] > scenario.retry_after_s) == ("rate_limit" in scenario.options)
 
 
 def test_a_record_that_fails_before_a_suspect_keeps_its_backoff():

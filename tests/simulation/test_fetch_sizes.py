@@ -3,7 +3,7 @@
 from onceflow.simulation.runner import run_in_subprocesses
 
 
-def test_programs_that_depend_on_arrival_order_keep_the_fetch_size_of_0_3_0():
+def test_programs_that_depend_on_arrival_order_keep_the_full_fetch_size():
     cases = [
         {"kind": kind, "settings": settings, "is_full": is_full}
         for kind, settings, is_full in [
@@ -13,8 +13,6 @@ def test_programs_that_depend_on_arrival_order_keep_the_fetch_size_of_0_3_0():
             ("group_by", {}, True),
             ("expires", {}, True),
             ("expires", {"memory_budget_bytes": "1GiB"}, False),
-            ("merged", {"compatibility": "0.3.0"}, True),
-            ("merged", {"compatibility": "0.3.0", "memory_budget_bytes": "1GiB"}, False),
         ]
     ]
     for case, size_bytes in run_in_subprocesses("simulation.fetch_sizes:play", cases):

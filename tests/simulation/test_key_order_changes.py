@@ -2,11 +2,8 @@
 
 from onceflow.simulation.runner import run_in_subprocesses
 
-INPUT, PENDING = "tickets with a warning", "desk-answer-pending-repartition"
 EXPECTED = {
-    "ignored_until_adopted": f"{INPUT}, {PENDING}; 1/1 2/2 3/3, exits []",
-    "ignored_with_unknown_release": f"{INPUT}; 1/1 2/2 3/3, exits []",
-    "kept_with_unknown_release": f"{PENDING}; 1/1 2/2 3/3, exits []",
+    "without_the_offset_backup": "desk-answer-pending-repartition; 1/1 2/2 3/3, exits []",
     "added_in_a_rolling_restart": "1/1 2/2 3/3, exits [], ready 3",
     "removed": "1/1 2/2, exits [2]; 1/1 2/2 3/3, exits [2]",
     "renamed": "1/1 2/2, exits [2]; 1/1 2/2 3/3, exits [2]",

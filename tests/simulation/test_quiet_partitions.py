@@ -9,12 +9,10 @@ from onceflow.simulation.runner import run_in_subprocesses
 REGULAR = (
     "silent_at_first_start direct",
     "pause_in_history group_by",
-    "hour_of_an_existing_application group_by",
     "short_timeout_of_an_empty_partition group_by",
     "long_timeout_of_an_empty_partition group_by",
     "short_timeout_of_an_empty_partition two_topics",
     "long_timeout_of_an_empty_sender send",
-    "empty_partition_of_an_existing_application group_by",
     "expired_transaction_marker direct",
 )
 OTHERS = (
@@ -29,7 +27,6 @@ OTHERS = (
     "restarts_within_the_timeout group_by",
     "pause_in_history send",
     "timeout_of_over_an_hour send",
-    "hour_of_an_existing_application send",
     "short_timeout_of_an_empty_partition send",
     "long_timeout_of_an_empty_partition send",
     "long_timeout_of_an_empty_partition two_topics",

@@ -13,7 +13,6 @@ REGULAR = (
     "shared_topic_after_an_abort",
     "merge_in_a_deadlock",
     "merge_with_a_load",
-    "merge_of_0_3_0_with_a_slow_task",
     "merge_with_a_repartition",
     "lost_rows_of_a_late_agent",
 )

@@ -328,23 +328,6 @@ def test_a_broken_program_with_windows_has_a_finding(line, options, kind):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("line", "options", "kind"),
-    [
-        ("sums['all'] += 1", "", FindingKind.DIAGNOSTIC),
-        ("order['prize']", ", on_error='skip'", FindingKind.NOTHING_PROCESSED),
-        ("await invoices.send(value=next(numbers))", "", FindingKind.DIFFERENCE),
-    ],
-)
-def test_a_program_of_0_2_0_that_may_be_right_gets_a_note(line, options, kind, monkeypatch):
-    monkeypatch.setenv("ONCEFLOW_COMPATIBILITY", "0.2.0")
-    write_windowed_program(line, options)
-    report = onceflow.simulate("billing:app", {"orders": ORDERS}, key="customer", seeds=2)
-    report.assert_no_findings()
-    assert any(each.startswith(kind) and "ONCEFLOW_STRICT" in each for each in report.notes)
-
-
-@pytest.mark.long
 def test_an_unexplained_difference_is_a_finding_unless_it_is_accepted():
     write_windowed_program("await invoices.send(value=next(numbers))")
     command = ["simulate", "billing:app", "orders.jsonl", "--key", "customer", "--seeds", "2"]

@@ -11,7 +11,7 @@ EXPECTED = sorted(YIELDED - REJECTED | {("old", each) for each in range(-OLD_ROW
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(36, marks=pytest.mark.long)])
-def test_rows_of_agents_callbacks_and_earlier_releases_arrive_in_order(seeds):
+def test_rows_of_agents_callbacks_and_rows_topics_arrive_in_order(seeds):
     for seed, found in run_in_subprocesses("simulation.sink_order:play", [*range(seeds)]):
         assert found["problems"] == [], seed
         for rows in found["databases"]:

@@ -9,7 +9,7 @@ from simulation.sink_outages import SCENARIOS
 @pytest.mark.parametrize(
     "names",
     [
-        ["event-function-0.4.0", "window-two_phase-0.3.0", "failing_rows-retry-2"],
+        ["event-function", "window-two_phase", "failing_rows-retry-2"],
         pytest.param([*SCENARIOS], marks=pytest.mark.long),
     ],
 )

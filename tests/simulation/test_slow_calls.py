@@ -58,12 +58,3 @@ def test_records_that_keep_failing_leave_slots_for_other_partitions(requests_of)
 
 def test_every_concurrent_call_gets_a_thread(requests_of):
     assert len(requests_of("threads")) == RECORDS
-
-
-def test_an_application_of_0_3_0_waits_for_calls_at_a_stop_only_on_request(requests_of):
-    assert len(requests_of("stop of 0.3.0")) == 2 * RECORDS
-    assert len(requests_of("stop of 0.3.0 with a drain time")) == RECORDS
-
-
-def test_an_application_of_0_3_0_gets_no_more_threads_than_it_has_connections(requests_of):
-    assert len(requests_of("threads of 0.3.0")) == RECORDS

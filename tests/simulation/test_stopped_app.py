@@ -35,7 +35,7 @@ COLUMNS = {
     ),
 }
 
-# The exit codes are those of 0.5.0. "!" means that the command names the condition. Code 3 ends
+# Each cell is an exit code. "!" means that the command names the condition. Code 3 ends
 # the wait of a command that reads the changelog.
 TABLE = """
                      worker  changelog  offsets  in doubt  unfinished

@@ -14,7 +14,8 @@ EXPECTED = {
     "callback_that_became_hidden": r".*totals is written by the callback of table minutes.*",
     "two_new_applications": r"\(\[1, 1\], 0\)",
     "two_existing_applications": "2",
-    "names_outlast_the_setting": r"\['bill-payments-size-repartition'\]",
+    "existing_names_are_kept": r"\(\[1, 2, 3\], \['bill-payments-size-repartition'\]\)",
+    "last_used_names_are_kept": r"\(\[0, 1, 2, 3\], \['bill-payments-size-repartition'\]\)",
 }
 
 

@@ -7,7 +7,7 @@ import json
 from unittest.mock import patch
 
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
-from onceflow.engine.event_time import window_closing
+from onceflow.engine.punctuation import window_closing
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_decoders import RowFilter
 from onceflow.operate.state.table_reader import find_table_changelog, read_state_from_changelog
@@ -179,7 +179,7 @@ def scan_of_a_repartitioned_table(upgrade):
 def edit_before_on_expire(upgrade):
     with (
         patch.object(window_closing, "_collect_due_rows", return_value=[]),
-        patch("onceflow.engine.event_time.punctuation._has_event_time_callback", lambda _: False),
+        patch("onceflow.engine.punctuation.punctuation._has_event_time_callback", lambda _: False),
     ):
         upgrade.start(1, _carts)
         upgrade.send(("a", 1, 0), ("b", 1, 100))

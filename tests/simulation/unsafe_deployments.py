@@ -75,7 +75,7 @@ def a_manifest_of_an_earlier_release_still_gives_a_plan(shop):
     )
     shop.work()
     found = plan(shop)
-    assert (found["changes"], "0.5.0" in found["unknown"][-1]) == ([], True)
+    assert (found["changes"], "have not stored" in found["unknown"][-1]) == ([], True)
     shop.deploy(grouped)
     assert list_kinds(plan(shop)) == ["topic_added", "partitioning_changed"]
     shop.deploy(partial(balances, inputs=("deposits",)))

@@ -92,9 +92,6 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
     "upgrade": _CommandModuleAndHelp(
         "onceflow.cli.upgrade", "Blue/green upgrade: replace a running application."
     ),
-    "succession": _CommandModuleAndHelp(
-        "onceflow.cli.legacy_upgrade_commands", "The earlier form of the upgrade command."
-    ),
     "replay": _CommandModuleAndHelp(
         "onceflow.cli.replay", "Re-run past input locally against the state of that time."
     ),
@@ -153,6 +150,14 @@ class _LazyCommandGroup(TyperGroup):
         command.params = [p for p in command.params if not str(p.name).endswith("_completion")]
         _hide_flag_types(command, ctx)
         return command
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] not in COMMANDS and not (args[0].startswith("-") or ctx.resilient_parsing):
+            from onceflow.settings import advise_on_unknown_name
+
+            advice = advise_on_unknown_name(args[0], COMMANDS, "'onceflow --help'")
+            ctx.fail(f"No such command {args[0]!r}. {advice}")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: object, formatter: Any) -> None:  # noqa: ARG002
         width = max(len(name) for names in _HELP_SECTIONS.values() for name in names)

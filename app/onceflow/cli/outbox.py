@@ -176,7 +176,6 @@ def resume(
     if not any(plan for _, plan in plans):
         print_message("All partitions have usable progress. Nothing was changed.")
         return
-    asyncio.run(runtime.compatibility.load_for_command())  # The sink commits as in a worker.
     _apply_plans(runtime, plans, {} if discard_valid else given, execute=execute)
 
 

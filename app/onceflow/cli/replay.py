@@ -34,7 +34,7 @@ from onceflow.cli.shared_options import (
 from onceflow.cli.target_app_options import (
     AppPath,
     BrokerOption,
-    adopt_kept_behavior,
+    adopt_stored_facts,
     load_connected_app,
 )
 from onceflow.errors import ConfigError
@@ -178,7 +178,7 @@ def replay(
     history = read_state_history(
         application, wished.again if saved_header is None else saved_header.noted
     )
-    adopt_kept_behavior(application)
+    adopt_stored_facts(application)
     if wished.last_ms is not None:
         from_ms = clamp_start_to_state_history(history, from_ms, until_ms)
     until_ms -= (until_ms - from_ms) % 1000  # whole seconds, as --for requires

@@ -19,7 +19,7 @@ from onceflow.cli.shared_options import LISTED_PARTITIONS_MAX, AllPartitionsOpti
 from onceflow.cli.target_app_options import (
     AppPath,
     BrokerOption,
-    adopt_kept_behavior,
+    adopt_stored_facts,
     load_connected_app,
 )
 from onceflow.limits import HOLD_S_MAX
@@ -81,7 +81,7 @@ def create(
     from onceflow.operate.savepoint.create import CreateOptions, create_savepoint
 
     application = load_connected_app(app_path, broker)
-    adopt_kept_behavior(application)
+    adopt_stored_facts(application)
 
     async def run() -> Manifest:
         try:

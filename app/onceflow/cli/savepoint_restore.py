@@ -159,13 +159,10 @@ def restore(
 
     Example: onceflow savepoint restore shop:app backups/monday --execute
     """
-    from onceflow.engine.adapter.worker import import_app
-    from onceflow.engine.metadata.agent_behaviors import EarlierDeployment
     from onceflow.operate.savepoint.files import open_savepoint
     from onceflow.operate.savepoint.restore import execute_restore, plan_restore
     from onceflow.operate.savepoint.restore_plan import check_restore_allowed
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
-    from onceflow.operate.target_app import expect_restore
 
     request, savepoint = options.to_request(), open_savepoint(location)
     if options.into is not None:
@@ -174,9 +171,6 @@ def restore(
             options.into, r"([A-Za-z0-9._-]{1,50})", what
         )
     coordinator = CoordinatorCliOptions(endpoints=options.endpoints, timeout_s=options.timeout_s)
-    saved = savepoint.manifest
-    deployment = EarlierDeployment(saved.app_id, saved.metadata, request.renamed)
-    expect_restore(import_app(app_path), deployment)
     app, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)
     if execute:
         fence_earlier_reset(app)

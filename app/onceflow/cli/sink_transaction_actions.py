@@ -42,7 +42,7 @@ from onceflow.coordinator.messages import (
 )
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState
-from onceflow.engine.clients.run_mode import SINK_COMMAND
+from onceflow.engine.context.run_mode import SINK_COMMAND
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation

@@ -23,7 +23,7 @@ from onceflow.cli.shared_options import OutputOption, duration_option, now_ms
 from onceflow.cli.target_app_options import (
     AppPath,
     BrokerOption,
-    adopt_kept_behavior,
+    adopt_stored_facts,
     load_connected_app,
 )
 
@@ -84,7 +84,7 @@ def audit(
     application = load_connected_app(app_path, broker)
     configure_logging(level="CRITICAL", stream=sys.stderr)
     history = read_state_history(application, None if again is None else again[0])
-    adopt_kept_behavior(application)
+    adopt_stored_facts(application)
     until_ms = max(note.at_ms for note in history.notes)
     from_ms = min(until_ms, now_ms() - (last_ms or _DEFAULT_PERIOD_MS))
     from_ms = (

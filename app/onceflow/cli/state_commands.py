@@ -28,7 +28,7 @@ from onceflow.cli.state_import import import_file
 from onceflow.cli.target_app_options import (
     AppPath,
     BrokerOption,
-    adopt_kept_behavior,
+    adopt_stored_facts,
     load_connected_app,
 )
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
@@ -282,7 +282,7 @@ def _set_or_delete_table_entry(
     source = asyncio.run(find_table_changelog(application, table, options.partition))
     caveat = asyncio.run(describe_upgrade_caveat(application, table))
     asyncio.run(survey_changelogs(application, source.topic)).require_complete(application.conf.id)
-    adopt_kept_behavior(application)
+    adopt_stored_facts(application)
     change = plan_state_edit(application, source, key, value)
     if is_executed:
         apply_state_edit(application, change, asyncio.run(read_app_state(application, in_doubt)))

@@ -104,20 +104,16 @@ def load_connected_app(app_path: str, broker: str | None) -> Any:
     return KafkaConnectionOptions(broker).connect_to_app_and_cluster(app_path).app
 
 
-def adopt_kept_behavior(application: Any) -> None:
-    """Give an application the behaviour that its workers have, before its codecs or agents run."""
+def adopt_stored_facts(application: Any) -> None:
+    """Give an application the stored facts and topology, before its codecs or agents run."""
     import asyncio
 
-    from onceflow.cli.console_output import print_message
-    from onceflow.engine.clients.compatibility_resolver import SETTING_ADVICE
     from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
     from onceflow.engine.runtime.runtime import get_runtime
 
     runtime = get_runtime(application)
     load_stored_topology(runtime)
-    asyncio.run(runtime.compatibility.load_for_command())
-    if runtime.compatibility.source.is_assumption:
-        print_message(f"warning: {runtime.compatibility.describe()}. {SETTING_ADVICE}")
+    asyncio.run(runtime.history.load_for_command())
 
 
 def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:

@@ -89,7 +89,7 @@ def topology(
     _load_observed_edges(runtime)
     described = describe_topology(runtime)
     needed = list_required_resources(described, runtime.context.settings)
-    if resources and (keep_ms := runtime.context.settings.keep_past_ms):
+    if resources and (keep_ms := runtime.context.settings.state_history_ms):
         needed = replace(needed, past=_estimate_history_cost(app_path, described, keep_ms))
     if rules == "prefixed":
         needed = use_prefixed_acls(needed)
@@ -118,7 +118,6 @@ def _load_observed_edges(runtime: EngineRuntime) -> None:
         check_local_broker_listens(runtime.clients.config.bootstrap_servers)
         runtime.clients.admin.timeout_s = _BROKER_WAIT_S
         load_stored_topology(runtime)
-        runtime.compatibility.assume_first_start()
     except OnceflowError:
         print_message("Kafka is unavailable: this is the topology of a first start.")
 
@@ -136,7 +135,7 @@ def _estimate_history_cost(
         config = KafkaConnectionOptions().connect_to_app_and_cluster(app_path).config
         return estimate_history_cost(config, [each.changelog for each in described.tables], keep_ms)
     except OnceflowError as error:
-        print_message(f"Cannot estimate the cost of keep_past: {error}")
+        print_message(f"Cannot estimate the cost of state_history: {error}")
         return None
 
 
@@ -244,7 +243,7 @@ def print_resources(resources: KafkaResources) -> None:
     )
     if (history_cost := resources.past) is not None:
         print_text(
-            "keep_past, estimated from the last hour: the changelogs retain "
+            "state_history, estimated from the last hour: the changelogs retain "
             f"{history_cost.writes:,} table writes, or {history_cost.size_bytes / 1e9:,.1f} GB per "
             f"replica before compression; a worker needs {history_cost.restore_s / 60:,.0f} min to "
             "restore them"

@@ -298,7 +298,7 @@ def describe_unshared_topics(progress: Progress) -> dict[str, list[str]]:
     }
 
 
-def print_unshared_topics(document: Mapping[str, Any]) -> None:
+def _print_unshared_topics(document: Mapping[str, Any]) -> None:
     """Print the input topics that only one of the two versions in an upgrade reads.
 
     Each line also says what happens to the records of these topics.
@@ -331,7 +331,7 @@ def print_upgrade_status(document: Mapping[str, Any]) -> None:
         )
     lags = [each["lag"] for each in document["partitions"]]
     print_text(f"input lag: {sum(lags):,} ({lags.count(0)} of {len(lags)} partitions caught up)")
-    print_unshared_topics(document)
+    _print_unshared_topics(document)
     for field, label in (
         ("warnings", "warning"),
         ("waiting_for", f"the {step} would wait"),

@@ -122,9 +122,7 @@ class BlueGreenWorkerOptions:
             "ONCEFLOW_REBUILD": ",".join(self.rebuild) if self.rebuild else None,
             "ONCEFLOW_AFTER": self.after,
             "ONCEFLOW_RENAMED": ",".join(self.renamed) if self.renamed else None,
-            # Both names are set, so that the flag overrides whichever one the environment has.
             "ONCEFLOW_SHADOW_CALLS": "allow" if self.with_calls else None,
-            "ONCEFLOW_SILENT_CALLS": "allow" if self.with_calls else None,
             SUFFIX_VARIABLE: into,
         }
         return {name: value for name, value in values.items() if value is not None}

@@ -6,17 +6,16 @@ from collections.abc import Callable, Collection, Iterator
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import accumulate
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from onceflow.columns.bulk_load_encoding import to_python_type
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowSchema, ArrowType, is_columnar, pa, pc
 from onceflow.columns.time_reading import UNIT_NS, TimeKind, TimeOptions
 from onceflow.columns.timestamp_parsing import UNITS, is_plausible_time
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
 from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
 
-log = EventLogger(__name__)
+_LAST_YEAR_S: Final = range(253_370_764_800, 253_402_300_800)
+"""The Unix times of the year 9999, which commonly stand for "never"."""
 
 
 def get_time_kind(kind: ArrowType) -> TimeKind | None:
@@ -119,18 +118,16 @@ class ParquetTimes:
         }
 
     def _check_assumed_unit(self, number: int | None, path: str) -> None:
-        """Warn once if an integer is a plausible time only in another unit than its column's."""
+        """Reject an integer that is a plausible time only in another unit than its column's."""
         assumed = self._assumed_units.get(path)
-        if assumed is None or number is None:
+        if assumed is None or number is None or number * UNIT_NS[assumed] // 10**9 in _LAST_YEAR_S:
             return
         units = (e for e in (assumed, *UNITS) if is_plausible_time(number * UNIT_NS[e] // 10**6))
         if (likely := next(units, assumed)) != assumed:
-            del self._assumed_units[path]
-            log.warning(
-                LogEvent.SINK_TIME_SUSPICIOUS,
-                column=path,
-                meaning=f"an integer is stored as {assumed} since 1970, but looks like {likely}",
-                action=f"set the sink's time_unit=, as in time_unit={{{path!r}: {likely!r}}}",
+            raise ValueError(
+                f"the integer {number} would be stored as {assumed} since 1970, but looks like "
+                f"{likely}; set the sink's time_unit={{{path!r}: {likely!r}}}, or "
+                f"{assumed!r} if that is meant"
             )
 
     def read_value(self, value: Any, path: str) -> Any:

@@ -99,15 +99,7 @@ _DATE_LENGTH: Final = len("2026-01-31")
 
 
 class AmbiguousLocalTimeError(ValueError):
-    """A local time lies in a change of the clocks.
-
-    Fields:
-        guess_ms: the time with the UTC offset from before the change.
-    """
-
-    def __init__(self, message: str, guess_ms: int) -> None:
-        super().__init__(message)
-        self.guess_ms = guess_ms
+    """A local time lies in a change of the clocks."""
 
 
 def parse_timestamp_ms(
@@ -212,7 +204,7 @@ def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
         "times with their UTC "
         "offset"
     )
-    raise AmbiguousLocalTimeError(message, before_ms)
+    raise AmbiguousLocalTimeError(message)
 
 
 def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | None) -> int:

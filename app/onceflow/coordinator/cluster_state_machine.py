@@ -27,10 +27,8 @@ STATE_VERSION = 1
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The header of a snapshot that holds the key-value store and the transaction log.
 
-    A node of an older release has only the key-value store, and must reject such a snapshot.
-    Its error message should name the snapshot's state machine (``machine``), so the old node
-    must be able to decode the header. For this reason, the header includes the fields
-    ``writes`` and ``keys``: old nodes expect them, but they are otherwise unused.
+    It has the fields of the header of a snapshot with only the key-value store, so one decoder
+    reads both. ``writes`` and ``keys`` are otherwise unused.
     """
 
     machine: str
@@ -104,7 +102,7 @@ def _is_txn_log_message(payload: bytes) -> bool:
 def _is_combined_snapshot(first: bytes) -> bool:
     """Return whether a snapshot holds both the key-value store and the transaction log.
 
-    ``first`` is the snapshot's first chunk. Older releases wrote only the key-value store.
+    ``first`` is the snapshot's first chunk. Any other snapshot has only the key-value store.
     """
     try:
         header = _HEADERS.decode(first)

@@ -7,10 +7,10 @@ depend on the topic's declared types, nor on what the agent has done to the even
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, cast, get_args
 
 import msgspec
 
@@ -21,10 +21,11 @@ from onceflow.debezium.connect_types import (
     TimeForm,
     ValueForms,
     create_converter,
+    has_times,
     translate_avro_schema,
 )
 from onceflow.debezium.toast import is_null_when_unchanged, list_placeholders
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent
 from onceflow.errors import ChangeEventError
 from onceflow.limits import ROW_SHAPES_MAX
@@ -125,13 +126,31 @@ class Change:
         return self.row | {name: known[name] for name in self.unchanged}
 
 
+@dataclass(frozen=True, slots=True)
+class _InexactChange(Change):
+    """A change with times that objects cannot hold, such as infinity. A copy must keep them.
+
+    Attributes:
+        cut_times: The value in `row` and the exact value of each such column.
+    """
+
+    cut_times: dict[str, tuple[Any, Any]] = field(kw_only=True)
+
+    def to_upsert(self) -> dict[str, Any] | Delete:
+        row = cast("dict[str, Any]", Change.to_upsert(self))
+        # A column that the agent has replaced keeps its new value.
+        return row | {
+            name: exact for name, (cut, exact) in self.cut_times.items() if row.get(name) == cut
+        }
+
+
 def read_change(
     event: RecordEvent[Any],
     *,
     trust_defaults: bool = False,
     trust_nulls: Collection[str] = (),
     json_as_text: bool = False,
-    times: Literal["mixed", "objects", "text"] = "mixed",
+    times: Literal["objects", "text", "mixed"] | None = None,
     allow_truncate: bool = False,
     placeholder: str = "__debezium_unavailable_value",
 ) -> Change:
@@ -147,7 +166,8 @@ def read_change(
             `dict` or `list`, or a `JsonText` if neither can hold the document.
         times: The type of dates and times. With `"objects"`, they are always a `date`, `time` or
             `datetime`, cut off after the microseconds. With `"text"`, they are always an exact
-            `str`. With `"mixed"`, only the values that an object cannot hold are a `str`.
+            `str`. With `"mixed"`, only the values that an object cannot hold are a `str`. By
+            default, they are objects, but `Change.to_upsert` gives the sink those of `"mixed"`.
         allow_truncate: Return a truncate, instead of raising an error.
         placeholder: The connector's `unavailable.value.placeholder`.
 
@@ -155,7 +175,7 @@ def read_change(
         ChangeEventError: the record is not a change event, or does not determine the row.
     """
     _check_arguments(event, trust_nulls, times)
-    forms = ValueForms(json_as_text, times)
+    forms = ValueForms(json_as_text, times or "objects")
     try:
         columns, envelope = _decode(event, "value", placeholder, forms)
         key_columns, sent_key = _decode(event, "key", placeholder, forms)
@@ -177,14 +197,31 @@ def read_change(
         is_update = operation == "update" or _OLD_KEY_HEADER in (event.headers or ())
         if is_update and envelope["before"] is None and source.get("connector") == "postgresql":
             _reject_ambiguous_nulls(columns, after, trust_nulls)
+        change = Change(key, operation, row, unchanged, source)
+        return change if times else _attach_exact_times(change, row, columns, after)
     except SCHEMA_READ_ERRORS as error:
         raise ChangeEventError(
             f"the record is not a valid change event: {repr_error(error)}"
         ) from error
-    return Change(key, operation, row, unchanged, source)
 
 
-def _check_arguments(event: object, trust_nulls: object, times: str) -> None:
+def _attach_exact_times(
+    change: Change, row: dict[str, Any], columns: list[_Column], after: Mapping[str, Any]
+) -> Change:
+    cut = {
+        each.name: (row[each.name], exact)
+        for each in columns
+        if each.convert_exactly and each.name in row
+        if (exact := each.convert_exactly(after[each.name])) != row[each.name]
+    }
+    if not cut:
+        return change
+    return _InexactChange(
+        change.key, change.operation, row, change.unchanged, change.source, cut_times=cut
+    )
+
+
+def _check_arguments(event: object, trust_nulls: object, times: str | None) -> None:
     if not hasattr(event, "message"):
         raise TypeError(
             f"read_change() takes an event, not a {type(event).__name__}. Write "
@@ -192,7 +229,7 @@ def _check_arguments(event: object, trust_nulls: object, times: str) -> None:
         )
     if isinstance(trust_nulls, str | bool):
         raise TypeError("trust_nulls takes a list of column names.")
-    if times not in _TIME_FORMS:
+    if times is not None and times not in _TIME_FORMS:
         raise ValueError(f"times must be one of {_TIME_FORMS}; got {times!r}.")
 
 
@@ -203,6 +240,8 @@ class _Column(NamedTuple):
     is_null_when_unchanged: bool
     null_substitute: object
     """The column's default if the column is nullable, and otherwise None."""
+    convert_exactly: Converter | None
+    """For a column with times, the converter that changes none of them."""
 
     def read(self, row: Mapping[str, Any]) -> Any:
         try:
@@ -298,6 +337,7 @@ def _describe_column(schema: ConnectSchema, placeholder: str, forms: ValueForms)
         list_placeholders(schema, placeholder),
         is_null_when_unchanged(schema),
         convert(schema.get("default")) if schema.get("optional") else None,
+        create_converter(schema, forms._replace(times="mixed")) if has_times(schema) else None,
     )
 
 

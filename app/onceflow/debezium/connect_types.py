@@ -154,6 +154,12 @@ def _create_named_converter(schema: ConnectSchema, forms: ValueForms) -> Convert
     return _CONVERTERS_BY_NAME.get(name)
 
 
+def has_times(schema: ConnectSchema) -> bool:
+    """Return whether the values of a schema are or contain dates or times."""
+    parts = [*schema.get("fields", ()), *(schema[e] for e in ("items", "values") if e in schema)]
+    return schema.get("name") in _TIME_CONVERTERS or any(map(has_times, parts))
+
+
 def _is_numeric(schema: ConnectSchema) -> bool:
     """Return whether ``datatype.propagate.source.type`` names a decimal type, or its array."""
     source_type: str = schema.get("parameters", {}).get("__debezium.source.column.type", "")

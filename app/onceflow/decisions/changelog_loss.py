@@ -4,9 +4,9 @@ A *copy* is a task's state store, the replica of a global table, or a table that
 All of them follow these rules, and so do the commands that read changelogs.
 
 A changelog does not show that records are missing. The evidence is a *checkpoint*, which describes
-a record that is known to be committed. A checkpoint stays true when other workers, earlier releases
-or commands append records without updating it. Only a *repair* (``onceflow state repair``, or a
-reset) invalidates checkpoints. It starts a new *generation*, and older copies are then discarded.
+a record that is known to be committed. A checkpoint stays true when other workers or commands
+append records without updating it. Only a *repair* (``onceflow state repair``, or a reset)
+invalidates checkpoints. It starts a new *generation*, and older copies are then discarded.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class ChangelogStatus:
         """The log start offset up to which deleted records do not count as lost."""
         if (known := self.repair or self.checkpoint) is not None:
             return known.log_start
-        # The records were deleted under Faust or an earlier release, perhaps before a reset.
+        # The records were deleted before the first checkpoint: under Faust, or before a reset.
         return 0 if self.has_retention else self.low
 
     @property

@@ -148,7 +148,6 @@ class FailureOptions(Struct, frozen=True):
     """Recognizes the transient errors."""
     needs_evidence: bool = False
     """Whether a record may be the cause of some of them."""
-    honors_retry_after: bool = True
 
 
 class FailureKind(StrEnum):
@@ -541,7 +540,7 @@ class FailurePolicy:
             records = max(1, min([failure.count, *tried]) // 2)
             half = _FailingOffsetRange(failure.offset, failure.end_offset, records)
             self._add_failing_range(failure.partition, half)
-            return AbortAndRetry(after_s=failure.retry_after_s if options.honors_retry_after else 0)
+            return AbortAndRetry(after_s=failure.retry_after_s)
         return self._handle_single_failure(failure, options)
 
     def isolate_possibly_failing_record(self, failure: RecordFailure) -> None:
@@ -625,8 +624,7 @@ class FailurePolicy:
     def plan_retry(self, failure: RecordFailure, tried: int) -> AbortAndRetry:
         """Return the decision to retry, with the delay after the failure number ``tried``."""
         options = self.get_options(failure.agent)
-        asked_s = failure.retry_after_s if options.honors_retry_after else 0
-        return AbortAndRetry(after_s=max(_compute_backoff_s(options, tried), asked_s))
+        return AbortAndRetry(after_s=max(_compute_backoff_s(options, tried), failure.retry_after_s))
 
     def forget_transient_failures(self, committed: Mapping[Partition, Offset]) -> None:
         """Forget the transient errors of records that are committed, or no longer owned."""
@@ -843,9 +841,6 @@ class FailurePolicy:
 
     def get_options(self, agent: str) -> FailureOptions:
         return self.options.get(agent, self.default)
-
-    def ignore_retry_after(self, agent: str) -> None:
-        self.options[agent] = replace(self.get_options(agent), honors_retry_after=False)
 
     def _isolate_record(self, failure: RecordFailure) -> _FailingOffsetRange:
         for suspect in self._suspects.get(failure.partition, ()):

@@ -1,6 +1,6 @@
 """Encodes and searches the checkpoints from which a point-in-time replay starts.
 
-With the setting ``keep_past``, each worker writes a checkpoint about every 30 seconds. A checkpoint
+With ``state_history``, each worker writes a checkpoint about every 30 seconds. A checkpoint
 holds the worker's input offsets, changelog offsets and watermarks. It also lists one *step* for
 each transaction since the previous checkpoint. A step holds the offsets and watermarks that the
 transaction committed. The steps determine which records were late and which windows closed.
@@ -356,8 +356,8 @@ def match_recorded_watermarks(
     """Return the watermark of each table of a task at one step of a replay, if it had one.
 
     Checkpoints identify a table by its input topics. Those may have been others at the time:
-    the code has changed, an edge was not yet observed, or an earlier release inferred them
-    differently. Such a table gets the watermark of the most similar topics.
+    the code has changed, or an edge was not yet known. Such a table gets the watermark of the most
+    similar topics.
 
     Args:
         feeds: The input topics that each table has now.

@@ -103,15 +103,15 @@ class _StallTimer:
     unexplained_s: float = 0.0
 
 
-def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
+def compute_stall_timeout_s(record_timeout_s: float, retries_max: int) -> float:
     """Return how many seconds work may make no progress before it counts as stalled.
 
-    One record may use its whole processing timeout, ``record_bound_s``, on every attempt. The
+    One record may use its whole processing timeout, ``record_timeout_s``, on every attempt. The
     result allows for that, with at most `TRIES_MAX` retries, and adds `SLACK_S`.
     """
     # A record may use its whole timeout in each retry and in two more transactions: the first
     # attempt, and the one in which the error policy handles it.
-    return SLACK_S + record_bound_s * (min(retries_max, TRIES_MAX) + 2)
+    return SLACK_S + record_timeout_s * (min(retries_max, TRIES_MAX) + 2)
 
 
 class FailingCommitDetector:
@@ -127,14 +127,14 @@ class FailingCommitDetector:
         self._last_abort_s = 0.0
 
     def measure_failing_s(
-        self, now_s: float, commits: int, aborts: int, record_bound_s: float, *, has_work: bool
+        self, now_s: float, commits: int, aborts: int, record_timeout_s: float, *, has_work: bool
     ) -> float:
         """Return for how long transactions have been failing, or 0 if that is still normal.
 
         ``commits`` and ``aborts`` are the worker's totals. ``has_work`` says whether any work is
         known to be waiting.
         """
-        timeout_s = max(FAILING_S_MIN, 2 * record_bound_s)
+        timeout_s = max(FAILING_S_MIN, 2 * record_timeout_s)
         has_committed, has_aborted = commits != self._commits, aborts != self._aborts
         self._commits, self._aborts = commits, aborts
         if has_aborted:

@@ -37,7 +37,7 @@ class StandbyPlacement:
     Attributes:
         counts: The partition counts of the tasks that have state.
         members: The static members of the consumer group.
-        hints: The recent hints, by worker. Dead workers and earlier releases have none.
+        hints: The recent hints, by worker. Dead workers have none.
         domains: The last known failure domain of each worker.
     """
 

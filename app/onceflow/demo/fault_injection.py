@@ -26,7 +26,7 @@ from typing import Any, cast
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.demo.result_verification import read_committed_record_batches
 from onceflow.demo.topic_and_table_names import PARTITIONS, REPORTS, changelog_topic_name
-from onceflow.engine.clients.upgrade_role_enforcement import ShadowProducer
+from onceflow.engine.context.upgrade_role_enforcement import ShadowProducer
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer

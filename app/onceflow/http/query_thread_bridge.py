@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from http import HTTPStatus
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from onceflow.errors import Unanswered
 from onceflow.http.query_api import StateQuery
+from onceflow.limits import STATE_RESPONSE_MARGIN_S
 
 T = TypeVar("T")
 
@@ -64,23 +65,45 @@ class WorkerQueryReceiver(NamedTuple):
     take: Callable[[PendingQuery], None]
 
 
-@dataclass(slots=True, eq=False)
-class PendingQuery:
-    """A query received over HTTP that awaits its response."""
+class PendingQuery(NamedTuple):
+    """A query received over HTTP that awaits its response.
+
+    Attributes:
+        query: The query.
+        respond: Passes the query's outcome to the HTTP server's event loop. It is thread-safe.
+    """
 
     query: StateQuery
-    on_response: Callable[[PendingQuery], None]
-    send_back: Callable[[PendingQuery], None]
-    outcome: QueryOutcome = field(default_factory=dict)
+    respond: Callable[[QueryOutcome], None]
 
-    def respond(self, outcome: QueryOutcome) -> None:
-        """Store the query's result, and pass it to the HTTP connection's event loop.
 
-        This method is thread-safe.
-        """
-        self.outcome = outcome
-        self.send_back(self)
+class QueryBridge:
+    """Has the worker execute the HTTP server's queries; created and used on the server's loop."""
 
-    def deliver(self) -> None:
-        """Call the response callback; runs on the loop that received the query."""
-        self.on_response(self)
+    def __init__(self, worker: WorkerQueryReceiver) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._queries = EventLoopHandoffQueue(worker.loop, worker.take)
+        self._responses = EventLoopHandoffQueue(self._loop, _deliver_response)
+
+    async def execute(self, query: StateQuery) -> QueryOutcome:
+        """Return the worker's response, or an error if its event loop does not respond in time."""
+        future: asyncio.Future[QueryOutcome] = self._loop.create_future()
+
+        def respond(found: QueryOutcome) -> None:
+            self._responses.put((future, found))
+
+        self._queries.put(PendingQuery(query, respond))
+        try:
+            async with asyncio.timeout(query.wait_s + STATE_RESPONSE_MARGIN_S):
+                return await future
+        except TimeoutError:
+            return Unanswered(
+                HTTPStatus.SERVICE_UNAVAILABLE,
+                "The worker is not responding: its event loop is busy.",
+            )
+
+
+def _deliver_response(response: tuple[asyncio.Future[QueryOutcome], QueryOutcome]) -> None:
+    future, outcome = response
+    if not future.done():  # The query may have timed out.
+        future.set_result(outcome)

@@ -24,7 +24,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from errno import EADDRINUSE
-from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Protocol, Self, cast
 
@@ -40,21 +39,8 @@ from onceflow.http.access_control import (
     QUERY_PATH,
     HttpSecurity,
 )
-from onceflow.http.key_lookup_fast_path import (
-    LOOP_BUSY_ERROR,
-    SECURITY_HEADERS,
-    FastLookupConnectionManager,
-    LookupConnection,
-    build_json_response_headers,
-    encode_http_reply,
-)
 from onceflow.http.query_api import StateQuery
-from onceflow.http.query_thread_bridge import (
-    EventLoopHandoffQueue,
-    PendingQuery,
-    QueryOutcome,
-    WorkerQueryReceiver,
-)
+from onceflow.http.query_thread_bridge import QueryBridge, QueryOutcome, WorkerQueryReceiver
 from onceflow.http.status_page import (
     CONTENT_TYPE,
     build_content_security_policy,
@@ -85,6 +71,13 @@ Prometheus allocates this port to OpenTelemetry exporters, and few other program
 """
 
 _PORT_MAX = 65_535
+
+_SECURITY_HEADERS = {
+    "Cache-Control": "no-store",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+"""The headers of every response; they disable caching and content type sniffing."""
 
 _own_ports: set[int] = set()
 """The ports of the status servers in this process. Each application has its own server."""
@@ -194,7 +187,7 @@ class HttpServer:
         self._context: ssl.SSLContext | None = None
         self._runner = self._create_runner()
         self._serving: _RunningServer | None = None
-        self._lookups: FastLookupConnectionManager | None = None
+        self._queries: QueryBridge | None = None
         self._port = address.port
 
     @property
@@ -253,9 +246,6 @@ class HttpServer:
             return
         _own_ports.discard(self._port)
         loop = serving.loop
-        if self._lookups is not None and self._lookups.other is not None:
-            for connection in tuple(self._lookups.other.open):
-                self._lookups.other.loop.call_soon_threadsafe(connection.close)
         asyncio.run_coroutine_threadsafe(self._stop_serving(serving), loop).result(HTTP_START_S_MAX)
         loop.call_soon_threadsafe(loop.stop)
         serving.thread.join(HTTP_START_S_MAX)
@@ -294,28 +284,10 @@ class HttpServer:
 
     async def _start_serving(self, listening: socket.socket) -> asyncio.Server:
         await self._runner.setup()
-        loop = asyncio.get_running_loop()
-        create_protocol: Callable[[], asyncio.Protocol] = cast("web.Server", self._runner.server)
-        worker = self._sources.rows
-        if worker is not None and self._security.rows_token:
-            back = EventLoopHandoffQueue(loop, PendingQuery.deliver).put
-            is_authorized = partial(self._security.is_authorized, QUERY_PATH)
-            submit = EventLoopHandoffQueue(worker.loop, worker.take).put
-            self._lookups = FastLookupConnectionManager(
-                loop, submit, back, is_authorized, create_protocol
-            )
-            if self._context is None:
-                here = FastLookupConnectionManager(
-                    worker.loop,
-                    worker.take,
-                    PendingQuery.deliver,
-                    is_authorized,
-                    other=self._lookups,
-                )
-                self._lookups.other = here
-            create_protocol = partial(LookupConnection, self._lookups)
-        return await loop.create_server(
-            create_protocol,
+        if self._sources.rows is not None and self._security.rows_token:
+            self._queries = QueryBridge(self._sources.rows)
+        return await asyncio.get_running_loop().create_server(
+            cast("web.Server", self._runner.server),
             sock=listening,
             ssl=self._context,
             ssl_handshake_timeout=None if self._context is None else limits.HTTP_REQUEST_S_MAX,
@@ -327,9 +299,6 @@ class HttpServer:
         for _ in range(_ACCEPT_PASSES):
             await asyncio.sleep(0)
         serving.server.close()
-        if self._lookups is not None:
-            for connection in tuple(self._lookups.open):
-                connection.close()
         await self._runner.cleanup()
         await asyncio.sleep(0)
 
@@ -349,7 +318,7 @@ class HttpServer:
                 text=QUERY_AUTH_REQUIRED if request.path.startswith(QUERY_PATH) else AUTH_REQUIRED,
                 headers={"WWW-Authenticate": CHALLENGE},
             )
-        response.headers.update(SECURITY_HEADERS)
+        response.headers.update(_SECURITY_HEADERS)
         return response
 
     async def _refresh_measurements(self) -> None:
@@ -382,20 +351,14 @@ class HttpServer:
         )
 
     async def _handle_state_query(self, request: web.Request) -> web.Response:
-        """Serve an HTTP query for table entries.
-
-        Most single-key lookups never get here, because `LookupConnection` serves them directly.
-        """
         path = request.match_info
-        if self._lookups is None:
+        if self._queries is None:
             return _build_json_response(HTTPStatus.NOT_FOUND, {"error": _QUERIES_DISABLED})
         try:
             query = StateQuery.parse(path["table"], path.get("key"), request.query)
-            outcome = await _execute_query(query, self._lookups)
         except Unanswered as error:
-            outcome = error
-        status, body = encode_http_reply(outcome)
-        return web.Response(status=status, headers=build_json_response_headers(status), body=body)
+            return _build_query_response(error)
+        return _build_query_response(await self._queries.execute(query))
 
     async def _handle_liveness(self, _: web.Request) -> web.Response:
         return _build_health_response(self._sources.health.check_liveness())
@@ -413,16 +376,18 @@ _QUERIES_DISABLED = (
 )
 
 
-async def _execute_query(query: StateQuery, service: FastLookupConnectionManager) -> QueryOutcome:
-    responded = asyncio.Event()
-    pending = PendingQuery(query, lambda _: responded.set(), service.send_back)
-    service.submit(pending)
-    try:
-        async with asyncio.timeout(query.wait_s + limits.STATE_RESPONSE_MARGIN_S):
-            await responded.wait()
-    except TimeoutError:
-        return LOOP_BUSY_ERROR
-    return pending.outcome
+def _build_query_response(outcome: QueryOutcome) -> web.Response:
+    """Return the response for a query's result or error. An error never contains the key."""
+    if isinstance(outcome, Unanswered):
+        response = _build_json_response(outcome.status, {"error": str(outcome)})
+    else:
+        is_absent = outcome.get("partition", ...) is None
+        status = HTTPStatus.NOT_FOUND if is_absent else HTTPStatus.OK
+        response = _build_json_response(status, outcome)
+    response.charset = "utf-8"
+    if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        response.headers.add("Retry-After", "1")
+    return response
 
 
 class _ConnectionLimitingSocket(socket.socket):
@@ -452,7 +417,7 @@ def _build_health_response(verdict: HealthVerdict) -> web.Response:
     return _build_json_response(status, verdict.document)
 
 
-def _build_json_response(status: HTTPStatus, document: object) -> web.Response:
+def _build_json_response(status: int, document: object) -> web.Response:
     return web.Response(
         status=status,
         body=f"{format_json(document)}\n".encode(),

@@ -6,7 +6,7 @@ the input partition, and then go on with that partition itself. To the engine, t
 a gap.
 
 Kafka's clients reserve negative offsets. Such an offset is therefore committed as 0, with the true
-value at the start of the metadata. Earlier releases refuse that metadata.
+value at the start of the metadata.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ REVOKE_S_MAX = 10.0
 """The default for how long the poll thread waits for a revocation to be handled.
 
 When this time is up, the thread drops the partitions without a clean handover, and the
-broker rejects any later commit. The engine's own timeout (``revoke_bound_s``, 5 s by
+broker rejects any later commit. The engine's own timeout (``revoke_timeout_s``, 5 s by
 default) must expire first, so a worker replaces this value with twice that timeout.
 """
 

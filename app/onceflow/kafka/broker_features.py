@@ -7,12 +7,9 @@ transactional producer and consumer.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from enum import Enum
 from typing import NamedTuple
-
-from onceflow.decisions.compatibility import KeptBehavior
-from onceflow.settings import Settings
 
 
 class ProtocolRequest(NamedTuple):
@@ -127,10 +124,3 @@ ACCEPT_NO_TOPIC_IDS = (
     "'onceflow reset', accept the risk with topic_ids=optional (ONCEFLOW_TOPIC_IDS=optional). See "
     "'onceflow docs reference/kafka'."
 )
-
-
-def are_topic_ids_required(settings: Settings, kept: Container[KeptBehavior]) -> bool:
-    """Return whether an application's workers refuse to run on brokers without topic ids."""
-    if "topic_ids" in settings.model_fields_set:
-        return settings.topic_ids == "required"
-    return KeptBehavior.TOPIC_IDS_OPTIONAL not in kept

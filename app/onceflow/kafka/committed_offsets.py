@@ -19,14 +19,12 @@ coordinator. It commits a test offset (a *probe*) for an unused partition; see
 `CoordinatorProbePartition`. A response is trusted only if it contains that probe, or a later
 probe of another reader.
 
-Compatibility with earlier onceflow versions:
+Stored probes:
 
-- Earlier versions read the group's offsets for all non-internal topics, and exit if any
-  metadata is not a commit marker. A probe's metadata is therefore a valid marker that refers
-  to no transaction.
+- A probe's metadata is a valid commit marker that refers to no transaction.
 - The only offsets ever committed for the application's offset backup topic are probes. So
-  reads report that this topic has no committed offset. They also ignore the metadata, which
-  version 0.1.3 fills with 16 hex digits instead of a marker.
+  reads report that this topic has no committed offset. They never parse its metadata, which
+  version 0.1.3 filled with 16 hex digits instead of a marker.
 
 Clients:
 
@@ -68,7 +66,6 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     NO_COMMIT_EPOCH,
     CommitMarker,
     PartitionReleaseState,
-    parse_marker,
 )
 from onceflow.environment import env, token_hex
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
@@ -168,15 +165,7 @@ class CoordinatorProbePartition(NamedTuple):
 INTERNAL_WITNESS = CoordinatorProbePartition(Partition(CONSUMER_OFFSETS_TOPIC, 0))
 """The default partition for a *probe*: a test commit to detect a stale group coordinator.
 
-It is partition 0 of ``__consumer_offsets``. That topic always exists, and no onceflow release
-mistakes it for an input topic.
-"""
-
-_REPLACE_S_MAX = 1.0
-"""How long `replace_invalid_probe` waits for its commit to become visible.
-
-A probe is a test offset that a worker commits to detect a stale group coordinator.
-Replacing an invalid probe can delay a worker's partition takeover by this long.
+It is partition 0 of ``__consumer_offsets``. That topic always exists, and is never an input topic.
 """
 
 
@@ -282,42 +271,6 @@ class CommittedOffsetReader:
                 group, requested, timeout_s, silence_s
             )
         return ignored | self._fetch(group, requested, stable, timeout_s, silence_s)
-
-    async def replace_invalid_probe(
-        self, group: str, witness: CoordinatorProbePartition, timeout_s: float
-    ) -> None:
-        """Overwrite the group's test offset if its metadata would make older workers exit.
-
-        A test offset (a *probe*) is committed for the partition ``witness``, only to detect a
-        stale group coordinator. Workers of older onceflow versions read this offset too, and exit
-        if its metadata is not a valid commit marker.
-
-        The overwrite can fail or be undone, so call this method regularly.
-        """
-        # Kafka rejects the commit during a rebalance. A worker of release 0.1.3 may
-        # also write invalid metadata again.
-        await asyncio.to_thread(self._replace_invalid_probe, group, witness, timeout_s)
-
-    def _replace_invalid_probe(
-        self, group: str, witness: CoordinatorProbePartition, timeout_s: float
-    ) -> None:
-        def read_stored_metadata() -> str:
-            requested = frozenset({witness.partition})
-            return self._fetch(group, requested, OffsetReadConsistency.LATEST, timeout_s)[
-                witness.partition
-            ].metadata
-
-        before = read_stored_metadata()
-        if _is_valid_commit_marker(before):
-            return
-        with self._borrow_consumer((group, OffsetReadConsistency.LATEST)) as reader:
-            (witness.commit_probe or reader.commit_probe)(
-                _GroupCoordinatorProbe(witness).create_probe()
-            )
-        # The commit is asynchronous, and the worker may be about to exit.
-        end_s = env.monotonic() + _REPLACE_S_MAX
-        while read_stored_metadata() == before and env.monotonic() < end_s:
-            env.sleep(OFFSETS_RETRY_S)
 
     def _fetch(
         self,
@@ -595,14 +548,6 @@ def _call_on_thread(call: Callable[[], T], wait_s: float) -> Future[T]:
     env.start_thread(with_current_log_keys(run), "onceflow-offset-reader")
     env.wait_for_any([outcome], wait_s)
     return outcome
-
-
-def _is_valid_commit_marker(metadata: str) -> bool:
-    try:
-        parse_marker(metadata)
-    except DataAtRisk:
-        return False
-    return True
 
 
 def _decode_metadata(row: TopicPartition) -> str:

@@ -2,8 +2,8 @@
 
 To add a diagnostic, define its `LogEvent` in the last section of that class, and call
 `DiagnosticReporter.report` where the mistake shows. The log, the metric, the status page, the
-tools and the reference page follow from that. A new diagnostic is *advice*, which fails no test and
-stops no worker, unless `WRONG_RESULTS` declares that it has observed a wrong result.
+tools and the reference page follow from that. A diagnostic is *advice*, which fails no test and
+stops no worker, unless it is in `WRONG_RESULTS` or `PROBABLE_MISTAKES`.
 
 Reporting never raises, because the application could catch the exception, or the error policy could
 blame a record for it. In strict mode, the engine calls `DiagnosticReporter.raise_if_strict` at
@@ -12,6 +12,7 @@ startup and before every commit.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -42,7 +43,7 @@ WRONG_RESULTS: Final = frozenset(
 )
 """The diagnostics that are reported only after a record, an update or a stored field was lost."""
 
-RELEASED_SUSPICIONS: Final = frozenset(
+PROBABLE_MISTAKES: Final = frozenset(
     {
         LogEvent.AGENT_REPLACED,
         LogEvent.CALLBACK_NEVER_CALLED,
@@ -69,13 +70,12 @@ RELEASED_SUSPICIONS: Final = frozenset(
         LogEvent.TABLE_KEYS_CHANGED,
     }
 )
-"""The other diagnostics of release 0.3.0, on which tests and strict workers rely.
+"""The diagnostics of code that is usually wrong or unsafe, although no loss has been observed.
 
-A correct program can cause them, so neither this set nor their conditions may grow. Report a
-further situation under a new name.
+They fail tests. The rare program that means it lists them in ``ignore_diagnostics``.
 """
 
-ADVICE: Final = frozenset(DIAGNOSTICS) - WRONG_RESULTS - RELEASED_SUSPICIONS
+ADVICE: Final = frozenset(DIAGNOSTICS) - WRONG_RESULTS - PROBABLE_MISTAKES
 
 NEVER_ERRORS: Final = ADVICE | {
     LogEvent.LATE_RECORDS_DROPPED,
@@ -203,12 +203,14 @@ class DiagnosticReporter:
         if self.found and (error := self.build_error()) is not None:
             raise error
 
-    def validate_ignored_names(self) -> None:
-        """Raise `ConfigError` if ``ignore_diagnostics`` has an unknown name."""
+    def warn_of_unknown_ignored_names(self) -> None:
+        """Warn of unknown names in ``ignore_diagnostics``. They are harmless, so not errors."""
         for selector in self._get_settings().ignore_diagnostics:
             if (name := selector.partition(":")[0]) not in DIAGNOSTICS:
-                [nearest] = get_close_matches(name, DIAGNOSTICS, n=1, cutoff=0)
-                raise ConfigError(
-                    f"ignore_diagnostics has the unknown name {name!r}. No records were processed. "
-                    f"Did you mean {nearest}? See 'onceflow docs reference/diagnostics'."
+                similar = get_close_matches(name, DIAGNOSTICS, n=1)
+                hint = f"Did you mean {similar[0]}?" if similar else "Remove it."
+                warnings.warn(
+                    f"onceflow has no diagnostic {name!r}, so that entry of ignore_diagnostics has "
+                    f"no effect. {hint} See 'onceflow docs reference/diagnostics'.",
+                    stacklevel=1,
                 )

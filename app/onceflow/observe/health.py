@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.environment import env
 from onceflow.ids import TaskId
@@ -212,11 +211,9 @@ class WorkerHealth:
         poll_timeout_s: float = POLL_TIMEOUT_S,
         loop_timeout_s: float = LOOP_TIMEOUT_S,
         clock: Callable[[], float] | None = None,
-        compatibility: Compatibility | None = None,
     ) -> None:
         """Create the health data, and start the liveness timeouts from the current time."""
         self._clock = clock = clock or env.monotonic
-        self._compatibility = compatibility or Compatibility()
         self._timeouts_s = {
             HeartbeatSource.POLL: poll_timeout_s,
             HeartbeatSource.LOOP: loop_timeout_s,
@@ -363,8 +360,7 @@ class WorkerHealth:
         Only a task with pending work can count as stalled. A worker without tasks is ready. During
         a blue/green upgrade, a worker of the inactive version can also be ready.
         """
-        is_kept = KeptBehavior.READY_DURING_OUTPUT_OUTAGE in self._compatibility.kept
-        return self._build_readiness_verdict(self._get_unready_reasons, needs_output=not is_kept)
+        return self._build_readiness_verdict(self._get_unready_reasons, needs_output=True)
 
     def active(self) -> HealthVerdict:
         """Check that the worker is ready, and that its application version is the active one.
@@ -374,7 +370,7 @@ class WorkerHealth:
         """
         return self._build_readiness_verdict(
             lambda at_s: self._get_unready_reasons(at_s) + self._get_inactive_reasons(),
-            needs_output=KeptBehavior.ACTIVE_NEEDS_OUTPUT in self._compatibility.kept,
+            needs_output=False,
         )
 
     def _build_readiness_verdict(

@@ -198,10 +198,11 @@ class LogEvent(StrEnum):
     processes its other tasks."""
 
     JOIN_POSTPONED = "join_postponed"
-    """warning: The ``members`` of the group run ``agent`` without its pending topic. This worker is
-    ready, but gets no partitions until they have left.
+    """warning: This worker gets no partitions until the ``members`` of the group have left. If they
+    run ``agent`` without its pending topic, it is ready meanwhile. If their release cannot run
+    beside this one, it exits after a minute.
 
-    Action: Continue the rolling restart."""
+    Action: Continue the rolling restart, or stop those workers."""
 
     WARMING_UP = "warming_up"
     """info: The worker joins its group when ``cold_stores`` standby replicas, on any worker, have
@@ -325,20 +326,11 @@ class LogEvent(StrEnum):
     """
 
     CALLBACK_ROWS_REROUTED = "callback_rows_rerouted"
-    """warning: The rows of a callback start or stop passing through the rows ``topic``, and so
-    enter other outbox partitions. The task of ``partition`` pauses until any older rows are
-    delivered. A worker of 0.3.0 or earlier does not pause, so older rows can overwrite its rows.
-    If such a worker takes over, the task's previous owner logs this event.
+    """warning: Older rows of a callback may have passed through the rows ``topic``, and so entered
+    other outbox partitions than its next rows will. The task of ``partition`` pauses until they are
+    delivered.
 
-    Action: While such workers run, and before a downgrade, start or stop workers only if
-    ``onceflow_outbox_lag`` is 0.
-    """
-
-    CALLBACK_ROWS_UNDELIVERED = "callback_rows_undelivered"
-    """warning: The worker stops with a backlog in the outbox of ``sink``, to which a callback
-    writes directly. If the next worker runs 0.3.0 or earlier, these rows can overwrite newer ones.
-
-    Action: Before a downgrade, run this release until ``onceflow_outbox_lag`` is 0.
+    Action: None, unless ``onceflow_outbox_lag`` does not fall.
     """
 
     PARTITION_WAITING = "partition_waiting"
@@ -358,11 +350,9 @@ class LogEvent(StrEnum):
 
     RETRY_BLOCKS_TABLE = "retry_blocks_table"
     """warning: A record failed in ``agent`` after it had found no entry in ``table``. Because of
-    ``order="time"`` or the behaviour of 0.3.0, the inputs that write the table wait for its
-    retries, which may all fail.
+    ``order="time"``, the inputs that write the table wait for its retries, which may all fail.
 
-    Action: Handle the missing entry in the agent, or remove ``order="time"`` and select a later
-    ``compatibility``.
+    Action: Handle the missing entry in the agent, or remove ``order="time"``.
     """
 
     TTL_TIME_AHEAD = "ttl_time_ahead"
@@ -437,7 +427,7 @@ class LogEvent(StrEnum):
 
     CHANGELOG_TRUNCATED = "changelog_truncated"
     """warning: The oldest records of a changelog were deleted. The worker continues, because its
-    state store has those records, or because they were deleted under Faust or an earlier release.
+    state store has those records, or because they were deleted before any worker recorded them.
 
     Action: Keep the data directories, and run ``onceflow state repair``."""
 
@@ -495,12 +485,6 @@ class LogEvent(StrEnum):
     """info: The application sets a Faust setting that has no effect in onceflow. ``reason`` says
     why."""
 
-    PRODUCER_CLUSTER_IGNORED = "producer_cluster_ignored"
-    """warning: Faust's ``broker_producer`` is another cluster than the one that the application
-    reads from. As up to release 0.3.0, all records are written to the cluster of the input.
-
-    Action: Set only ``broker``. To write to another cluster, use ``onceflow.sinks.Kafka``."""
-
     PRODUCER_CLUSTER_UNKNOWN = "producer_cluster_unknown"
     """warning: Faust's ``broker_producer`` has another address than the brokers that the
     application reads from, and the cluster ids could not be compared. All records are written to
@@ -534,13 +518,6 @@ class LogEvent(StrEnum):
 
     Action: Raise ``retention.ms`` of the topic, or send without a timestamp and use ``time=``."""
 
-    LOCAL_TIME_GUESSED = "local_time_guessed"
-    """warning: A record of ``topic`` has a local time that a change of the clocks makes ambiguous.
-    It got the UTC offset from before the change, as in onceflow 0.1.3, so its event time may be off
-    by an hour. This is logged once per topic.
-
-    Action: Write times with their UTC offset."""
-
     TIMESTAMP_REPLACED = "timestamp_replaced"
     """warning: Records were sent to ``topic`` with the current time as their timestamp.
     With their event time as the timestamp, Kafka would have deleted them early or rejected
@@ -570,21 +547,11 @@ class LogEvent(StrEnum):
     Action: Grant the ``DescribeConfigs`` ACL on the topics, or verify their settings.
     """
 
-    COMPATIBILITY_KEPT = "compatibility_kept"
-    """info: The application has the behaviour of the onceflow release ``release``. ``kept`` lists
-    how it differs from a new application."""
+    RULES_CHANGED = "rules_changed"
+    """warning: The application last ran under the rules of the onceflow release ``release``, and
+    now gets the present ones. Its state is kept. Only its first start logs this.
 
-    COMPATIBILITY_ASSUMED = "compatibility_assumed"
-    """warning: Kafka does not show which onceflow release the application last ran, so it gets the
-    behaviour of ``release``.
-
-    Action: Set ``compatibility`` to the release that the program was written for."""
-
-    COMPATIBILITY_DIFFERS = "compatibility_differs"
-    """warning: This worker has the behaviour of ``release``, but another worker of the application
-    has or had that of ``other``. ``differences`` lists where their results can differ.
-
-    Action: Run all workers with the same ``compatibility``."""
+    Action: Follow the upgrade steps for that release."""
 
     POSITIONS_NOT_KEPT = "positions_not_kept"
     """warning: The offset backup cannot be written to ``topic``. If the application is stopped for
@@ -868,16 +835,6 @@ class LogEvent(StrEnum):
     Action: None, if the change is intended, as with a serializer that rounds. Otherwise declare the
     topic with a class that reads what it writes."""
 
-    SINK_TIME_SUSPICIOUS = "sink_time_suspicious"
-    """warning: A sink has accepted a value for ``column`` that it may not store as intended. Either
-    an integer for Parquet looks like a Unix time in another unit than the column's, or a text for
-    PostgreSQL's ``time`` has a date, which is dropped, or a date for PostgreSQL has a two-digit
-    year, which the server expects first. It is logged once per column.
-
-    Action: For Parquet, set the sink's ``time_unit``. For PostgreSQL, yield only the time of day,
-    or use a timestamp column; for a two-digit year, set ``time_format``.
-    """
-
     PRIVATE_FIELDS_OMITTED = "private_fields_omitted"
     """warning: A value was sent to ``topic`` without its private fields, which are listed in
     ``fields``. A field is private if its name begins with an underscore. Private fields are
@@ -1133,12 +1090,6 @@ class LogEvent(StrEnum):
 
     Action: Move that feature to another agent, or remove ``concurrency=``."""
 
-    KEY_ORDER_IGNORED = "key_order_ignored"
-    """warning: An agent with ``in_order="key"`` keeps no order, because it may have run with the
-    behaviour of 0.3.0 or earlier, where that argument needs ``ahead=``.
-
-    Action: For key order, set ``compatibility="0.4.0"``. Otherwise remove ``in_order=``."""
-
     CALLS_CONFLICT = "calls_conflict"
     """warning: An entry of ``table`` keeps changing while a record of an agent with
     ``in_order="key"`` is running. Its calls are repeated, and other users of the table wait.
@@ -1243,8 +1194,10 @@ class LogEvent(StrEnum):
     blue/green upgrade, and emits nothing. A cutover ends the original's output, and only the topics
     and sinks with the suffix get output from then on.
 
-    Action: None if the output is meant to move. Otherwise remove the setting, and choose a new
-    suffix. To start a copy with state, use ``onceflow savepoint restore --into``."""
+    Action: A worker refuses to begin such an upgrade, so it only warns of one that has begun. If
+    the output is meant to move, silence the diagnostic, which also allows the first start.
+    Otherwise remove the setting, and choose a new suffix. To start a copy with state, use
+    ``onceflow savepoint restore --into``."""
 
     ADDED_TABLE_MISSING = "added_table_missing"
     """warning: The program has exactly the tables from before the last deployment that added some,
@@ -1283,12 +1236,6 @@ class LogEvent(StrEnum):
 
     Action: Restore the definition, or compute the state again: with ``rebuild=`` in a blue/green
     upgrade, or with ``onceflow reset``."""
-
-    GRACE_SHORTENED = "grace_shortened"
-    """warning: Not reported, because tables wait for results that have a former, longer grace
-    period. ``ignore_diagnostics`` accepts the name.
-
-    Action: None."""
 
     FIELD_RENAMED = "field_renamed"
     """warning: The class of a table's values has lost one field and gained another. If that is a

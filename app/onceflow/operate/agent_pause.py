@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_manifest
 from onceflow.engine.runtime.runtime import get_runtime

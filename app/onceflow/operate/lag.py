@@ -29,7 +29,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.decisions.rescale_plan import Backlog, RescaleState
 from onceflow.engine.clients.rescale_state_storage import RESCALE_PARTITION, read_rescale_record
-from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.context.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.topology_description import describe_topology

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.operate.dlq.redrive import REPLAY_HEADER

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, cast
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.context.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_standby_plan
@@ -211,11 +211,7 @@ def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, valu
         parsed = (
             codec.decode_value(raw) if declared is None else declared.parse_user_entered_json(raw)
         )
-        if (
-            declared is None
-            and codec.values.value_type is None
-            and not codec.values.is_type_ignored
-        ):
+        if declared is None and codec.values.value_type is None:
             parsed = convert_keys_to_declared_types(codec.values.annotation, parsed)
         row = codec.encode_value(parsed)
     except (TypeError, ValueError, OnceflowError) as error:
@@ -223,8 +219,6 @@ def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, valu
             f"{value} is not a valid value for {table.name}: {error}. Nothing was changed."
         ) from error
     known = (table.default and table.default()) if before is None else codec.decode_value(before)
-    if codec.values.is_type_ignored:  # The default may be an object that is read as plain data.
-        known = codec.decode_value(codec.encode_value(known))
     kinds: set[type[Any]] = {type(known), type(parsed)}
     if declared is None and known is not None and len(kinds) > 1 and not kinds <= {int, float}:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Estimates the cost of keeping state history (the ``keep_past`` setting).
+"""Estimates the cost of keeping state history (the ``state_history`` setting).
 
 The estimate is extrapolated from the table writes of the last hour.
 """
@@ -12,7 +12,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader, poll_until_end

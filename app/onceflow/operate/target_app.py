@@ -19,8 +19,6 @@ from typing import Any, cast
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.engine.adapter.transport import Transport
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.metadata.agent_behaviors import EarlierDeployment
-from onceflow.engine.runtime.key_order_rollout import needs_history_for_key_order, settle_key_order
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.topology.pattern_resolver import PatternResolver
 from onceflow.errors import ConfigError, OnceflowError
@@ -62,11 +60,6 @@ def prepare_runtime(app: Any) -> EngineRuntime:
     runtime = _discover_agents(app)
     runtime.state_registry.declare_hidden_state()
     return runtime
-
-
-def expect_restore(app: Any, saved: EarlierDeployment) -> None:
-    """Let a savepoint decide which agents have pending topics. Call it before the declarations."""
-    _discover_agents(app).compatibility.savepoint = saved
 
 
 def _discover_agents(app: Any) -> EngineRuntime:
@@ -123,7 +116,7 @@ def build_app_target(
     ``broker``, if given, overrides the application's broker. The runtime's Kafka clients are
     reconfigured to use the returned connection settings.
 
-    The topology can depend on the application's history in Kafka. With ``offline_after_s``, a
+    The topology can depend on the topics that match a pattern. With ``offline_after_s``, a
     cluster that does not respond in that time causes no error, and the application counts as new.
     """
     runtime = _discover_agents(app)
@@ -131,8 +124,6 @@ def build_app_target(
     if broker is not None:
         config = dataclasses.replace(config, bootstrap_servers=bootstrap_of(broker))
     runtime.clients.config = config
-    if needs_history_for_key_order(runtime):
-        _read_from_kafka(runtime, settle_key_order, offline_after_s)
     runtime.state_registry.declare_hidden_state()
     if runtime.context.topology.patterns:
         _read_from_kafka(runtime, _resolve_patterns, offline_after_s)

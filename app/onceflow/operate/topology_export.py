@@ -22,7 +22,7 @@ from onceflow.engine.clients.size_limit_inheritance import (
 )
 from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_topic_name
 from onceflow.engine.clients.upgrade_role_writer import role_writer_txn_id
-from onceflow.engine.clients.worker_context import dead_letter_topic_name, offset_backup_topic_name
+from onceflow.engine.context.worker_context import dead_letter_topic_name, offset_backup_topic_name
 from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
 from onceflow.engine.runtime.topology_description import EdgeKind, TopicNode, TopicRole, Topology
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
@@ -158,7 +158,7 @@ def list_required_resources(topology: Topology, settings: Settings) -> KafkaReso
         for each in topology.topics
     ]
     topics = (*sized, *receipt_topics, *standby_topics)
-    needs = {**_OPERATIONS, **_HISTORY_OPERATIONS} if settings.keep_past_ms else _OPERATIONS
+    needs = {**_OPERATIONS, **_HISTORY_OPERATIONS} if settings.state_history_ms else _OPERATIONS
     return KafkaResources(
         topics,
         topology.app,
@@ -209,7 +209,10 @@ _OPERATIONS: _OperationsByRole = {
 
 
 _HISTORY_OPERATIONS: _OperationsByRole = {
-    TopicRole.CHANGELOG: (("READ", "WRITE", "ALTER_CONFIGS"), "state; keep_past delays compaction")
+    TopicRole.CHANGELOG: (
+        ("READ", "WRITE", "ALTER_CONFIGS"),
+        "state; state_history delays compaction",
+    )
 }
 
 

@@ -32,7 +32,6 @@ from onceflow.schemas.avro_reader import (
     find_union_record_names,
     is_avro_bytes_type,
     parse_avro_schema_as_record,
-    read_long,
 )
 from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition, SerializerInputTypes
 from onceflow.schemas.schema_generation import ModelDescription
@@ -346,7 +345,7 @@ class _UnionBranchSelector:
 
     A choice is marked for fastavro by replacing the union's value with ``(type name,
     value)``. Each ``_match`` method returns ``(fits, marked)``: whether the value fits the
-    schema, and the value with these marks.
+    schema, and the value with these marks and without the key `UNION_TYPE`.
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
@@ -404,7 +403,7 @@ class _UnionBranchSelector:
         if not isinstance(value, Mapping):
             return False, value
         chosen = dict(cast("Mapping[str, Any]", value))
-        fits = chosen.get(UNION_TYPE, schema["name"]) == schema["name"]
+        fits = chosen.pop(UNION_TYPE, schema["name"]) == schema["name"]
         for field in schema["fields"]:
             name = field["name"]
             if name in chosen:
@@ -439,22 +438,36 @@ class _UnionBranchSelector:
             )
             fits, part = self._match(wanted, part)
             return fits, (name, part)
-        # The first fitting non-record wins. Otherwise the record with the most shared fields wins.
-        best, fields_max = None, -1
-        for branch in branches:
-            fits, part = self._match(branch, value)
-            if not fits:
-                continue
-            found, kind = _resolve_named_type(branch, self._named)
-            if kind != "record":
-                best = _get_branch_name(branch), part
-                break
-            fields = sum(field["name"] in value for field in found["fields"])
-            if fields > fields_max:
-                best, fields_max = (_get_branch_name(branch), part), fields
+        best = self._find_best_branch(branches, value)
         if best is None or not isinstance(value, Sequence | Mapping):
             return best is not None, value
         return True, best
+
+    def _find_best_branch(self, branches: list[Any], value: Any) -> tuple[str, Any] | None:
+        """Return the name of the branch that fits an unmarked value best, and the marked value.
+
+        The first fitting non-record wins, or else the record with the most shared fields. But a map
+        does not replace a record with exactly the value's fields, and bytes are an array only if no
+        other type fits.
+        """
+        best = None
+        fields_max = -1
+        is_exact = False
+        for branch in branches:
+            fits, part = self._match(branch, value)
+            found, kind = _resolve_named_type(branch, self._named)
+            if not fits or (kind == "map" and is_exact):
+                continue
+            if kind == "record":
+                fields = sum(field["name"] in value for field in found["fields"])
+                if fields <= fields_max:
+                    continue
+                fields_max = fields
+                is_exact = fields == len(part.keys() | {each["name"] for each in found["fields"]})
+            best = _get_branch_name(branch), part
+            if kind != "record" and not (kind == "array" and isinstance(value, bytes | bytearray)):
+                break
+        return best
 
 
 def _get_branch_name(branch: Any) -> str:
@@ -483,20 +496,29 @@ def create_avro_writer(
             f"the schema lacks these fields of {model.name}: {', '.join(sorted(lost))}"
         )
 
-    def write_record(value: Any) -> bytes:
-        if check is not None:
-            check(value)
-        if choose is not None:
-            value = choose(value)
+    def encode(value: Any) -> bytes:
         written = io.BytesIO()
         written.write(prefix)
         # Reject values with a field that the schema lacks, or without one that has no default.
         write_data(written, parsed, value, strict_allow_default=True)
         return written.getvalue()
 
+    def write_record(value: Any) -> bytes:
+        if check is not None:
+            check(value)
+        try:
+            return encode(value if choose is None else choose(value))
+        except ValueError as error:
+            if UNION_TYPE not in str(error):
+                raise
+        # Outside of a union, fastavro takes a record's type name for an unknown field. The selector
+        # removes the names, but is too slow to run for every value.
+        return encode(_UnionBranchSelector(named).resolve(parsed, value))
+
     def write_bytes(value: Any) -> bytes:
         written = write_record({WRAPPER_NAME: value})
-        return prefix + written[read_long(written, len(prefix))[1] :]
+        content = fastavro.schemaless_reader(io.BytesIO(written[len(prefix) :]), "bytes")  # pyright: ignore[reportUnknownMemberType] - its IO lacks a type
+        return prefix + cast("bytes", content)
 
     converted = (datetime, _assume_utc), (timedelta, _reject_negative_duration)
     form = SerializerInputTypes(
@@ -516,7 +538,7 @@ def _assume_utc(time: datetime) -> datetime:
 
 
 def _reject_negative_duration(duration: timedelta) -> timedelta:
-    """Reject a negative duration: fastavro would write it, but no reader accepts it."""
+    """Reject a negative duration by name; in a union, fastavro reports only that no type fits."""
     if duration < timedelta():
         raise ValueError(f"{duration} is negative, and an Avro duration cannot be negative")
     return duration

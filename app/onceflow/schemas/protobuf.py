@@ -23,7 +23,6 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError, Message
 
 from onceflow.limits import VALUES_PER_BYTE_MAX
-from onceflow.schemas.avro_reader import read_long
 from onceflow.schemas.proto_parser import parse_proto_file
 from onceflow.schemas.protobuf_conversion import (
     FieldBudget,
@@ -196,14 +195,14 @@ class ProtobufSchema:
         named = self._named.get(value[at + 3 : end])
         if named is not None and value[at + 1 : at + 3] == bytes((10, length - 2)):
             return named, end
-        depth, at = read_long(value, at)
+        depth, at = _read_zigzag_varint(value, at)
         if not 0 <= depth <= _DEPTH_MAX:
             raise ValueError(
                 f"the message index in the header has an invalid nesting depth of {depth}"
             )
         indexes: list[int] = []
         for _ in range(depth):
-            index, at = read_long(value, at)
+            index, at = _read_zigzag_varint(value, at)
             indexes.append(index)
         found = [self._find_message_by_indexes(indexes, self._list_nested_messages_in_java_order)]
         if self._hides_maps:
@@ -460,3 +459,15 @@ def _load_builtin_file(name: str) -> Any:
             f"the schema imports {name}, which the installed Protobuf packages do not provide"
         ) from error
     return descriptor_pb2.FileDescriptorProto.FromString(found.DESCRIPTOR.serialized_pb)
+
+
+def _read_zigzag_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return a signed number of the header, and the position after it."""
+    found = 0
+    for shift in range(0, 64, 7):
+        byte = data[at]
+        at += 1
+        found |= (byte & 0x7F) << shift
+        if not byte & 0x80:
+            return (found >> 1) ^ -(found & 1), at
+    raise ValueError("a message index in the header is longer than 64 bits")

@@ -8,7 +8,7 @@ JSON parsers skip, so stock Faust and every onceflow release can read the JSON::
 - The **key hint** names the Python type of the entry's key.
 - The **type hint** names the Python types that the JSON has lost; see `type_preserving_json`.
 - The **state hint** is a patch that turns the JSON into the value's full state; see
-  `json_type_patches`. Releases before 0.2.0 ignore it because of its position. In an object or
+  `json_type_patches`. Its position tells it from the type hint. In an object or
   array, it follows the opening bracket. For a scalar, it is trailing whitespace in the decoded
   text of the type hint.
 - The **write time** exists in tables with a TTL. It is a base-4 number with 24 digits, so encoded

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from onceflow.engine.clients.run_mode import SIMULATION, RunMode
+from onceflow.engine.context.run_mode import SIMULATION, RunMode
 from onceflow.environment import use_environment
 from onceflow.observe.logs import StructuredLogMessage
 from onceflow.public_names import get_public_name

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from onceflow.engine.clients.run_mode import RunMode
+from onceflow.engine.context.run_mode import RunMode
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.environment import env
 from onceflow.errors import OnceflowError

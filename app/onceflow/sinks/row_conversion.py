@@ -25,7 +25,6 @@ import msgspec
 
 from onceflow.columns.lazy_pyarrow import is_columnar
 from onceflow.columns.table_rows import table_to_rows
-from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.environment import env
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.serialization.libraries.external_form import SerializedFieldSet
@@ -178,16 +177,6 @@ class RowsWithOptionalFields(list[Any]):
         self.optional = optional
 
 
-class RowConvertingSink:
-    """A sink that converts objects to rows by the rules of the release that its app keeps."""
-
-    _compatibility = Compatibility()
-
-    def bind_compatibility(self, compatibility: Compatibility) -> None:
-        """Follow the rules of the application that writes to this sink."""
-        self._compatibility = compatibility
-
-
 class KeyedSink:
     """A sink in which a row can replace an earlier row with the same key."""
 
@@ -206,25 +195,6 @@ def iter_row_keys(sink: Any, rows: Sequence[object]) -> Iterator[bytes]:
     """Yield the keys of a `KeyedSink`'s rows, unless the application encodes them itself."""
     if sink.encode.__module__.startswith("onceflow."):
         yield from sink._iter_keys(rows)  # noqa: SLF001 - a sink's other methods are public
-
-
-def apply_kept_row_form(value: object, compatibility: Compatibility) -> object:
-    """Replace pydantic objects with their declared fields, if the application keeps such rows."""
-    if value.__class__ is dict or KeptBehavior.ROWS_OF_DECLARED_FIELDS not in compatibility.kept:
-        return value
-    if is_row_collection(value) and not is_columnar(value):
-        return [_to_declared_fields(each) for each in cast("Sequence[object]", value)]
-    return _to_declared_fields(value)
-
-
-def _to_declared_fields(value: object) -> object:
-    cls = value.__class__
-    has_own_row = (
-        issubclass(type(value), Mapping) or hasattr(cls, "asdict") or hasattr(cls, "_asdict")
-    )
-    if has_own_row or not get_codec_adapter(cls).has_own_serializer:
-        return value
-    return {name: getattr(value, name) for name in get_adapter(cls).field_names}
 
 
 def to_rows_or_deletions(value: object) -> Sequence[Row | Delete]:

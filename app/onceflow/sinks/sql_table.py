@@ -38,7 +38,6 @@ from onceflow.sinks.row_conversion import (
     ModelRow,
     OptionalFields,
     Row,
-    RowConvertingSink,
     RowsWithOptionalFields,
     RowValidator,
     Unchanged,
@@ -59,7 +58,7 @@ class RefreshNeededError(SerializationError):
     """A value may fit after the next `SqlTableSink.refresh_columns`, so its record has to wait."""
 
 
-class SqlTableSink(RowConvertingSink, KeyedSink, ABC):
+class SqlTableSink(KeyedSink, ABC):
     """A sink that checks yielded rows against a description of its table."""
 
     _is_unchecked = False

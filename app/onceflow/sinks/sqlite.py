@@ -55,7 +55,6 @@ from onceflow.sinks.row_conversion import (
     OptionalFields,
     Row,
     RowValidator,
-    apply_kept_row_form,
     build_sink_not_open_error,
     format_column_definitions,
     has_unchanged,
@@ -440,7 +439,6 @@ class SQLite(SqlOutbox, AdvisingSink):
         return self._encoder
 
     def encode(self, value: object) -> EncodedRows:
-        value = apply_kept_row_form(value, self._compatibility)
         if self._times.is_set:
             value = drop_table_nanoseconds(value)
         if self._is_unchecked:

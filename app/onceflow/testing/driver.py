@@ -32,9 +32,8 @@ from onceflow.decisions.event_time.watermarks import WatermarkState
 from onceflow.decisions.order.sort_state import SORT_HEADER
 from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.clients.run_mode import RunMode, build_test_mode
-from onceflow.engine.clients.worker_context import get_compatibility
-from onceflow.engine.execution.record_delivery_pausing import release_lists
+from onceflow.engine.context.run_mode import RunMode, build_test_mode
+from onceflow.engine.execution.gate import release_lists
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.offline_kafka_sink import OfflineRecordSerializer
 from onceflow.engine.serde.sink_row_codec import DisplayRowCodec
@@ -480,7 +479,7 @@ class TopologyDriver:
             positions = self._get_agent_read_positions()
             intake = self._runtime.intake
             # A call that lacks a table entry needs a commit to see it.
-            if intake.calls.is_busy and not intake.merged.entry_waits:
+            if self._runtime.calls.is_busy and not intake.merged.entry_waits:
                 idle_steps = 0  # their records belong to this epoch
             idle_steps, before = (idle_steps + 1 if positions == before else 0), positions
 
@@ -647,7 +646,7 @@ class TopologyDriver:
 
 def _replace_sinks_with_topics(app: Any) -> None:
     """Replace the agents' sinks with in-memory topics, which receive the yielded rows."""
-    rows = DisplayRowCodec(get_compatibility(app))
+    rows = DisplayRowCodec()
     for agent in app.agents.values():
         replaced = [*agent.participants, *agent.outbox_sinks]
         agent.participants.clear()

@@ -15,8 +15,8 @@ from msgspec import structs
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import InputWatermark
-    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
+    from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
 
 
 def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from onceflow.decisions.commit.offset_metadata_codec import WATERMARK_MS_MAX
-from onceflow.engine.clients.run_mode import Clock
+from onceflow.engine.context.run_mode import Clock
 
 
 class ManualClock(Clock):

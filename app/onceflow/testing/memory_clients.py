@@ -403,13 +403,6 @@ class MemoryOffsetReader:
     def connect(self, _group: str) -> None:
         """Do nothing: there is no coordinator to find."""
 
-    async def replace_invalid_probe(self, *_witness: object) -> None:
-        """Do nothing. This method exists only to match the real offset reader.
-
-        The real reader repairs the probe: a test offset that workers commit to check Kafka's group
-        coordinator. The in-memory log has no probe.
-        """
-
     def close(self) -> None:
         """Do nothing: there are no threads to stop."""
 

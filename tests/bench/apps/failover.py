@@ -14,7 +14,6 @@ app = onceflow.App(
     broker=os.environ["BENCH_BROKER"],
     datadir=os.environ["BENCH_DATA"],
     table_standby_replicas=int(os.environ.get("BENCH_REPLICAS", "1")),
-    compatibility=onceflow.__version__,  # A filled changelog would suggest an earlier release.
     topic_partitions=int(os.environ["BENCH_PARTITIONS"]),
     topic_replication_factor=1,
     web_enabled=False,

@@ -18,7 +18,7 @@ class Trip(faust.Record):
     note: str | None = None
 
 
-app = onceflow.App("taxi", on_error="skip", topic_partitions=2, record_bound_s=5)
+app = onceflow.App("taxi", on_error="skip", topic_partitions=2, record_timeout_s=5)
 trips = assert_type(app.topic("trips", key_type=str, value_type=Trip), Topic[str, Trip])
 tips = app.topic("tips", key_type=str, value_type=int, retention=timedelta(days=1))
 driven = assert_type(app.Table("driven", key_type=str, default=int), Table[str, int])

@@ -1,4 +1,4 @@
-"""Runs generated programs on a release and on the working tree, or checks their isolation."""
+"""Runs generated programs on the last release and the working tree, or checks their isolation."""
 
 from __future__ import annotations
 
@@ -12,26 +12,18 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from corpus.catalogue import RELEASES
-from corpus.generated.design import FIRST_RELEASE
 from corpus.generated.properties import check_isolation, compare_release
 from corpus.generated.runs import Runs
 from corpus.generated.source import write_source
-from corpus.runs import TREE
 
 PROGRESS_SEEDS = 50
 
 
 def parse_arguments():
-    releases = RELEASES[RELEASES.index(FIRST_RELEASE) :]
     parser = argparse.ArgumentParser("make compare-release ARGS=", description=__doc__)
     add = parser.add_argument
     add("--first", type=int, default=0, help="the first seed")
     add("--seeds", type=int, default=100, help="the number of seeds")
-    add("--release", choices=releases, default=releases[-1], help="the release to compare with")
-    add(
-        "--candidate", choices=releases, default=TREE, help="a release in place of the working tree"
-    )
     add("--isolation", action="store_true", help="check the isolation of parts instead")
     add("--log", action="store_true", help="run the first seed, and print its program and logs")
     add("--jobs", type=int, default=os.cpu_count(), help="the number of seeds that run at a time")
@@ -41,10 +33,7 @@ def parse_arguments():
 def main():
     options = parse_arguments()
     seeds = range(options.first, options.first + (1 if options.log else options.seeds))
-    if options.isolation:
-        check = partial(check_isolation, candidate=options.candidate)
-    else:
-        check = partial(compare_release, release=options.release, candidate=options.candidate)
+    check = check_isolation if options.isolation else compare_release
     failed, notes = [], Counter()
     with (
         tempfile.TemporaryDirectory() as directory,

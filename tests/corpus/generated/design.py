@@ -8,8 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from random import Random
 
-from corpus.catalogue import RELEASES
-
 NAMES = ("orders", "mails", "clicks")
 
 DATABASES = ("two_phase", "outbox")
@@ -26,13 +24,6 @@ FEATURES = {
     "neighbour": ("input", "reference", "own topic"),
 }
 """The forms of each feature. A part has two or three features."""
-
-SINCE = dict.fromkeys(
-    ("lifespan", "key order", "transient", "rate_limit", "load", "after a global table"), "0.4.0"
-)
-"""The first release with each form that 0.3.0 lacks."""
-FIRST_RELEASE = "0.3.0"
-"""The first release with a simulation."""
 
 
 @dataclass(frozen=True)
@@ -154,40 +145,34 @@ class Design:
         return "\n".join([head, *map(str, self.parts)])
 
 
-def draw_design(seed, release=RELEASES[-1]):
-    """Draw an application that uses only what ``release`` has."""
+def draw_design(seed):
     rng = Random(f"design {seed}")
-
-    def choose(forms):
-        known = RELEASES[: RELEASES.index(release) + 1]
-        return rng.choice([each for each in forms if SINCE.get(each, FIRST_RELEASE) in known])
-
-    parts = tuple(_draw_part(name, rng, choose) for name in NAMES[: rng.choice((2, 2, 2, 3))])
-    hold_up = _draw_hold_up(parts[0], rng, choose)
-    return Design(parts, hold_up, rng.choice((1, 2, 2, 3)), choose(POLICIES))
+    parts = tuple(_draw_part(name, rng) for name in NAMES[: rng.choice((2, 2, 2, 3))])
+    hold_up = _draw_hold_up(parts[0], rng)
+    return Design(parts, hold_up, rng.choice((1, 2, 2, 3)), rng.choice(POLICIES))
 
 
-def _draw_part(name, rng, choose):
+def _draw_part(name, rng):
     features = rng.sample([*FEATURES, "call", "window"], rng.choice((2, 3, 3)))
     part = Part(
         name,
-        **{each: choose(FEATURES[each]) for each in features},
-        reader=choose(("agent", "after", "view")),
+        **{each: rng.choice(FEATURES[each]) for each in features},
+        reader=rng.choice(("agent", "after", "view")),
         has_cache=rng.random() < 0.5,
-        at_once=choose((None, 1, 2, 10)),
-        call_option=choose((None, None, "transient", "rate_limit")),
-        client=choose(CLIENTS),
+        at_once=rng.choice((None, 1, 2, 10)),
+        call_option=rng.choice((None, None, "transient", "rate_limit")),
+        client=rng.choice(CLIENTS),
         has_reports=rng.random() < 0.5,
-        output=choose(OUTPUTS),
-        callback_output=choose(OUTPUTS),
-        on_error=choose((None, None, *POLICIES)),
+        output=rng.choice(OUTPUTS),
+        callback_output=rng.choice(OUTPUTS),
+        on_error=rng.choice((None, None, *POLICIES)),
         is_ordered=rng.random() < 0.25,
-        traffic=choose(("live", "live", "backlog", "burst")),
+        traffic=rng.choice(("live", "live", "backlog", "burst")),
     )
-    return _drop_unused_choices(_follow_the_manual(part, choose))
+    return _drop_unused_choices(_follow_the_manual(part, rng))
 
 
-def _follow_the_manual(part, choose):
+def _follow_the_manual(part, rng):
     """Replace the combinations that are rejected, or whose results are undefined."""
     if (part.is_ahead or part.call == "key order") and part.route in {"group_by", "through"}:
         part = replace(part, route="app.group_by")
@@ -196,7 +181,7 @@ def _follow_the_manual(part, choose):
     if part.reference == "versioned" and part.reader == "agent":
         part = replace(part, reader="after")
     if part.reference == "global" and part.reader == "after":
-        part = replace(part, reader=choose(("after a global table", "agent")).split()[0])
+        part = replace(part, reader=rng.choice(("after", "agent")))
     if part.reference == "rekeyed":
         part = replace(part, is_ordered=True)
     if part.neighbour == "reference" and not part.reference:
@@ -217,7 +202,7 @@ def _drop_unused_choices(part):
     return replace(part, **{name: getattr(Part, name) for name in is_used if not is_used[name]})
 
 
-def _draw_hold_up(part, rng, choose):
+def _draw_hold_up(part, rng):
     sinks = [name for name, form in part.outputs.items() if form in {"function", *DATABASES}]
     targets = {
         "lag": part.inputs,
@@ -227,7 +212,7 @@ def _draw_hold_up(part, rng, choose):
         "bad key": part.services,
     }
     kinds = ("lag", "silence", "load", *["outage"] * 3, *["bad key"] * 2)
-    kind = choose([each for each in kinds if targets[each]])
+    kind = rng.choice([each for each in kinds if targets[each]])
     target = rng.choice(targets[kind])
     has_retry_after = rng.random() < 0.5 and kind in {"outage", "bad key"}
     is_database = part.outputs.get(target) in DATABASES  # A worker needs them all for its start.

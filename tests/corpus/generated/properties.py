@@ -6,12 +6,11 @@ import json
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from corpus.catalogue import RELEASES
+from corpus.catalogue import LAST
 from corpus.generated.causes import has_cause
 from corpus.generated.comparison import find_diagnostic_differences, find_differences
 from corpus.generated.design import Design, draw_design
 from corpus.generated.intended import explain_change, explain_dependence
-from corpus.generated.runs import Version
 from corpus.generated.traffic import BAD_USER
 from corpus.runs import TREE
 from onceflow.kafka.partitioner import partition_for
@@ -68,32 +67,31 @@ class Verdict:
         self.failures |= differences
 
 
-def compare_release(runs, seed, release=RELEASES[-1], candidate=TREE):
-    """Run a program of ``release`` on that release, and on the later version ``candidate``."""
-    design = draw_design(seed, release)
-    # No default depends on an application's age, so the last release's programs need no setting.
-    later = Version(candidate, None if release == RELEASES[-1] else release)
+def compare_release(runs, seed):
+    """Run a program on the last release and on the working tree."""
+    design = draw_design(seed)
 
     def compare(expected, found):
         results = find_differences(expected, found, lambda name, _: _is_lasting(design, name))
         return results | find_diagnostic_differences(expected, found, partial(has_cause, design))
 
-    verdict, run_release = Verdict(seed, design), partial(runs.outcome, design, Version(release))
-    explain = partial(explain_change, release, design)
-    verdict.judge(run_release, partial(runs.outcome, design, later), compare, explain)
+    verdict = Verdict(seed, design)
+    run_release, run_tree = (partial(runs.outcome, design, each) for each in (LAST, TREE))
+    verdict.judge(run_release, run_tree, compare, partial(explain_change, design))
     return verdict
 
 
-def check_isolation(runs, seed, candidate=TREE):
+def check_isolation(runs, seed):
     """Hold up the first part of a program. What does not depend on it must not notice."""
     design = draw_design(seed)
     held, *others = design.parts
-    run_held, verdict = partial(runs.outcome, design, Version(candidate)), Verdict(seed, design)
+    run_held = partial(runs.outcome, design, TREE)
+    verdict = Verdict(seed, design)
 
     def expect_as_if_alone(parts, is_compared, explain):
         alone = replace(design, parts=tuple(parts), hold_up=None)
         compare = partial(find_differences, is_compared=is_compared)
-        verdict.judge(partial(runs.outcome, alone, Version(candidate)), run_held, compare, explain)
+        verdict.judge(partial(runs.outcome, alone, TREE), run_held, compare, explain)
 
     expect_as_if_alone(
         others,

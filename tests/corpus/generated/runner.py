@@ -1,4 +1,4 @@
-"""Runs designs in the simulation of any release: ``python -m corpus.generated.runner SOURCES``.
+"""Runs designs in the simulation of a version: ``python -m corpus.generated.runner SOURCES``.
 
 Each line of the standard input is a job, which is answered with a line when it is done. It leaves
 an `Outcome` in the file that it names.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import importlib.util
 import json
-import os
 import pickle
 import pkgutil
 import sys
@@ -167,14 +166,13 @@ class Run:
         driver, outcome = TopologyDriver(app, self._simulation.directory), self._outcome
         outcome.tables = {f"table-{name}": table_rows(driver, name) for name in app.tables}
         outcome.diagnostics = {each.selector for each in driver.diagnostics}
-        outcome.advice = {each.selector for each in getattr(driver, "advice", ())}
+        outcome.advice = {each.selector for each in driver.advice}
 
 
 def run_job(job):
     design = job["design"]
     parts = tuple(Part(**each) for each in design["parts"])
     hold_up = design["hold_up"] and HoldUp(**design["hold_up"])
-    os.environ["ONCEFLOW_COMPATIBILITY"] = job["compatibility"] or "auto"
     with temporary_run_directory() as directory:
         simulation = Simulation(job["timing"], directory)
         if job["is_verbose"]:

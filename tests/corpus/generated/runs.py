@@ -1,4 +1,4 @@
-"""Runs designs on the releases and on the working tree, and caches the outcomes."""
+"""Runs designs on the last release and on the working tree, and caches the outcomes."""
 
 from __future__ import annotations
 
@@ -9,19 +9,11 @@ import threading
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple
 
 from corpus.generated.source import write_source
 from corpus.generated.traffic import list_inputs
 from corpus.runs import CACHE, TREE, Runner, clean_cache, list_libraries
 from harness.releases.checkouts import PATHS, REPOSITORY, unpack_release
-
-
-class Version(NamedTuple):
-    """A release or `TREE`, with a value for the setting ``compatibility``."""
-
-    name: str
-    compatibility: str | None = None
 
 
 class Runs:
@@ -36,21 +28,23 @@ class Runs:
         self._environment = sys.version, list_libraries(), _hash_files(_RUNNER_FILES)
 
     def outcome(self, design, version, timing=0):
-        """Return the `Outcome` of a design. ``timing`` is the seed of the simulation's delays."""
-        code = _hash_working_tree() if version.name == TREE else version.name
-        given = write_source(design), list_inputs(design), design, version.compatibility, timing
+        """Return the `Outcome` of a design on a release or `TREE`.
+
+        ``timing`` is the seed of the simulation's delays.
+        """
+        code = _hash_working_tree() if version == TREE else version
+        given = write_source(design), list_inputs(design), design, timing
         name = hashlib.sha256(repr((self._environment, code, given)).encode()).hexdigest()
         cached = CACHE / f"{name}.pickle"
         if self._is_verbose or not cached.exists():
             written = cached.with_suffix(f".{threading.get_native_id()}")
             job = {
                 "design": asdict(design),
-                "compatibility": version.compatibility,
                 "timing": timing,
                 "is_verbose": self._is_verbose,
                 "path": str(written),
             }
-            self._get_runner(version.name).run(job)
+            self._get_runner(version).run(job)
             written.replace(cached)
         return pickle.loads(cached.read_bytes())
 

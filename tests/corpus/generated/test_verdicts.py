@@ -6,19 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from corpus.catalogue import RELEASES
 from corpus.generated.causes import has_cause
 from corpus.generated.comparison import find_diagnostic_differences, find_differences
-from corpus.generated.design import (
-    FEATURES,
-    FIRST_RELEASE,
-    SINCE,
-    Design,
-    HoldUp,
-    Part,
-    draw_design,
-)
-from corpus.generated.intended import explain_change
+from corpus.generated.design import FEATURES, Design, Part, draw_design
+from corpus.generated.intended import CHANGES, explain_change
 from corpus.generated.outcome import Outcome
 from corpus.generated.properties import Verdict
 from corpus.generated.source import write_source
@@ -117,62 +108,15 @@ def test_a_cause_counts_only_for_its_own_name_and_part():
     assert not has_cause(design, "calls_conflict:orders-timeout")
 
 
-def refused(delivered, dead):
-    rows = [(15, {"n": n, "total": count}, None) for count, n in enumerate(delivered)]
-    source = [("onceflow-topic", b"orders-input")]
-    return Outcome(
-        requests={"orders-results": rows},
-        records={
-            "shop-dead-letter": [record(value=b"%d" % n, headers=source) for n in dead],
-            "shop-orders-totals-changelog": [record(value=b"%d" % len(delivered))],
-        },
-    )
+def test_a_rule_explains_only_the_differences_to_which_it_applies(monkeypatch):
+    def is_late_timeout(_design, part, name, _difference):
+        return part.timeout and name.endswith(":late")
 
-
-@pytest.mark.parametrize(
-    ("delivered", "dead", "faults"),
-    [
-        ([2, 3, 4], [0, 1], []),
-        ([4], [0, 1, 2, 3], ["orders-results", "shop-dead-letter", "shop-orders-totals-changelog"]),
-        ([1, 2, 4], [0, 3], ["orders-results", "shop-dead-letter"]),
-        ([1, 2, 4], [0], ["orders-results"]),
-    ],
-)
-def test_an_outage_of_a_function_may_spare_records_but_cost_no_other(delivered, dead, faults):
-    part = Part("orders", call="key order", output="function")
-    hold_up = HoldUp("outage", "orders-results", has_retry_after=True, is_from_start=True)
-    design = Design((part,), hold_up, 2, "dead_letter")
-    differences = find_differences(refused([3, 4], [0, 1, 2]), refused(delivered, dead))
-    unexplained = [
-        name for name, e in differences.items() if not explain_change("0.5.0", design, name, e)
-    ]
-    assert len(differences) == 3
-    assert [name.split()[0].partition(":")[0] for name in unexplained] == faults
-
-
-@pytest.mark.parametrize(
-    ("lasts", "has_reports", "is_explained"),
-    [
-        ([0, 8], True, True),
-        ([0, 8], False, False),
-        ([0, 0, 8], True, False),
-        ([0, 4, 8], True, False),
-        ([4, 8], True, False),
-        ([], True, False),
-    ],
-)
-def test_only_the_timer_that_was_due_before_a_live_record_may_be_new(
-    lasts, has_reports, is_explained
-):
-    def timed_out(*lasts):
-        rows = [(15, {"user": "ann", "last": each}) for each in lasts]
-        return Outcome(rows={"clicks-timeouts": rows})
-
-    clicks = Part("clicks", route="deduplicate", timeout="timer")
-    hold_up = HoldUp("outage", "orders-service", has_retry_after=False, is_from_start=False)
-    design = Design((Part("orders", has_reports=has_reports), clicks), hold_up, 1, "wait")
-    [(name, contrast)] = find_differences(timed_out(8), timed_out(*lasts)).items()
-    assert bool(explain_change("0.5.0", design, name, contrast)) == is_explained
+    monkeypatch.setitem(CHANGES, "Timers fire later", is_late_timeout)
+    design = Design((Part("orders", timeout="timer"), Part("mails")), None, 2, "wait")
+    assert explain_change(design, "orders-timeouts:late", "") == "Timers fire later"
+    assert explain_change(design, "orders-timeouts:count", "") is None
+    assert explain_change(design, "mails-results:late", "") is None
 
 
 def no_reason(*_):
@@ -201,14 +145,13 @@ def test_chance_explains_a_difference_only_if_the_expected_run_varies(does_vary)
     assert not (verdict.failures if does_vary else verdict.by_chance)
 
 
-def test_designs_have_every_form_that_their_release_has_and_no_other():
+def test_designs_have_every_form():
     forms = {form for each in FEATURES.values() for form in each}
-    for release, missing in (FIRST_RELEASE, SINCE.keys() & forms), (RELEASES[-1], set()):
-        designs = [draw_design(seed, release) for seed in range(200)]
-        drawn = {getattr(part, name) for e in designs for part in e.parts for name in FEATURES}
-        assert forms - drawn == missing
-        for design in designs:
-            compile(write_source(design), "shop.py", "exec")
+    designs = [draw_design(seed) for seed in range(200)]
+    drawn = {getattr(part, name) for e in designs for part in e.parts for name in FEATURES}
+    assert forms <= drawn
+    for design in designs:
+        compile(write_source(design), "shop.py", "exec")
 
 
 @pytest.mark.parametrize("count", [2, 3])

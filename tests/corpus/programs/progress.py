@@ -1,4 +1,4 @@
-"""Programs that stall, fall behind or lose records on 0.3.0, but not on earlier releases."""
+"""Programs that stall, fall behind or lose records if an agent waits when it should not."""
 
 import asyncio
 from contextvars import ContextVar
@@ -102,13 +102,12 @@ def retry_needs_another_agent(app, **options):
     return label_orders(app, cities, **options)
 
 
-@progress_program("0.1.1", variants={"retry": ("retry",)}, deployments=ONLY_NEW)
-@progress_program("0.1.3", variants={"wait": ("wait",)}, deployments=ONLY_NEW)
+@progress_program(variants={"retry": ("retry",), "wait": ("wait",)}, deployments=ONLY_NEW)
 def retry_with_a_policy(app, policy):
     return retry_needs_another_agent(app, on_error=policy)
 
 
-@progress_program("0.1.3", deployments=ONLY_NEW)
+@progress_program(deployments=ONLY_NEW)
 def retry_needs_a_followed_topic(app):
     cities = app.Table("cities").follow(json_topic(app, "customers"))
     return label_orders(app, cities, on_error="wait")
@@ -175,7 +174,7 @@ def context_variable(_app, table):
 WAYS = (service_made_at_startup, service_of_the_event, signal, context_variable)
 
 
-@progress_program("0.1.1", variants={e.__name__: (e,) for e in WAYS}, deployments=ONLY_NEW)
+@progress_program(variants={e.__name__: (e,) for e in WAYS}, deployments=ONLY_NEW)
 def window_waits_for_unhinted_code(app, way):
     totals = {}
     table = app.Table("minute", default=int, on_window_close=lambda k, n: totals.update({k[1]: n}))

@@ -1,4 +1,4 @@
-"""Programs that depend on how their release reads a table entry."""
+"""Programs that depend on how a table entry is read."""
 
 import dataclasses
 import datetime as dt

@@ -97,7 +97,7 @@ class EventTimeScenario:
             prepared_txn_resolution, "fence_transactional_id", lambda *_: None
         )  # nothing to fence here
         for bound, values in (
-            ("event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)),
+            ("punctuation.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)),
             ("stores.window_expiry.EXPIRED_ROWS_PER_EPOCH", (1, 99)),
             ("joins.join_buffer.JOINED_ROWS_PER_EPOCH", (1, 2, 99)),
             ("event_time.window_and_timer_callbacks.CLOSING_S_MAX", (0, 1)),

@@ -16,13 +16,13 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
     FailedCallbackTracker,
     WindowAndTimerCallbackRunner,
 )
-from onceflow.engine.event_time.window_closing import close_due_entries
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
     RecordEvent,
     current_event_ref,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.punctuation.window_closing import close_due_entries
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.task import Task
 from onceflow.ids import AttemptId, Partition, TaskId

@@ -1,7 +1,4 @@
-"""A shop with repartitions, windows, sessions, a join, timers and a sink, and default settings.
-
-It also runs on 0.3.0, so no result depends on the order of records behind a join or a send.
-"""
+"""A shop with repartitions, windows, sessions, a join, timers and a sink, and default settings."""
 
 import operator
 import os

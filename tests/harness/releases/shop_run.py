@@ -1,4 +1,4 @@
-"""Runs `shop_app` on workers of any release while a thread sends orders, and knows its results."""
+"""Runs `shop_app` on workers of two releases while a thread sends orders, and knows its results."""
 
 from __future__ import annotations
 

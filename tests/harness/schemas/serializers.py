@@ -12,7 +12,7 @@ from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSe
 from confluent_kafka.serialization import MessageField, SerializationContext
 
 import onceflow
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.schema_codec import TopicSchemaSerdes
 from onceflow.schemas.registered_schema import encode_schema_prefix
 

@@ -32,8 +32,8 @@ STEP_MS = 50
 SHORT_TIMEOUTS = {
     "ONCEFLOW_SESSION_TIMEOUT_MS": "6000",
     # The transaction timeout is twice this: an interrupted claim times out in 10 s.
-    "ONCEFLOW_RECORD_BOUND_S": "5",
-    "ONCEFLOW_REVOKE_BOUND_S": "3",
+    "ONCEFLOW_RECORD_TIMEOUT_S": "5",
+    "ONCEFLOW_REVOKE_TIMEOUT_S": "3",
 }
 """Short timeouts, for tests in which other workers must notice that a worker is gone."""
 FORBIDDEN_LOG_TEXTS = (

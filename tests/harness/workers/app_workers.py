@@ -24,8 +24,8 @@ from onceflow.errors import OnceflowError
 
 LONG_TIMEOUTS = {
     "ONCEFLOW_SESSION_TIMEOUT_MS": "300000",
-    "ONCEFLOW_RECORD_BOUND_S": "450",
-    "ONCEFLOW_REVOKE_BOUND_S": "60",
+    "ONCEFLOW_RECORD_TIMEOUT_S": "450",
+    "ONCEFLOW_REVOKE_TIMEOUT_S": "60",
 }
 """Timeouts so long that none of them affects a test. A killed worker must be restarted under the
 same name, because no other worker notices that it is gone.
@@ -248,12 +248,13 @@ class BoundedRun(Worker):
 
 
 class Command(Worker):
-    """One command; the first of its WORDS is its name."""
+    """One command; the first of its WORDS is its name, or the first two for ``upgrade``."""
 
     def command(self, program, environ):
         """Return the command line."""
-        name, *options = environ["WORDS"].split()
-        return [script("onceflow"), name, f"{program}:app", *options]
+        words = environ["WORDS"].split()
+        words.insert(2 if words[0] == "upgrade" else 1, f"{program}:app")
+        return [script("onceflow"), *words]
 
 
 async def on_thread(call, *args, **options):

@@ -10,8 +10,8 @@ from decimal import Decimal
 from functools import partial
 from uuid import UUID
 
-from onceflow.decisions.compatibility import CURRENT_RELEASE
-from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.context.worker_context import get_stored_facts
+from onceflow.engine.metadata.stored_facts import StoredFacts
 from onceflow.environment import env
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state_import import table_import
@@ -60,7 +60,7 @@ def import_before_the_first_start(shop):
     for _ in range(2):
         shop.run(f"{command} --to {exported_ms}")
     shop.work()
-    assert get_compatibility(apps[-1]).release == CURRENT_RELEASE
+    assert get_stored_facts(apps[-1]) == StoredFacts()
 
 
 @follows("already has other entries", "not at the position where the file ends")

@@ -96,7 +96,7 @@ def reset_after_a_replay_of_dead_letters(shop):
     def is_original(event):
         return "onceflow-replay-of" not in dict(event.headers or ())
 
-    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter"))
     shop.start()
     shop.pay()
     shop.stop()

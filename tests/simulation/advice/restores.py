@@ -231,7 +231,7 @@ def restore_with_a_topic_between_agents(shop):
 
 @follows()
 def restore_with_dead_letters_on_both_sides_of_the_cut(shop):
-    shop.deploy(partial(relay, accepts=fail, on_error="dead_letter", retries=0))
+    shop.deploy(partial(relay, accepts=fail, on_error="dead_letter"))
     shop.start()
     before = shop.pay()
     command = save(shop)
@@ -248,7 +248,7 @@ def restore_with_dead_letters_on_both_sides_of_the_cut(shop):
 
 @follows("only the records whose header")
 def restore_with_replayed_input_from_both_sides_of_the_cut(shop):
-    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter"))
     shop.start()
     shop.pay()
     command = save(shop)
@@ -266,7 +266,7 @@ def restore_with_replayed_input_from_both_sides_of_the_cut(shop):
 
 @follows("would undo their replay")
 def restore_after_a_replay_from_a_removed_version(shop):
-    shop.deploy(partial(relay, accepts=fail, on_error="dead_letter", retries=0))
+    shop.deploy(partial(relay, accepts=fail, on_error="dead_letter"))
     old = shop.start()
     shop.pay()
     shop.deploy(relay, 2, upgrade_from="shop")
@@ -463,7 +463,7 @@ def restore_on_a_cluster_with_replayed_copies_but_no_receipts(shop):
     path.write_bytes(
         encode_manifest(structs.replace(decode_manifest(path.read_bytes()), cluster_id="lost"))
     )
-    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter"))
     shop.pay()
     shop.stop(shop.start())
     shop.run("dlq replay MODULE:APP --all --execute")
@@ -560,7 +560,7 @@ def refused_savepoint_in_key_order_writes_nothing(shop):
 
 @follows()
 def restore_after_a_reset_has_dead_lettered_records_again(shop):
-    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter"))
     shop.pay()
     shop.stop(shop.start())
     command = save(shop)

@@ -49,7 +49,7 @@ def reset_without_at_end(shop):
 
 @follows()
 def reset_between_a_record_and_its_copy(shop):
-    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter", retries=0))
+    shop.deploy(partial(balances, accepts=fail, on_error="dead_letter"))
     shop.pay()
     shop.stop(shop.start())
     originals, phrase = shop.find_ends(), "between the original and the copy of 12 records"

@@ -18,7 +18,7 @@ from simulation.advice.topics import expect_rows, with_outbox
 CUTOVER = "upgrade cutover MODULE:APP --execute --wait 30"
 ROLLBACK = "upgrade rollback MODULE:APP --execute --wait 30"
 FINISH = "upgrade finish MODULE:APP --execute"
-FAILING = partial(balances, accepts=fail, on_error="dead_letter", retries=0)
+FAILING = partial(balances, accepts=fail, on_error="dead_letter")
 
 
 def _start_both(shop, declare=balances, **settings):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from onceflow.engine.clients.run_mode import SIMULATION
+from onceflow.engine.context.run_mode import SIMULATION
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.worker import SimulatedWorker
 from simulation.operations.alerts import AlertMonitor

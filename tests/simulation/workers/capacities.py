@@ -28,10 +28,10 @@ _COUNTS = {
     "engine.delivery.outbox_applier": "OUTBOX_POLL_RECORDS",
     "engine.event_time.callback_order_warnings": "_KEYS_MAX",
     "engine.delivery.split_sink_keys": "WATCHED_KEYS_MAX",
-    "engine.event_time.punctuation": "_CONCURRENT_EVERY",
+    "engine.punctuation.punctuation": "_CONCURRENT_EVERY",
     "engine.event_time.session_alarms": "ALARM_BYTES_MAX",
     "engine.event_time.timer_queues": "_SCAN_KEYS",
-    "engine.event_time.window_closing": "EXPIRED_ROWS_PER_EPOCH",
+    "engine.punctuation.window_closing": "EXPIRED_ROWS_PER_EPOCH",
     "engine.event_time.windowed_table": "_CACHED_PANES_MAX",
     "engine.execution.reader_lockstep": "PIECE_RECORDS_MAX",
     "engine.execution.shared_idempotency_keys": "_SAMPLED_KEYS_MAX _KEYS_PER_SAMPLE",
@@ -71,8 +71,8 @@ CAPACITIES = {
     # The memory budget is a setting with a minimum, so entries count as huge instead.
     "engine.stores.table_partition._CELL_BYTES": (30_000_000, 200_000_000),
     "engine.joins.restored_join_records._CACHED_KEYS_MAX": (1, 2, 3),
-    "engine.event_time.idle_mode._IDLE_AFTER_S": (0, 1),
-    "engine.event_time.idle_mode._NOTICE_AFTER_S": (1, 2),
+    "engine.watermarks.idle_mode._IDLE_AFTER_S": (0, 1),
+    "engine.watermarks.idle_mode._NOTICE_AFTER_S": (1, 2),
     # Processing takes no virtual time, so only a negative turn ends within a run.
     "engine.adapter.stream.TURN_S": (-1,),
     "kafka.backpressure._RECORD_BYTES_MIN": (1_000_000, 8_000_000),

@@ -568,7 +568,7 @@ def turn_of_a_blocked_partition(simulation: Simulation) -> None:
 
 
 def _make_app_with_unequal_readers() -> Any:
-    app = onceflow.App(APP_ID, topic_partitions=1, record_bound_s=2, retries_max=1000)
+    app = onceflow.App(APP_ID, topic_partitions=1, record_timeout_s=2, retries_max=1000)
     source, out = app.topic("a"), app.topic("out")
 
     @app.agent(app.topic("b"), on_error="retry")

@@ -264,8 +264,8 @@ def continues(program: Callable[..., None], simulation: Simulation) -> None:
         growth.stop()
 
 
-def _start_with_state(simulation: Simulation, program: Callable[..., None], **settings) -> Growth:
-    growth = Growth(simulation, program, **settings)
+def _start_with_state(simulation: Simulation, program: Callable[..., None]) -> Growth:
+    growth = Growth(simulation, program)
     growth.send(2)
     growth.expect_results(growth.sent)
     simulation.is_expected_exit = lambda ended: ended.code == 4
@@ -438,47 +438,15 @@ def growth_before_first_access(simulation: Simulation) -> None:
     growth.expect_results(growth.sent)
 
 
-def _grow_and_remove_topics_file(simulation: Simulation, program: Callable[..., None]) -> Growth:
-    growth = _start_with_state(simulation, program, compatibility="0.3.0")
+def growth_outlasts_local_files(simulation: Simulation) -> None:
+    """Neither an empty data directory nor the removal of topics.json accepts new partitions."""
+    growth = _start_with_state(simulation, table)
     growth.grow()
     growth.expect_exits(RESCALE)
-    growth.workers[0].lose_disk()  # An empty data directory accepts nothing.
+    growth.workers[0].lose_disk()
+    next(growth.workers[1].directory.rglob("topics.json")).unlink()
     growth.start()
     growth.expect_exits(RESCALE)
-    del growth.workers[0]
-    next(growth.workers[0].directory.rglob("topics.json")).unlink()
-    growth.start()
-    return growth
-
-
-def growth_accepted_by_file(simulation: Simulation) -> None:
-    """As in 0.3.0, removing topics.json accepts an input that only seems to use a table."""
-
-    def program(app, source, _) -> None:
-        refunds = app.Table("refunds", default=int)
-
-        async def pay(stream):
-            async for payment in stream:
-                if "refund" in payment:  # Only the other topic has refunds.
-                    refunds[payment["key"]] += 1
-                await app.send("out", value=[payment["key"], payment["round"]])
-
-        app.agent(source, name="pay")(pay)
-        app.agent(app.topic("hop"), name="refund")(pay)
-
-    growth = _grow_and_remove_topics_file(simulation, program)
-    growth.send(2)
-    growth.expect_results(growth.sent)
-
-
-def growth_wrongly_accepted_by_file(simulation: Simulation) -> None:
-    """If the input does use the table, the worker stops before it commits a wrong result."""
-    growth = _grow_and_remove_topics_file(simulation, table)
-    before = [*growth.sent]
-    simulation.is_expected_exit = lambda ended: ended.code == 2
-    growth.send()
-    growth.expect_exits(f"group_by(..., partitions={BEFORE})", code=2)
-    growth.expect_results(before)
 
 
 def _grow_within_a_window(growth: Growth) -> list[tuple]:
@@ -532,7 +500,7 @@ GROWTH_SCENARIOS = {
             *(growth_during_metadata_outage, growth_before_first_access),
             *(growth_needs_one_rescale, growth_beyond_a_rescale, growth_between_rescales),
             growth_adopted_but_not_claimed,
-            *(growth_accepted_by_file, growth_wrongly_accepted_by_file),
+            growth_outlasts_local_files,
             *(growth_with_faults, growth_stops_idle_windows, growth_keeps_grouped_windows),
         )
     },

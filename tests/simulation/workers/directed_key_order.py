@@ -45,7 +45,7 @@ class PendingRun(Run):
 
     def __init__(self, simulation: Simulation, *features: str, partition: int = 0) -> None:
         self.keys = [each for each in ascii_letters if partition_for(each.encode(), 2) == partition]
-        super().__init__(simulation, Design(1, 3, features, {"record_bound_s": 2}))
+        super().__init__(simulation, Design(1, 3, features, {"record_timeout_s": 2}))
         self.write(BEFORE)
         self.worker = self.start_worker()
         self.wait_for_results(FINISHED)

@@ -131,14 +131,16 @@ def unknown_partial_commits(simulation: Simulation) -> None:
 
 
 def partial_and_full_commits_in_one_group(simulation: Simulation) -> None:
-    """A worker that writes all offsets, as 0.3.0 does, takes over during a partial commit."""
+    """A worker that recommits all offsets takes over during a partial commit."""
     script = _Counting(simulation, 2)
 
     def stall(zombie: SimulatedWorker) -> None:
         script.network.isolate(zombie.process)
-        older = script.start_worker()
+        successor = script.start_worker()
         script.kafka.on_commit.append(
-            lambda _: older.runtime and older.runtime.offset_backup.request_offset_recommit()
+            lambda _: (
+                successor.runtime and successor.runtime.offset_backup.request_offset_recommit()
+            )
         )
         simulation.sleep(EXPIRY_S)
         script.append()

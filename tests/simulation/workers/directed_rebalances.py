@@ -271,8 +271,8 @@ def only_the_damaged_store_is_reopened(fleet: Fleet) -> None:
     fleet.check(a=1)
 
 
-def shared_directory_with_earlier_release(fleet: Fleet) -> None:
-    """Like release 0.3.0, the second worker exits if a store is locked."""
+def stores_close_for_a_second_worker(fleet: Fleet) -> None:
+    """The stores close in time even if the second worker in the directory does not wait."""
     with override_capacities([("engine.tasks.suspended_tasks.LOCK_WAIT_S_MAX", -1)]):
         fleet.open("a")
         fleet.strand()
@@ -335,7 +335,7 @@ REBALANCE_SCENARIOS = {
         *(moved_stores_become_replicas, other_owner_between_revocation_and_assignment),
         *(kept_store_misses_tombstones, kept_store_is_deferred, reset_while_stores_are_kept),
         *(assignment_never_comes, stop_while_stores_are_kept, lost_partitions_unlock_their_stores),
-        *(only_the_damaged_store_is_reopened, shared_directory_with_earlier_release),
+        *(only_the_damaged_store_is_reopened, stores_close_for_a_second_worker),
         *(takeover_waits_for_a_kept_store, rolling_restart_without_rebalance),
         *(savepoint_restored_while_stores_are_kept, rescale_while_stores_are_kept),
         slow_restart_and_scale_down,

@@ -11,7 +11,7 @@ from typing import Any
 
 import onceflow
 from onceflow.decisions.replay_checkpoints import decode_checkpoint
-from onceflow.engine.clients.worker_context import replay_checkpoint_topic
+from onceflow.engine.context.worker_context import replay_checkpoint_topic
 from onceflow.limits import SET_UP_S_MAX, TRIM_INTERVAL_S
 from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
 from onceflow.simulation.faults import Fault, FaultKind, inject_faults
@@ -212,7 +212,7 @@ def pause_during_set_up(simulation: Simulation) -> None:
 
 def _make_late_grouping(set_up_s: float, protocol: str, name: str = "late") -> Any:
     """Return an application whose second topic joins the task of a table after an await."""
-    settings = {"group_protocol": protocol, "keep_past": "1h", "retries_max": 1}
+    settings = {"group_protocol": protocol, "state_history": "1h", "retries_max": 1}
     app = onceflow.App(APP_ID, topic_partitions=2, **settings)
     source, out, counts = app.topic("a"), app.topic("out"), app.Table("counts", default=int)
 

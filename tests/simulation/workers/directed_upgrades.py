@@ -299,7 +299,7 @@ def _cut_over_to_slow_workers(simulation: Simulation, *, is_taken_over: bool) ->
     simulation.wait_until(lambda: len(kafka.records("out")) >= len(TIMER_KEYS), PATIENCE_S)
     workers = [simulation.add_worker(partial(_reminding_app, 2)) for _ in range(2)]
     _stall_ready_workers(simulation, workers, is_taken_over=is_taken_over)
-    with override_capacities([("engine.event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", 1)]):
+    with override_capacities([("engine.punctuation.window_closing.EXPIRED_ROWS_PER_EPOCH", 1)]):
         for worker in workers:
             worker.start()
         simulation.sleep(2)

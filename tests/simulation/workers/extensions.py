@@ -34,7 +34,7 @@ def with_extensions(rng: Random, plan: Plan) -> Plan:
         rejects_outbox_rows=Sink.OUTBOX in plan.sinks and rng.random() < 0.5,
     )
     if rng.random() < 0.1:
-        plan = replace(plan, settings=plan.settings | {"keep_past": "1h"})
+        plan = replace(plan, settings=plan.settings | {"state_history": "1h"})
     if rng.random() < 0.12:
         sends_s = sorted(each.at_s + rng.random() for each in rng.sample(plan.records, 6))
         plan = replace(plan, external_sends_s=tuple(sends_s))

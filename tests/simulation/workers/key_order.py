@@ -116,7 +116,7 @@ def key_order(simulation: Simulation) -> None:
     design = draw_design(simulation.scheduler.get_random("key order"))
     for each in (design, *design.tickets):
         simulation.scheduler.trace("design", str(each))
-    capacities = [("engine.pending.key_order_runner._BUFFERED_RECORDS_MAX", 1)]
+    capacities = [("engine.calls.key_order_runner._BUFFERED_RECORDS_MAX", 1)]
     with override_capacities(capacities * design.has("small limits")):
         Run(simulation, design).run()
     simulation.problems[:] = [

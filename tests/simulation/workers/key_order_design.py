@@ -104,7 +104,7 @@ def draw_design(rng: Random) -> Design:
     drawn = [rng.choices([*e, ""], [*e.values(), 1 - sum(e.values())])[0] for e in _CHOICES]
     design = Design(rng.choice((1, 1, 2, 3)), rng.choice((2, 3, 5, 12)), (*filter(None, drawn),))
     settings = {
-        "record_bound_s": 2,
+        "record_timeout_s": 2,
         "commit_interval_ms": rng.choice((20, 100, 100, 300)),
         "group_protocol": rng.choice(("classic", "consumer")),
     }

@@ -15,7 +15,6 @@ from onceflow.simulation.faults import Fault
 
 APP_ID = "sim"
 KEYS = ("k0", "k1", "k2", "k3", "k4")
-EARLIER_RELEASES = ("0.1.3", "0.2.0", "0.3.0")
 WINDOW_S = 10
 HOP_S = 5
 SESSION_GAP_S = 4
@@ -419,7 +418,6 @@ class Plan:
 
     Attributes:
         settings: arguments of the application.
-        compatibility: that setting of the first workers. Later ones must find it in Kafka.
         sleep_share: the probability that a sleeping step suspends.
         callback_s: how long each window or timer callback blocks the event loop.
         callback_failure_share: the share of callbacks that fail. They fail once, or always if the
@@ -444,7 +442,6 @@ class Plan:
     agents: tuple[Agent, ...]
     records: tuple[Record, ...]
     settings: dict[str, int | str]
-    compatibility: str = "auto"
     workers: int = 1
     partitions: int = 1
     has_static_membership: bool = False
@@ -538,13 +535,6 @@ class Plan:
             for step in TTL_CALLBACK_STEPS
             if step in agent.steps
         }
-
-    @property
-    def queued_table(self) -> str | None:
-        """The table whose rows pass through a topic, as with callback_rows_queued."""
-        table, sink = self.expiry_sink or (None, None)
-        is_queued = self.compatibility in EARLIER_RELEASES and sink is not Sink.TOPIC
-        return table if is_queued and table in self.callback_sinks else None
 
     @property
     def topics(self) -> list[str]:

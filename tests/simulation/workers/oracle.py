@@ -288,7 +288,7 @@ def _is_caused_by_faults(plan: Plan, agent: Agent, error: str) -> bool:
             fault.duration_s for fault in plan.all_faults if fault.kind is FaultKind.PAUSE
         )
         return paused_s > 0 and paused_s + SLOWEST_RECORD_S >= plan.settings.get(
-            "record_bound_s", 15
+            "record_timeout_s", 15
         )
     # A record is taken for a poison pill when its partition has lost several owners in a row.
     kinds = [fault.kind for fault in plan.all_faults if fault.kind not in HARMLESS_TO_OWNERS]

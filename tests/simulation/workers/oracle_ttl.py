@@ -53,14 +53,12 @@ class Entry(NamedTuple):
 
 
 def check_ttl_commit(ledger: Ledger, processed: Processed) -> Iterator[GuaranteeViolation]:
-    """Check the reports, the changelog and the rows topic of each table with a TTL."""
+    """Check each TTL table's reports and changelog, and that its rows bypass the rows topic."""
     for model in _create_models(ledger, processed):
         yield from model.replay()
-    plan = ledger.plan
-    for table, sinks in plan.callback_sinks.items():
+    for table in ledger.plan.callback_sinks:
         found = [json.loads(each.value)["tag"] for each in ledger.topic(f"{table}-rows")]
-        expected = expiry_tags_for(sinks[0], ledger) if table == plan.queued_table else []
-        yield from compare("rows topic", found, expected)
+        yield from compare("rows topic", found, [])
 
 
 def check_ttl_results(
@@ -78,16 +76,6 @@ def expiry_tags_for(sink: Sink, ledger: Ledger) -> list[str]:
     reports = (each.fields for each in ledger.outputs["ttl"])
     return [
         f"{name} {tag}" for name, kind, tag, *_ in reports if kind == "expire" and name in tables
-    ]
-
-
-def waiting_tags(ledger: Ledger) -> list[str]:
-    """Return the tags of the rows that are still in a rows topic, and so in no sink."""
-    table = ledger.plan.queued_table
-    return [
-        json.loads(each.value)["tag"]
-        for each in (ledger.topic(f"{table}-rows") if table else ())
-        if each.offset >= ledger.offsets.get(Partition(each.topic, each.partition), 0)
     ]
 
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_role, find_standby_plan, find_version_info
 from onceflow.simulation.kafka import Cluster, CommittedTransaction, StoredRecord

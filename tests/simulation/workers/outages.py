@@ -193,7 +193,7 @@ class Run:
 
 def run_request(request: dict) -> dict:
     started_s, seed = time.process_time(), request["seed"]
-    capacities = [("engine.intake.sort_buffer._CHUNK_RECORDS", 2)] * (seed % 2)
+    capacities = [("engine.ordering.sort_buffer._CHUNK_RECORDS", 2)] * (seed % 2)
     with temporary_run_directory() as directory, override_capacities(capacities):
         simulation = Simulation(seed, directory)
         simulation.kafka.has_transactional_input = is_transactional(seed)

@@ -56,8 +56,8 @@ __all__ = ["Plan", "describe", "draw_plan", "simplifications"]
 THEME_EVERY = 4
 """One seed in so many takes its program from a theme."""
 
-FIRST_SEED_WITH_0_3_0 = 1_300_000
-"""Lower seeds skip `_with_behavior_of_0_3_0`, because tests and mutations rely on their plans."""
+FIRST_SEED_WITH_EXPIRY_SINKS = 1_300_000
+"""Lower seeds skip `_with_expiry_sink`, because tests and mutations rely on their plans."""
 
 OUTBOX_THEME_EVERY = 40
 """One seed in so many takes an outbox theme instead of its usual theme."""
@@ -113,7 +113,7 @@ def draw_plan(seed: int) -> Plan:
     elif seed == next(upgrade_seeds(seed)):
         plans = iter(lambda: _draw_free_plan(rng, seed), None)
         plan = with_upgrades(rng, with_ttl_features(rng, next(filter(is_small, plans))))
-        plan = _with_behavior_of_0_3_0(with_ttls(rng, plan))
+        plan = _with_expiry_sink(with_ttls(rng, plan))
     else:
         plan = _with_set_up(with_sink_loss(rng, _draw_extended_plan(rng, seed)))
     plan = with_selections(plan)
@@ -129,19 +129,18 @@ def _choose_theme(seed: int) -> Callable[[Random, Plan], Plan]:
     return THEMES[seed // THEME_EVERY % len(THEMES)]
 
 
-def _with_behavior_of_0_3_0(plan: Plan) -> Plan:
-    """Return a plan that may select 0.3.0, and may have a sink that only a callback writes to."""
-    if plan.seed < FIRST_SEED_WITH_0_3_0:
+def _with_expiry_sink(plan: Plan) -> Plan:
+    """Return a plan that may have a sink that only a callback writes to."""
+    if plan.seed < FIRST_SEED_WITH_EXPIRY_SINKS:
         return plan
-    rng = Random(f"0.3.0 {plan.seed}")
+    rng = Random(f"expiry sink {plan.seed}")
     unused = [each for each in (*SINKS, Sink.OUTBOX, Sink.OUTBOX) if each not in plan.sinks]
     # A version without a TTL would lack the sink, and a skipped row would leave no trace.
     has_ttl = all(each.ttl_s for each in (plan.first_version, *plan.versions))
     is_suitable = has_ttl and not plan.skips_failed_callbacks
     if is_suitable and plan.callback_sinks and unused and rng.random() < 0.6:
         plan = replace(plan, expiry_sink=(rng.choice([*plan.callback_sinks]), rng.choice(unused)))
-    is_selected = rng.random() < (0.6 if plan.expiry_sink else 0.25)
-    return replace(plan, compatibility="0.3.0") if is_selected else plan
+    return plan
 
 
 def _with_set_up(plan: Plan) -> Plan:
@@ -174,7 +173,7 @@ def _with_standby_replicas(rng: Random, plan: Plan) -> Plan:
 
 def _draw_extended_plan(rng: Random, seed: int, feature: str = "") -> Plan:
     plan = with_ttl_features(rng, _draw_free_plan(rng, seed, feature))
-    return with_extensions(rng, _with_behavior_of_0_3_0(with_ttls(rng, plan)))
+    return with_extensions(rng, _with_expiry_sink(with_ttls(rng, plan)))
 
 
 def _draw_free_plan(rng: Random, seed: int, feature: str = "") -> Plan:
@@ -215,8 +214,6 @@ def _draw_free_plan(rng: Random, seed: int, feature: str = "") -> Plan:
     if (disk_rng := Random(f"disk {seed}")).random() < 0.15:
         damage = draw_faults(disk_rng, workers, duration_s / 2, [FaultKind.DAMAGED_STORE])
         plan = replace(plan, faults=(*plan.faults, *damage))
-    if (release_rng := Random(f"release {seed}")).random() < 0.3:
-        plan = replace(plan, compatibility=release_rng.choice(("0.1.3", "0.2.0")))
     if rng.random() < 0.3:
         aborts = draw_faults(rng, workers, duration_s, [FaultKind.ABORTABLE_ERROR])
         plan = replace(plan, faults=(*plan.faults, *(replace(e, duration_s=0) for e in aborts)))
@@ -253,7 +250,7 @@ def _draw_settings(rng: Random) -> dict[str, int | str]:
         "run_records": run_records,
         "commit_interval_ms": rng.choice((5, 20, 100, 100)),
         "retry_backoff_ms": rng.choice((1, 10, 100)),
-        "record_bound_s": rng.choice((2, 2, 4, 15)),
+        "record_timeout_s": rng.choice((2, 2, 4, 15)),
         "session_timeout_ms": rng.choice((6_000, 6_000, 10_000)),
         "group_protocol": rng.choice(("classic", "consumer")),
     }
@@ -398,7 +395,7 @@ def _with_failures(rng: Random, plan: Plan, agent: Agent, features: set[str]) ->
         errors = [error for error in errors if error is not Error.REJECTED_ROW]
     if is_blocking:
         errors = [error for error in errors if error is not Error.OVERSIZED]
-    if plan.settings["record_bound_s"] != 2:
+    if plan.settings["record_timeout_s"] != 2:
         errors = [error for error in errors if error is not Error.HANG]
     places = [*agent.steps, "end", *["ahead"] * (agent.style in AHEAD_STYLES)]
     records = [each.id for each in plan.records if each.topic in plan.topics_of(agent)]

@@ -71,7 +71,6 @@ class Program:
 
     Attributes:
         without_flags: the versions whose new processes lack the upgrade settings.
-        compatibility: that setting of new processes.
     """
 
     def __init__(
@@ -82,7 +81,6 @@ class Program:
         for version in (plan.first_version, *plan.versions[1:]):
             self.deploy(version)
         self.without_flags: set[int] = set()
-        self.compatibility = plan.compatibility
         self.service = Service(plan)
         self._globals = {"service": self.service, "directory": directory, "databases": databases}
 
@@ -94,7 +92,6 @@ class Program:
         """Run the source in a new namespace, as a new process would import it."""
         namespace = {"__name__": "program", "worker_id": worker_id, **self._globals}
         namespace["has_flags"] = version not in self.without_flags
-        namespace["compatibility"] = self.compatibility
         exec(self._code[version], namespace)
         return namespace["app"]
 
@@ -113,7 +110,6 @@ def describe(plan: Plan) -> str:
     membership = "static" if plan.has_static_membership else "dynamic"
     lines = [source_of(plan, plan.versions[-1])]
     lines.append(f"# {plan.workers} worker(s) with {membership} membership")
-    lines.append(f"# compatibility={plan.compatibility} until the first commit")
     lines.append(
         f"# sleep_share={plan.sleep_share} callback_s={plan.callback_s} "
         f"callback_failure_share={plan.callback_failure_share} cleanups_s={plan.cleanups_s} "

@@ -121,7 +121,7 @@ def draw_design(rng: Random) -> Design:
 
 def draw_settings(rng: Random, features: tuple[str, ...]) -> dict:
     settings = {
-        "record_bound_s": 9,  # Timers pause if a backlog delays a commit by a third of it.
+        "record_timeout_s": 9,  # Timers pause if a backlog delays a commit by a third of it.
         "commit_interval_ms": rng.choice((100, 300, 300, 500)),
         "group_protocol": rng.choice(("classic", "consumer")),
     }

@@ -44,7 +44,7 @@ _CAPACITIES = (*SMALL_COMMAND_CAPACITIES, ("operate.savepoint.files._BATCH_ROWS"
 
 @contextmanager
 def _ignore_holds(workers: list[SimulatedWorker]) -> Generator[None]:
-    """Make these workers overlook holds, as those of release 0.3.0 do."""
+    """Make these workers overlook holds, so that they go on committing during the cut."""
     check = SavepointHold.check
 
     def check_in_others(hold: SavepointHold) -> None:

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from onceflow.decisions.compatibility import Compatibility
 from onceflow.engine.failures.store_failures import REBUILDS_MAX
 from onceflow.errors import StorageFailed, TaskCorrupted, Unreachable
 from onceflow.observe.diagnostics import DIAGNOSTICS, NEVER_ERRORS
@@ -41,7 +40,6 @@ from simulation.workers.store_invariants import StoreChecker
 from simulation.workers.time_bound import (
     Terms,
     check_in_time,
-    empty_partition_s,
     idle_lag_s,
     join_cleanup_s,
     plan_terms,
@@ -143,7 +141,7 @@ class _Run:
         for record in plan.records:
             if record.at_s == 0:
                 inputs.append(simulation.kafka, record)
-        simulation.kafka.on_commit += [self._check_commit, self._check_kept_behavior]
+        simulation.kafka.on_commit.append(self._check_commit)
         database = self._databases.get(Sink.TWO_PHASE)
         is_undisturbed = not (plan.faults or plan.pause or plan.operations)
         for each in plan.versions:
@@ -229,19 +227,6 @@ class _Run:
             return any(fault.kind is outage for fault in self._plan.all_faults)
         return "choose another on_error" in message and any(name in message for name in stopping)
 
-    def _check_kept_behavior(self, transaction: CommittedTransaction) -> None:
-        """Check that the workers of all versions behave as the first ones were told to."""
-        expected = Compatibility(self._plan.compatibility).kept
-        for worker in self._simulation.workers:
-            # A worker makes its final choice before it joins, and may commit sends before that.
-            context = _has_partitions(worker) and worker.runtime.context
-            if transaction.offsets and context and context.transient_errors.has_committed:
-                self._program.compatibility = "auto"
-                if (kept := context.compatibility.kept) != expected:
-                    self._simulation.report_problem(
-                        "compatibility", f"{worker.name} keeps {sorted(kept)}"
-                    )
-
     def _check_log(self, record: logging.LogRecord) -> None:
         """Report a diagnostic, and an exception in a callback, which asyncio only logs."""
         event = getattr(record.msg, "event", None)
@@ -288,8 +273,7 @@ class _Run:
         """Wait until the workers are idle and everything is right; report what is wrong or late."""
         simulation, ledger = self._simulation, self._ledger
         begin_s = fault_ended_s = simulation.scheduler.now
-        deadline_s = begin_s + PROGRESS_S + idle_lag_s(self._plan) + empty_partition_s(self._plan)
-        deadline_s += join_cleanup_s(self._plan)
+        deadline_s = begin_s + PROGRESS_S + idle_lag_s(self._plan) + join_cleanup_s(self._plan)
         problems: list[GuaranteeViolation] = []
         late: list[GuaranteeViolation] = []
         wait_s = QUIET_S

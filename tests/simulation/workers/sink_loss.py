@@ -19,7 +19,7 @@ from onceflow.simulation.worker import WorkerExit
 from simulation.workers import oracle
 from simulation.workers.ledger import Ledger
 from simulation.workers.model import Plan, Sink, Source
-from simulation.workers.oracle_ttl import expiry_tags_for, waiting_tags
+from simulation.workers.oracle_ttl import expiry_tags_for
 
 SHARE = 0.4
 """The share of the suitable plans whose databases lose commits."""
@@ -106,5 +106,4 @@ class SinkLossOracle:
         ledger = self._ledger
         expected = Counter(oracle.tags_for(Sink.TWO_PHASE, oracle.processed_records(ledger)))
         expected.update(expiry_tags_for(Sink.TWO_PHASE, ledger))
-        expected -= Counter(waiting_tags(ledger))
         return expected - Counter(row["tag"] for row in self._database.rows)

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from itertools import combinations
 from unittest.mock import patch
 
-from onceflow.engine.intake import partition_sorter
+from onceflow.engine.ordering import partition_sorter
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 

@@ -25,10 +25,10 @@ from simulation.workers.library import Entry
 from simulation.workers.table_models import operate
 from simulation.workers.library import id_of, items, pairs_in, passes_filter, values_in, weight
 
-# The simulation defines worker_id, has_flags, compatibility, service, databases and directory.
+# The simulation defines worker_id, has_flags, service, databases and directory.
 membership = {{"worker_id": worker_id}} if worker_id else {{}}
 flags = dict({flags}) if has_flags else {{}}
-app = onceflow.App("{app_id}", {settings}, compatibility=compatibility, **membership, **flags)
+app = onceflow.App("{app_id}", {settings}, **membership, **flags)
 out = app.topic("out", key_type=str, value_serializer="json")"""
 
 HANDLER_CODE = ("", "service.swallow(error)", "raise service.wrap(error) from None")
@@ -381,8 +381,8 @@ async def call_{name}(values):
 """,
 }
 AHEAD_OPTIONS = {
-    Style.AHEAD: "ahead=call_{name}, at_once=3, call_bound_s=2",
-    Style.AHEAD_BATCH: "ahead=call_{name}, batch=3, call_bound_s=2",
+    Style.AHEAD: "ahead=call_{name}, at_once=3, call_timeout_s=2",
+    Style.AHEAD_BATCH: "ahead=call_{name}, batch=3, call_timeout_s=2",
 }
 
 JOINED_TABLES_CODE = """\

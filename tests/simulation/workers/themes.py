@@ -186,7 +186,7 @@ def stuck_call(rng: Random, plan: Plan) -> Plan:
     kind = rng.choice((FaultKind.LONG_BROKER_OUTAGE, FaultKind.NETWORK_PARTITION))
     stuck = Fault(kind, 1.5, 0, rng.choice((20, 40)), CrashPoint.BEFORE_SEND_OFFSETS.value)
     # With a lower bound, the records of the transaction time out first, which ends the call.
-    settings = plan.settings | {"record_bound_s": 15}
+    settings = plan.settings | {"record_timeout_s": 15}
     records = _bursts(plan, range(36), size=3)
     return replace(plan, agents=(agent,), records=records, settings=settings, faults=(stuck,))
 
@@ -228,5 +228,5 @@ def _with_short_epochs(plan: Plan) -> Plan:
 
 def _with_long_epochs(plan: Plan) -> Plan:
     """Return a plan in which one epoch can hold a whole burst."""
-    kept = ("record_bound_s", "retry_backoff_ms", "session_timeout_ms", "group_protocol")
+    kept = ("record_timeout_s", "retry_backoff_ms", "session_timeout_ms", "group_protocol")
     return replace(plan, settings={name: plan.settings[name] for name in kept})

@@ -51,7 +51,7 @@ RESUME_S = 10
 """How long workers may take to notice that an agent was resumed (commands.md)."""
 IDLE_CLEANUP_S = 60
 """How long an idle worker may keep the expired records of a join (operators.md)."""
-DEFAULTS = {"session_timeout_ms": 10_000, "record_bound_s": 15, "retry_backoff_ms": 100}
+DEFAULTS = {"session_timeout_ms": 10_000, "record_timeout_s": 15, "retry_backoff_ms": 100}
 
 _CLOCK_FAULTS = {FaultKind.CLOCK_AHEAD, FaultKind.CLOCK_BEHIND}
 _FAULTS_WITHOUT_FAILOVER = {*_CLOCK_FAULTS, FaultKind.GARBAGE_COLLECTION, FaultKind.ABORTABLE_ERROR}
@@ -99,7 +99,7 @@ def failover_terms(settings: dict, session_s_max: float) -> Terms:
     session_s = SESSION_TIMEOUT_S if is_set_by_broker else settings["session_timeout_ms"] / 1000
     return {
         "session timeout": min(session_s, session_s_max),
-        "transaction timeout": 2 * settings["record_bound_s"],
+        "transaction timeout": 2 * settings["record_timeout_s"],
     }
 
 
@@ -116,7 +116,6 @@ def plan_terms(plan: Plan, session_s_max: float) -> Terms:
         "retries": sum(_retries_s(plan, each) for each in plan.all_agents),
         "callbacks": _callbacks_s(plan),
         "idle watermark": idle_s,
-        "empty partition": empty_partition_s(plan),
         "wall-clock timers": wall_s,
         "clock skew": SKEW_S * len(faults & _CLOCK_FAULTS) if idle_s or wall_s else 0,
         "resumed agent": RESUME_S if plan.pause else 0,
@@ -131,15 +130,6 @@ def idle_lag_s(plan: Plan) -> float:
     return max(times_s, default=0) - min(times_s, default=0)
 
 
-def empty_partition_s(plan: Plan) -> float:
-    """Return how long an outage makes an existing application wait for an empty source partition.
-
-    Its timeout is twice the delay of the data (``delay_per_partition`` in compatibility.md).
-    """
-    outages_s = [e.duration_s for e in plan.all_faults if e.kind is FaultKind.LONG_BROKER_OUTAGE]
-    return 2 * sum(outages_s) if plan.idle_after_s and plan.compatibility != "auto" else 0
-
-
 def join_cleanup_s(plan: Plan) -> float:
     """Return how long a join may store records that can no longer match (operators.md)."""
     lower_s, upper_s = plan.stream_join.within_s
@@ -147,7 +137,7 @@ def join_cleanup_s(plan: Plan) -> float:
     if has_join and plan.idle_after_s:
         return 4 * (upper_s - lower_s) + IDLE_CLEANUP_S
     # Such a worker can be idle before the watermark of the sentinels has passed a repartition.
-    is_idle_early = "engine.event_time.idle_mode._IDLE_AFTER_S" in dict(plan.capacities)
+    is_idle_early = "engine.watermarks.idle_mode._IDLE_AFTER_S" in dict(plan.capacities)
     return IDLE_CLEANUP_S if has_join and is_idle_early else 0
 
 
@@ -174,7 +164,7 @@ def _sleeps_s(plan: Plan, agent: Agent) -> float:
 def _retries_s(plan: Plan, agent: Agent) -> float:
     """Return the time of an agent's failed attempts and of their backoff (error-handling.md)."""
     settings, ids, total_s = DEFAULTS | plan.settings, _item_ids(plan, agent), 0.0
-    timeouts_s = {Error.HANG: settings["record_bound_s"], Error.TIMEOUT: max(TIMEOUTS_S)}
+    timeouts_s = {Error.HANG: settings["record_timeout_s"], Error.TIMEOUT: max(TIMEOUTS_S)}
     attempts_max = {"retry": agent.retries_max + 1, "dead_letter": 1, "skip": 1}
     # Records that fail together are retried in halves, until the failing record is alone.
     is_alone = agent.is_ordered and agent.style not in (*LIST_STYLES, Style.AHEAD_BATCH)

@@ -125,7 +125,7 @@ def _without_timing(plan: Plan) -> Plan:
             replace(each, time_ms=time_ms)
             for each, time_ms in zip(plan.records, times_ms, strict=True)
         ),
-        settings=plan.settings | {"record_bound_s": 60},
+        settings=plan.settings | {"record_timeout_s": 60},
     )
 
 

@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Any
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
-from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.kafka.committed_offsets import OffsetsPending

@@ -55,7 +55,7 @@ def _distant_timeout(monkeypatch):
         (OK + b'{"Limits": {"CPU": 1}}', 500 * MIB, {}, 400, None),
         (OK + b'{"Limits": {"Memory": 0}}', None, {}, 1024, "has no memory limit"),
         (OK + b"{}", None, {"memory_budget_bytes": "2GiB"}, 2048, None),
-        (b"HTTP/1.0 500 Internal Server Error\r\n\r\n{}", None, {}, 1024, "status '500'"),
+        (b"HTTP/1.0 500 Internal Server Error\r\n\r\n{}", None, {}, 1024, "HTTP Error 500"),
     ],
 )
 def test_the_budget_follows_the_lowest_limit_or_reports_none(
@@ -85,12 +85,20 @@ def stay_silent(connection):
     connection.recv(1)
 
 
-def never_finish(connection):
-    while not threading.Event().wait(0.005):
-        connection.sendall(b" ")
+def stop_after_the_headers(connection):
+    connection.sendall(OK)
+    connection.recv(1)
 
 
-@pytest.mark.parametrize("respond", [stay_silent, never_finish])
+def test_the_endpoint_is_not_asked_through_a_proxy(monkeypatch):
+    with socket.socket() as closed, serving(LIMITED) as environ:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        monkeypatch.setenv("no_proxy", "")
+        assert fetch_task_memory(environ) == TaskMemory(640 * MIB, None)
+
+
+@pytest.mark.parametrize("respond", [stay_silent, stop_after_the_headers])
 def test_a_slow_endpoint_times_out(monkeypatch, respond):
     monkeypatch.setattr(ecs_task, "_TIMEOUT_S", 0.05)
     with serving(respond) as environ:

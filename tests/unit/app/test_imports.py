@@ -57,8 +57,7 @@ def test_command_help_imports_neither_engine_nor_coordinator():
     """
     imported = imported_by(program)
     assert not imported & ({*FAUST, *HEAVY} - {"pydantic"})  # of the settings
-    consensus = {name for name in imported if name.startswith("onceflow_consensus.")}
-    assert consensus == {"onceflow_consensus.legacy_imports"}
+    assert not {name for name in imported if name.startswith("onceflow_consensus.")}
 
 
 def test_a_worker_imports_what_its_application_uses():

@@ -8,9 +8,11 @@ from typing import get_args, get_origin
 
 import faust
 import pytest
+from faust.types.settings import params, sections
 
 import onceflow
-from onceflow.engine.adapter.app_argument_types import AppOptions
+from onceflow.engine.adapter.app_argument_types import FaustAppOptions
+from onceflow.engine.adapter.faust_settings import find_ignored_settings
 from onceflow.engine.adapter.transport import load_settings
 from onceflow.errors import ConfigError
 from onceflow.settings import SETTING_NAMES
@@ -76,7 +78,7 @@ def test_type_checkers_know_every_setting_of_onceflow_and_faust():
     named = inspect.signature(onceflow.App).parameters.keys()
     assert "commit_interval_ms" in named
     of_faust = {*faust.Settings.SETTINGS, *inspect.signature(faust.App).parameters}
-    assert not {*SETTING_NAMES, *of_faust} - named - AppOptions.__annotations__.keys()
+    assert not {*SETTING_NAMES, *of_faust} - named - FaustAppOptions.__annotations__.keys()
 
 
 def test_only_the_settings_that_were_passed_count_as_arguments():
@@ -87,6 +89,8 @@ def test_only_the_settings_that_were_passed_count_as_arguments():
     ("method", "wrong", "right"),
     [
         ("topic", "value_typ", "value_type"),
+        ("agent", "on_eror", "on_error"),
+        ("agent", "call_bound_s", "call_timeout_s"),
         ("Table", "defualt", "default"),
         ("Table", "on_expired", "on_expire"),
         ("GlobalTable", "partition", "partitions"),
@@ -110,27 +114,52 @@ def test_a_misspelt_argument_is_rejected_with_the_nearest_name(app, method, wron
         ("max_poll_records", "broker_max_poll_records"),
         ("value_deserializer", "value_serializer"),
         ("brokers", "broker"),
+        ("life_span", "lifespan"),
+        ("record_bound_s", "record_timeout_s"),
     ],
 )
-def test_an_ignored_argument_of_the_app_causes_a_warning(wrong, right):
-    with pytest.warns(UserWarning, match=rf"no argument {wrong}\..* mean {right}\?") as caught:
-        app = onceflow.App("arguments", **{wrong: 1})
-    assert ([each.filename for each in caught], app.onceflow_arguments) == ([__file__], {})
+def test_a_misspelt_argument_of_the_app_is_rejected_with_the_nearest_name(wrong, right):
+    with pytest.raises(ConfigError, match=rf"App has no argument {wrong}\..* mean {right}\?"):
+        onceflow.App("arguments", **{wrong: 1})
 
 
-@pytest.mark.parametrize(("wrong", "right"), [("on_eror", "on_error"), ("sinks", "sink")])
-def test_an_ignored_argument_of_an_agent_causes_a_warning(app, wrong, right):
-    with pytest.warns(UserWarning, match=rf"no argument {wrong}\..* mean {right}\?") as caught:
-        agent = app.agent(app.topic("t"), **{wrong: 1})(ignore)
-    assert ([each.filename for each in caught], agent.channel.topics) == ([__file__], ("t",))
+@pytest.mark.parametrize("name", ["keep_past", "typed_keys", "region", "zzz"])
+def test_an_argument_of_the_app_is_rejected_although_it_resembles_none(name):
+    with pytest.raises(ConfigError, match=rf"no argument {name}\..*'onceflow docs upgrading'"):
+        onceflow.App("arguments", **{name: "24h"})
 
 
-@pytest.mark.parametrize(("own", "setting"), [("BUILD", "REBUILD"), ("TOPICS", "TOPIC_IDS")])
-def test_a_variable_that_resembles_a_newer_setting_causes_a_warning(app, monkeypatch, own, setting):
-    expected = load_settings(app, [])
-    monkeypatch.setenv(f"ONCEFLOW_{own}", "17")
-    with pytest.warns(UserWarning, match=f"ignores ONCEFLOW_{own}.* mean ONCEFLOW_{setting}"):
-        assert load_settings(app, []) == expected
+def test_the_app_accepts_every_argument_of_faust():
+    parameters = inspect.signature(faust.App).parameters.keys() - {"id", "options"}
+    for name in {*faust.Settings.SETTINGS, *parameters, "env"} - {"broker"}:
+        assert onceflow.App("arguments", **{name: None}).onceflow_arguments == {}
+    assert onceflow.App("arguments", env={"TOPIC_PARTITIONS": "5"}).conf.topic_partitions == 5
+
+
+def test_a_faust_app_runs_with_unknown_arguments_and_reports_them():
+    app = faust.App("arguments", broker="onceflow://127.0.0.1:1", region="north", on_error="stop")
+    assert app.agent(app.topic("t"), zzz=1)(ignore).channel.topics == ("t",)
+    ignored = find_ignored_settings(app)
+    assert ignored.keys() == {"region", "on_error"}
+    assert "use onceflow.App" in ignored["on_error"]
+
+
+def test_an_unknown_parameter_of_the_broker_url_is_rejected():
+    app = onceflow.App("arguments", broker="onceflow://127.0.0.1:1?keep_past=24h")
+    with pytest.raises(ConfigError, match="no setting keep_past"):
+        load_settings(app, app.conf.broker)
+
+
+def test_an_agent_that_declares_its_topic_takes_the_options_of_a_topic(app):
+    assert app.agent("t", select=lambda *_: True)(ignore).channel.selection is not None
+
+
+def test_an_agent_cannot_change_a_topic_that_is_already_declared(app):
+    with pytest.raises(ConfigError, match=r"cannot apply time= .* Pass it to app.topic"):
+        app.agent(app.topic("t"), time="at")
+    with pytest.warns(UserWarning, match="cannot apply partitions=") as caught:
+        agent = app.agent(app.topic("t"), partitions=3)(ignore)
+    assert ([each.filename for each in caught], agent.channel.partitions) == ([__file__], None)
 
 
 def test_an_unknown_argument_is_still_a_type_error(app):
@@ -141,7 +170,6 @@ def test_an_unknown_argument_is_still_a_type_error(app):
 def test_rare_arguments_of_faust_still_take_effect(app):
     assert app.Table("t", recovery_buffer_size=7).recovery_buffer_size == 7
     assert app.agent("t", partitions=3)(ignore).channel.partitions == 3
-    assert app.agent(app.topic("t"), zzz=1)(ignore).channel.topics == ("t",)
 
 
 def test_a_subclass_of_table_receives_its_own_arguments(app):
@@ -175,3 +203,39 @@ def test_a_subclass_of_the_settings_receives_its_own_arguments():
         Settings = WithPorts
 
     assert Custom("arguments", web_ports=[1, 2]).conf.web_ports == [1, 2]
+
+
+def test_a_setting_that_a_subclass_declares_is_accepted_and_others_are_rejected():
+    class WithRegion(faust.Settings):
+        @sections.Common.setting(params.Str, default="south")
+        def region(self):
+            """The region."""
+
+    class Custom(onceflow.App):
+        Settings = WithRegion
+
+    assert Custom("arguments", region="north").conf.region == "north"
+    with pytest.raises(ConfigError, match="Did you mean region"):
+        Custom("arguments", regoin="north")
+
+
+def test_a_later_base_class_receives_its_own_arguments():
+    class Regional(faust.App):
+        def __init__(self, name, **options):
+            self.region = options.pop("region")
+            super().__init__(name, **options)
+
+    class Both(onceflow.App, Regional):
+        pass
+
+    assert Both("arguments", region="north").region == "north"
+
+
+def test_a_subclass_of_agent_receives_its_own_arguments(app):
+    class Timed(onceflow.Agent):
+        def __init__(self, fun, **options):
+            self.own = options.pop("time"), options.pop("team")
+            super().__init__(fun, **options)
+
+    app.conf.Agent = Timed
+    assert app.agent(app.topic("t"), time=1, team=2)(ignore).own == (1, 2)

@@ -80,27 +80,16 @@ def test_forked_workers_share_the_container(monkeypatch):
     assert context.settings.memory_budget_bytes == 400 * MIB
 
 
-@pytest.mark.parametrize(
-    ("settings", "state_mib"),
-    [
-        ({}, 96),
-        ({"compatibility": "0.3.0"}, 256),
-        ({"compatibility": "0.3.0", "memory_budget_bytes": "512MiB"}, 96),
-        ({"compatibility": "0.3.0", "state_memory_bytes": "20MiB"}, 20),
-    ],
-)
-async def test_a_container_shrinks_only_the_stores_of_new_applications(
-    monkeypatch, tmp_path, settings, state_mib
-):
+async def test_a_container_shrinks_the_stores(monkeypatch, tmp_path):
     monkeypatch.setattr(env, "memory_limit", lambda: 640 * MIB)
     sizes, create = [], store_manager.StoreMemoryBudget
     monkeypatch.setattr(
         store_manager, "StoreMemoryBudget", lambda *each: sizes.append(each[0]) or create(*each)
     )
-    app = onceflow.App("shop", topic_partitions=1, **settings)
+    app = onceflow.App("shop", topic_partitions=1)
     app.GlobalTable("latest").follow(app.topic("in", key_type=str))
     async with TopologyDriver(app, tmp_path):
-        assert sizes == [state_mib * MIB]
+        assert sizes == [96 * MIB]
 
 
 def test_explicit_settings_win_in_a_tiny_container():

@@ -18,7 +18,7 @@ from onceflow.settings import (
     OnError,
     OnRetriesExhausted,
     Settings,
-    SilentCalls,
+    ShadowCalls,
     Source,
     host_port,
     settings_file,
@@ -60,8 +60,8 @@ def test_defaults_are_those_of_the_design():
         "on_retries_exhausted": OnRetriesExhausted.DEAD_LETTER,
         "retries_max": 3,
         "retry_backoff_ms": 100,
-        "record_bound_s": 15,
-        "revoke_bound_s": 5,
+        "record_timeout_s": 15,
+        "revoke_timeout_s": 5,
         "drain_timeout_s": 10,
         "session_timeout_ms": 10_000,
         "worker_id": None,
@@ -70,9 +70,8 @@ def test_defaults_are_those_of_the_design():
         "rebuild": (),
         "after": None,
         "renamed": None,
-        "silent_calls": SilentCalls.REFUSE,
+        "shadow_calls": ShadowCalls.REFUSE,
         "compatibility": "auto",
-        "typed_keys": "auto",
         "idempotency_keys": "auto",
         "standby_replicas": 0,
         "failure_domain": None,
@@ -98,8 +97,8 @@ def test_defaults_are_those_of_the_design():
         "in_flight_records": 200_000,
         "in_flight_bytes": 128 * 1024 * 1024,
         "run_records": 2_000,
-        "keep_past": "off",
-        "verify_past": "on",
+        "state_history": "off",
+        "verify_state_history": "on",
         "outbox_retention": "24h",
         "topic_ids": "required",
         "coordinator": None,
@@ -170,7 +169,7 @@ def test_url_setting_given_twice_is_rejected():
 
 def test_transaction_timeout_is_twice_the_processing_timeout():
     assert load().transaction_timeout_ms == 30_000
-    assert load({"record_bound_s": 0.5}).transaction_timeout_ms == 1_000
+    assert load({"record_timeout_s": 0.5}).transaction_timeout_ms == 1_000
 
 
 def test_sizes_accept_readable_units():
@@ -188,9 +187,9 @@ def test_sizes_accept_readable_units():
         ("on_retries_exhausted", "retry"),
         ("retries_max", -1),
         ("retry_backoff_ms", -1),
-        ("record_bound_s", 451),
-        ("record_bound_s", 0),
-        ("revoke_bound_s", 0),
+        ("record_timeout_s", 451),
+        ("record_timeout_s", 0),
+        ("revoke_timeout_s", 0),
         ("session_timeout_ms", 100),
         ("worker_id", "has space"),
         ("worker_id", ""),
@@ -228,7 +227,7 @@ def test_all_wrong_values_are_named_at_once_with_their_source():
 
 def test_interval_beyond_the_processing_timeout_is_rejected():
     with pytest.raises(ConfigError, match="must not exceed record_timeout_s"):
-        load({"commit_interval_ms": 2_000, "record_bound_s": 1})
+        load({"commit_interval_ms": 2_000, "record_timeout_s": 1})
 
 
 def test_run_larger_than_the_in_flight_limit_is_rejected():
@@ -245,18 +244,65 @@ def test_unknown_setting_is_rejected_with_the_nearest_name(tmp_path: Path):
         load(file=file)
 
 
-def test_misspelt_variable_is_rejected_and_foreign_ones_are_left_alone():
-    with pytest.raises(ConfigError, match="Did you mean retries_max"):
-        load({}, {"ONCEFLOW_RETRIES_MAXX": "1"})
-    foreign = {
-        "ONCEFLOW_SERVICE_HOST": "10.0.0.1",
-        "ONCEFLOW_PORT_9464_TCP": "tcp://10.0.0.1:9464",
-        "ONCEFLOW_COORDINATOR_PORT": "tcp://10.0.0.1:7401",
-        "ONCEFLOW_BROKER": "localhost:9092",
-        "ONCEFLOW_FILE": "onceflow.toml",
-        "RETRIES_MAX": "9",
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("RETRIES_MAXX", "Did you mean ONCEFLOW_RETRIES_MAX?"),
+        ("BROKERS", "Did you mean ONCEFLOW_BROKER?"),
+        ("KAFKA_SASL_PASSWORD", "Did you mean ONCEFLOW_KAFKA__SASL_PASSWORD?"),
+        ("KAFKA", "'onceflow docs upgrading'"),
+        ("KEEP_PAST", "'onceflow docs upgrading'"),
+        ("HTTP_PORT", "Did you mean ONCEFLOW_HTTP"),
+        ("ZZZ", "needs another prefix"),
+    ],
+)
+def test_an_unknown_variable_is_rejected_without_showing_its_value(name, advice):
+    with pytest.raises(ConfigError, match=rf"no setting ONCEFLOW_{name} \(environment") as caught:
+        load({}, {f"ONCEFLOW_{name}": "9000"})
+    assert advice in str(caught.value)
+    assert "9000" not in str(caught.value)
+
+
+@pytest.mark.parametrize("service", ["ONCEFLOW", "ONCEFLOW_HTTP", "ONCEFLOW_KAFKA_0"])
+def test_the_variables_of_a_kubernetes_service_are_left_alone(service):
+    links = {
+        "SERVICE_HOST": "10.0.0.1",
+        "SERVICE_PORT": "9464",
+        "SERVICE_PORT_HTTP_METRICS": "9464",
+        "PORT": "tcp://10.0.0.1:9464",
+        "PORT_9464_TCP": "tcp://10.0.0.1:9464",
+        "PORT_9464_TCP_ADDR": "10.0.0.1",
+        "PORT_9464_TCP_PORT": "9464",
+        "PORT_9464_TCP_PROTO": "tcp",
+        "PORT_53_UDP": "udp://10.0.0.1:53",
     }
-    assert load({}, foreign).model_dump() == load().model_dump()
+    environ = {f"{service}_{name}": value for name, value in links.items()}
+    assert load({}, environ).model_dump() == load().model_dump()
+
+
+def test_variables_that_are_not_settings_are_left_alone():
+    others = {"ONCEFLOW_BROKER": "localhost:9092", "ONCEFLOW_FILE": "a.toml", "RETRIES_MAX": "9"}
+    assert load({}, others).model_dump() == load().model_dump()
+
+
+@pytest.mark.parametrize("release", ["auto", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.10.0", "1.0.0"])
+def test_compatibility_changes_no_other_setting(release):
+    assert load({"compatibility": release}).model_dump() == {
+        **load().model_dump(),
+        "compatibility": release,
+    }
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.1.3", "0.2.0", "0.3.0"])
+def test_compatibility_rejects_a_release_whose_rules_are_gone(release):
+    with pytest.raises(ConfigError, match="'onceflow docs upgrading', and then remove the setting"):
+        load({}, {"ONCEFLOW_COMPATIBILITY": release})
+
+
+@pytest.mark.parametrize("value", ["0.6", "latest", ""])
+def test_compatibility_rejects_what_is_no_release(value):
+    with pytest.raises(ConfigError, match="no effect, so remove it"):
+        load({"compatibility": value})
 
 
 def test_secrets_are_masked_everywhere():

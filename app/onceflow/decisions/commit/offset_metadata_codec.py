@@ -44,7 +44,7 @@ from onceflow.limits import MARKER_BYTES_MAX
 _VERSION: Final = "of1"
 """The format version at the start of every commit marker (the metadata of a committed offset).
 
-An older onceflow refuses to start if it finds a newer format.
+A worker refuses to start if it finds a format that it does not know.
 """
 
 _SORTED_VERSION: Final = "of2"
@@ -169,9 +169,7 @@ class CommitMarker:
     def _packed_epoch(self) -> int:
         """The transaction number (epoch) and the optional watermark, packed into one integer.
 
-        The watermark has no field of its own, because older releases would reject a marker with
-        an extra field. They read the packed value as a large epoch, so old and new workers can
-        run together.
+        The stored format has no separate field for the watermark.
         """
         watermark = self.clock
         invariant(

@@ -13,7 +13,7 @@ other commits are *full*:
 the reason for repeating the previous changes. A worker alternates between two producers, so Kafka
 may show a transaction before its predecessor. It cannot show it before any earlier one, because a
 producer's transaction begins only when its last one is complete. So readers of offsets, owners,
-watermarks and sort states need no rule of their own, and may run an earlier release.
+watermarks and sort states need no rule of their own.
 
 These mechanisms depend on more than the values:
 

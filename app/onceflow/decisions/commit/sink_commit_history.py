@@ -124,7 +124,7 @@ def resume_history(
 ) -> SinkCommitHistory:
     """Combine a partition's stored history with its commit marker, which may be newer.
 
-    A history does not apply after the offsets were reset. Earlier releases do not update it.
+    A history does not apply after the offsets were reset.
     """
     nobody = BranchId(Incarnation(""), NO_COMMIT_EPOCH)
     if marker is None:

@@ -9,9 +9,8 @@ record. The session's result is then emitted once, and never changes. A record i
 start a new session that is already closed. If no record is delayed by more than ``grace``, the
 order of arrival does not affect the sessions.
 
-All sessions of a key are normally stored in one row. Earlier onceflow versions can read this
-format. If the row would be too large for a Kafka record, the key gets additional rows, called
-*pages*.
+All sessions of a key are normally stored in one row. If the row would be too large for a Kafka
+record, the key gets additional rows, called *pages*.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ forwarded records. The reader of a downstream partition repeats these steps:
    Kafka loses the end of the log. Reading up to the new end offset is then enough.
 
 An idle source's watermark may advance even without records. The worker that owns the source then
-commits the watermark once a second, while anything waits for it (`engine.event_time.idle_mode`).
+commits the watermark once a second, while anything waits for it (`engine.watermarks.idle_mode`).
 
 A source whose watermark stands still, or advances far behind the wall clock, holds back the
 combined watermark. So a source is ignored once it has been fully read and has had no record for

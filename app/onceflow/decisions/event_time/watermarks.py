@@ -29,7 +29,7 @@ longer wait (`PartitionIdleTimeout`).
 Watermarks advance only between transactions: at each commit, the engine replaces the
 task's `WatermarkState` with a new one. So there is no cost per record, and an abort has
 nothing to undo. Tasks with timers are an exception, because they also advance watermarks
-per record (`engine.event_time.punctuation`).
+per record (`engine.punctuation.punctuation`).
 
 Partition watermarks are stored in the offset metadata. Table watermarks are derived from
 them after a restart. Each table also stores which windows it has closed
@@ -79,8 +79,6 @@ When a topic moves from historical records to live records, the estimated lag ad
 _SAMPLE_WAIT_MS_MAX: Final = 1_000
 """How long a record may wait in the worker, as for its turn in a merge, and still be a sample."""
 
-_CATCH_UP_REPORT_MS: Final = 2_000
-"""How long after the last record of a backlog a worker may learn that no other one follows."""
 
 FeedingTopics: TypeAlias = frozenset[str]
 """The names of the input topics whose records update a table."""
@@ -129,12 +127,10 @@ class PartitionIdleTimeout(NamedTuple):
             times lag far behind the wall clock.
         is_exact: whether the application has set the timeout for this topic. The timeout is then
             exactly ``idle_after_ms``.
-        is_per_partition: whether the application keeps `KeptBehavior.DELAY_PER_PARTITION`.
     """
 
     idle_after_ms: int
     is_exact: bool = False
-    is_per_partition: bool = False
 
     @property
     def hold_limit_ms(self) -> int:
@@ -168,7 +164,7 @@ class PartitionIdleTimeout(NamedTuple):
         """
         if watermark_ms is None:
             return self.max_hold_back_ms(peer_delay_ms)
-        return HOLD_MS_MAX if self.is_per_partition else self.hold_limit_ms
+        return self.hold_limit_ms
 
 
 class Progress(NamedTuple):
@@ -272,7 +268,6 @@ class InputWatermark(Struct, frozen=True):
         sender_ms: the watermark of an idle partition's senders, if they have a backlog or emit
             results. No table passes it, even if it ignores the partition.
         is_unused: see `Progress`. Tables with other input wait only for ``sender_ms``.
-        is_per_partition: see `PartitionIdleTimeout`.
     """
 
     watermark_ms: int | None = None
@@ -286,7 +281,6 @@ class InputWatermark(Struct, frozen=True):
     is_left_out: bool = False
     topic_lag_ms: int | None = None
     sender_ms: int | None = None
-    is_per_partition: bool = False
     is_unused: bool = False
     _age_sampled_ms: int = 0
     _ended_idleness_ms: tuple[int, int] | None = None
@@ -325,8 +319,7 @@ class InputWatermark(Struct, frozen=True):
         """
         if not self.ages_ms:
             return self.estimated_delay_ms
-        count = len(self.ages_ms)
-        return sorted(self.ages_ms)[(count if self.is_per_partition else count - 1) // 2]
+        return sorted(self.ages_ms)[(len(self.ages_ms) - 1) // 2]
 
     @property
     def peer_delay_ms(self) -> int:
@@ -457,8 +450,6 @@ class InputWatermark(Struct, frozen=True):
             # After an outage, the last record is old because the worker could not read it. A
             # producer can fall behind too, so only the time since the last catch-up is made up for.
             missed_ms = min(progress.newest_age_ms - after.delay_ms, now_ms - since_ms)
-            if idle_timeout.is_per_partition:
-                missed_ms = min(missed_ms, _CATCH_UP_REPORT_MS if progress.latest_ms is None else 0)
             prior_idle_ms = max(prior_idle_ms, missed_ms)
         ended_ms = self._ended_idleness_ms
         if self.idle_since_ms is not None:
@@ -475,7 +466,6 @@ class InputWatermark(Struct, frozen=True):
             is_unused=False,
             topic_lag_ms=None,
             sender_ms=None,
-            is_per_partition=idle_timeout.is_per_partition,
             _ended_idleness_ms=ended_ms if progress.latest_ms is None else None,
             _last_idle_since_ms=now_ms if progress.is_caught_up else since_ms,
             _record_ms=max(self.latest_record_ms, progress.latest_ms or 0),
@@ -504,7 +494,7 @@ class InputWatermark(Struct, frozen=True):
         if idle_since_ms is None and ended_ms and now_ms - ended_ms[1] <= _SAMPLE_WAIT_MS_MAX:
             idle_since_ms = ended_ms[0]
         is_forwarded_late = progress.has_sender_backlog or progress.limit_ms == 0
-        if idle_since_ms is None or (is_forwarded_late and not idle_timeout.is_per_partition):
+        if idle_since_ms is None or is_forwarded_late:
             # These records belong to a backlog. Estimate the delay from the last record, because
             # the end of a backlog is often detected only afterwards.
             return structs.replace(
@@ -519,7 +509,7 @@ class InputWatermark(Struct, frozen=True):
             return structs.replace(self, prior_idle_ms=0)
         ages_ms = (*self.ages_ms, age_ms)[-_AGES_MAX:]
         is_out_of_order = (progress.latest_ms or 0) < (self.base_ms or 0)
-        if is_out_of_order and not (self.ages_ms or idle_timeout.is_per_partition):
+        if is_out_of_order and not self.ages_ms:
             ages_ms = self.estimated_delay_ms, age_ms  # A late record is never the only sample.
         return structs.replace(self, ages_ms=ages_ms, prior_idle_ms=0, _age_sampled_ms=now_ms)
 

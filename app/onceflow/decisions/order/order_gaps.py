@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from onceflow.decisions.compatibility import ADOPTION_ADVICE
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.order.order_plan import DisorderCause, OrderPlan
 
@@ -43,8 +42,6 @@ class OrderGap(NamedTuple):
     agent: str
     cause: DisorderCause
     origin: str
-    is_sortable: bool
-    """False if the behaviour of an earlier release prevents the sorting of ``origin``."""
 
     @property
     def meaning(self) -> str:
@@ -55,11 +52,6 @@ class OrderGap(NamedTuple):
 
     @property
     def action(self) -> str:
-        if self.cause is DisorderCause.UNSORTED and not self.is_sortable:
-            return (
-                f'to have {self.origin} sorted, {ADOPTION_ADVICE}, with order="time" on agent '
-                f'{self.agent}. If the order does not matter, give that agent order="arrival"'
-            )
         return _REMEDIES[self.cause].format_map(self._asdict())
 
 
@@ -67,7 +59,7 @@ def list_order_gaps(plan: OrderPlan) -> list[OrderGap]:
     """Return at most one gap for each topic."""
     found = {topic: (cause, origin) for topic, cause, origin in _iter_causes(plan)}
     return [
-        OrderGap(topic, plan.find_reader(topic), cause, origin, plan.may_await_senders(origin))
+        OrderGap(topic, plan.find_reader(topic), cause, origin)
         for topic, (cause, origin) in sorted(found.items())
     ]
 

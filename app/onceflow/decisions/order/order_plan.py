@@ -77,8 +77,6 @@ class OrderPlan:
         deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
         unique_topics: The results of ``deduplicate``, which must merge as their sources would.
         is_ordered_by_default: False if only ``order="time"`` causes merges and sorts.
-        awaits_senders: False if only the ``sortable`` topics wait for their sources.
-        has_strict_merges: Whether no merge lets records overtake a retry or a set-up.
     """
 
     flow: Dataflow
@@ -99,8 +97,6 @@ class OrderPlan:
     deduplicated: Mapping[str, str]
     unique_topics: frozenset[str]
     is_ordered_by_default: bool
-    awaits_senders: bool
-    has_strict_merges: bool
 
     @property
     def origins(self) -> Mapping[str, Collection[str]]:
@@ -270,10 +266,6 @@ class OrderPlan:
         sent = {each.target for each in self.sends if each.processor.startswith(CALLBACK)}
         return sent.union(self.join_steps)
 
-    def may_await_senders(self, topic: str) -> bool:
-        """Return whether the application's release lets a topic wait for its sources."""
-        return self.awaits_senders or topic in self.sortable
-
     @cached_property
     def graph(self) -> WaitGraph:
         """All waits. Where they would form a cycle, those that are added first prevail."""
@@ -283,7 +275,7 @@ class OrderPlan:
                 asked[topic].update(topics)
         sorts = {each: self.origins.get(each, ()) for each in self._sorted_repartitions}
         graph = WaitGraph(sorts, self.peers, self.waits, asked)
-        senders = {e: sources for e, sources in self._senders.items() if self.may_await_senders(e)}
+        senders = self._senders
         for table, followed in self.global_tables.items():
             if not (readers := self._find_global_readers(table)):
                 graph.add_sources(followed, senders)
@@ -405,8 +397,6 @@ class OrderPlan:
             )
         ordered = [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
         readers = {each.topic for name in ordered for each in self._get_inputs(name)}
-        awaited = find_transitive_closure(set[str]().union(*self.waits.values()), self.origins)
-        sensitive.update(filterfalse(self.may_await_senders, awaited))
         return sensitive.union(
             self._requested_topics, self.merged_topics, self._find_global_topics(readers)
         )

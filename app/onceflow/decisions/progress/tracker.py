@@ -5,7 +5,7 @@ refers to the input that existed at some time, usually the arrival of the record
 input is not waited for, so every wait ends. Only a poll that began after that time is evidence:
 the worker may have been cut off since an earlier one.
 
-`engine.intake.progress_poller` supplies the polls, and the Kafka consumer the positions.
+`engine.ordering.progress_poller` supplies the polls, and the Kafka consumer the positions.
 """
 
 from __future__ import annotations

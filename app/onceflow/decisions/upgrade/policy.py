@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from onceflow.decisions.upgrade.cutover import FROZEN_TIME_STAGES, SHADOW_STAGES, UpgradeStage
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.decisions.upgrade.table_manifest import ShadowPlan
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +31,8 @@ class UpgradePolicy:
     unread_topics: frozenset[str]
 
     @classmethod
-    def of(cls, stage: UpgradeStage, plan: StandbyPlan) -> UpgradePolicy:
-        plan = plan if stage in SHADOW_STAGES else StandbyPlan()
+    def of(cls, stage: UpgradeStage, plan: ShadowPlan) -> UpgradePolicy:
+        plan = plan if stage in SHADOW_STAGES else ShadowPlan()
         return cls(
             is_active=stage is UpgradeStage.ACTIVE,
             is_shadow=stage in SHADOW_STAGES,

@@ -1,7 +1,7 @@
 """Plans how the standby (inactive) version in a blue/green upgrade builds its state.
 
 Each table of the standby is either *carried* (copied from the active version) or *computed*
-from the input. `decisions.upgrade.table_manifest` explains both kinds. The `StandbyPlan` is
+from the input. `decisions.upgrade.table_manifest` explains both kinds. The `ShadowPlan` is
 derived from each version's list of tables (its manifest), and from the topics and tables that
 the standby's code uses. There are three steps:
 
@@ -25,8 +25,8 @@ from msgspec.structs import replace
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
-    StandbyPlan,
-    StandbyTablePlan,
+    ShadowPlan,
+    ShadowTablePlan,
     TableDefinition,
     TableTreatment,
     is_listed_for_rebuild,
@@ -66,7 +66,7 @@ class DataflowProcessor(NamedTuple):
     has_output: bool = True
 
 
-class StandbyDataflow(NamedTuple):
+class ShadowDataflow(NamedTuple):
     """The agents, callbacks, joins and topics of the standby version in a blue/green upgrade.
 
     Attributes:
@@ -112,7 +112,7 @@ class UpgradeVersionPair(NamedTuple):
         return self.active if self.is_rollback else self.standby
 
 
-def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, StandbyTablePlan]:
+def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, ShadowTablePlan]:
     """Decide for each table whether it is copied, rebuilt or new in a blue/green upgrade.
 
     The tables are those of the standby (inactive) version.
@@ -142,7 +142,7 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Stand
     return tables
 
 
-def _advise_partition_counts(tables: Mapping[str, StandbyTablePlan], active: Manifest) -> str:
+def _advise_partition_counts(tables: Mapping[str, ShadowTablePlan], active: Manifest) -> str:
     """Return how to carry the tables that differ only in their count, as after a rescale."""
     fixes = [
         f"partitions={count} for {table.definition.owner or name}"
@@ -182,22 +182,22 @@ def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
     }
 
 
-def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> StandbyTablePlan:
+def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> ShadowTablePlan:
     own, newer = pairing.standby.tables[name], pairing.newer
     theirs = pairing.active.tables.get(source)
     if theirs is None:
-        return StandbyTablePlan(TableTreatment.NEW, own)
+        return ShadowTablePlan(TableTreatment.NEW, own)
     difference = own.describe_difference(theirs)
     listed: tuple[str, TableDefinition] = (source, theirs) if pairing.is_rollback else (name, own)
     is_carried = (
         newer.carries_state and not difference and not is_listed_for_rebuild(*listed, newer.rebuild)
     )
     treatment = TableTreatment.CARRIED if is_carried else TableTreatment.REBUILT
-    return StandbyTablePlan(treatment, own, source, theirs.changelog, difference)
+    return ShadowTablePlan(treatment, own, source, theirs.changelog, difference)
 
 
 def _build_rebuild_error(
-    cause: str, tables: Mapping[str, StandbyTablePlan], newer: Manifest
+    cause: str, tables: Mapping[str, ShadowTablePlan], newer: Manifest
 ) -> ConfigError:
     names = {table.definition.owner or name for name, table in tables.items()}
     rebuild = sorted({*newer.rebuild, *names})
@@ -209,7 +209,7 @@ def _build_rebuild_error(
     return error
 
 
-def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
+def plan_standby(pairing: UpgradeVersionPair, flow: ShadowDataflow, period: int) -> ShadowPlan:
     """Plan how the standby (inactive) version of a blue/green upgrade builds its state.
 
     Cutovers are numbered. ``period`` is the number of the cutover at which the standby last
@@ -240,7 +240,7 @@ def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int
         t for t in added if _is_read_before_cutover(t, running, flow, computed, tables)
     )
     sources = {table.source for table in tables.values()}
-    return StandbyPlan(
+    return ShadowPlan(
         period=period,
         tables=tables,
         dropped=tuple(sorted(pairing.active.tables.keys() - sources)),
@@ -256,8 +256,8 @@ def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int
 
 
 def complete_rebuild(
-    pairing: UpgradeVersionPair, flow: StandbyDataflow
-) -> tuple[set[str], StandbyPlan]:
+    pairing: UpgradeVersionPair, flow: ShadowDataflow
+) -> tuple[set[str], ShadowPlan]:
     """Return all that a new version must list in ``rebuild=``, and its plan with that list."""
     while True:
         try:
@@ -267,8 +267,8 @@ def complete_rebuild(
 
 
 def _mark_dormant_tables(
-    tables: Mapping[str, StandbyTablePlan], flow: StandbyDataflow
-) -> dict[str, StandbyTablePlan]:
+    tables: Mapping[str, ShadowTablePlan], flow: ShadowDataflow
+) -> dict[str, ShadowTablePlan]:
     """Return the table plans, with ``DORMANT`` set on tables that stay empty until cutover.
 
     A join or a table can own internal tables. In a blue/green upgrade, the standby version may
@@ -289,8 +289,8 @@ def _mark_dormant_tables(
 
 
 def _mark_required_tables_computed(
-    pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, StandbyTablePlan]
-) -> tuple[dict[str, StandbyTablePlan], list[DataflowProcessor]]:
+    pairing: UpgradeVersionPair, flow: ShadowDataflow, tables: dict[str, ShadowTablePlan]
+) -> tuple[dict[str, ShadowTablePlan], list[DataflowProcessor]]:
     """Decide which code the standby of a blue/green upgrade runs, and which tables it computes.
 
     The standby either copies a table from the active version, or computes the table from the
@@ -306,7 +306,7 @@ def _mark_required_tables_computed(
     Returns:
         A pair: ``tables``, and a list of the agents, callbacks and joins that run.
     """
-    replaced: dict[str, StandbyTablePlan] = {}
+    replaced: dict[str, ShadowTablePlan] = {}
     while True:
         computed = {name for name, table in tables.items() if table.is_computed}
         dormant = {
@@ -339,7 +339,7 @@ def _mark_required_tables_computed(
 
 
 def _find_running_processors(
-    computed: set[str], dormant: set[str], flow: StandbyDataflow
+    computed: set[str], dormant: set[str], flow: ShadowDataflow
 ) -> list[DataflowProcessor]:
     """Return the agents, callbacks and joins that must run to fill the ``computed`` tables.
 
@@ -359,7 +359,7 @@ def _find_running_processors(
 def _add_upstream_processors(
     found: Sequence[DataflowProcessor],
     candidates: Sequence[DataflowProcessor],
-    flow: StandbyDataflow,
+    flow: ShadowDataflow,
 ) -> list[DataflowProcessor]:
     """Return the processors in ``found``, plus all ``candidates`` that are upstream of them.
 
@@ -383,7 +383,7 @@ def _add_upstream_processors(
 
 
 def _find_input_topics(
-    table: str, computed: set[str], running: Sequence[DataflowProcessor], flow: StandbyDataflow
+    table: str, computed: set[str], running: Sequence[DataflowProcessor], flow: ShadowDataflow
 ) -> tuple[str, ...]:
     """Return the input topics that feed ``table``, directly or indirectly.
 
@@ -406,7 +406,7 @@ def _find_input_topics(
 def _is_read_before_cutover(
     topic: str,
     running: Sequence[DataflowProcessor],
-    flow: StandbyDataflow,
+    flow: ShadowDataflow,
     computed: set[str],
     tables: Collection[str],
 ) -> bool:
@@ -427,7 +427,7 @@ def _is_read_before_cutover(
 
 
 def find_lost_writers(
-    plan: StandbyPlan, active: Manifest, own: Collection[Edge], names: Mapping[str, str]
+    plan: ShadowPlan, active: Manifest, own: Collection[Edge], names: Mapping[str, str]
 ) -> dict[str, list[str]]:
     """Map rebuilt tables to the active version's writers that the standby lacks.
 
@@ -456,7 +456,7 @@ def find_lost_writers(
     return lost
 
 
-def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
+def find_invalidated_tables(published: ShadowPlan, plan: ShadowPlan) -> list[str]:
     """Return the tables whose state would be wrong if the standby switched to a new plan.
 
     In a blue/green upgrade, a plan says how the standby version fills each table. The standby has
@@ -469,7 +469,7 @@ def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[s
     """
     has_skipped = bool(published.skipped or published.idle_agents)
 
-    def is_changed(name: str, table: StandbyTablePlan) -> bool:
+    def is_changed(name: str, table: ShadowTablePlan) -> bool:
         before = published.tables.get(name)
         if before is not None and before.is_computed != table.is_computed:
             return True

@@ -13,7 +13,7 @@ input that its running agents do not need. It does not fetch that input, and com
 version's offsets and stream time instead. At the cutover, both kinds of table therefore reflect
 exactly the input before the cutover offsets.
 
-Every version publishes a `Manifest`, and a standby also publishes its `StandbyPlan`. CLI
+Every version publishes a `Manifest`, and a standby also publishes its `ShadowPlan`. CLI
 commands and the other version read these descriptions, so they need not load the publisher's
 code.
 """
@@ -30,10 +30,9 @@ from onceflow.decisions.dataflow import Edge, EdgeOrigin
 from onceflow.ids import Offset
 
 MANIFEST_FORMAT: Final = 5
-"""The current format version of `Manifest`. Version 2 added edges and the release, and 3 fields.
+"""The current format version of `Manifest`.
 
-Since version 4, each agent that keeps a behaviour has a record that says so; see `agent_behaviors`.
-Version 5 added the program.
+Version 2 added edges, 3 the fields of classes, and 5 the program. Version 4 added nothing.
 """
 
 
@@ -188,8 +187,8 @@ class Manifest(Struct, frozen=True):
         outbox_topics: The topics of the version's outbox sinks.
         format_version: See `MANIFEST_FORMAT`. A new version may only add fields.
         edges: The observed edges of the dataflow graph.
-        release: The onceflow release whose defaults the application keeps, or "" if none is stored.
-        program: None if release 0.5.0 or earlier has written the manifest.
+        release: Always "". The stored format has this field.
+        program: None in a manifest whose format version is below 5.
     """
 
     tables: dict[str, TableDefinition] = field(default_factory=dict[str, TableDefinition])
@@ -239,7 +238,7 @@ class TableTreatment(StrEnum):
     """
 
 
-class StandbyTablePlan(Struct, frozen=True):
+class ShadowTablePlan(Struct, frozen=True):
     """The plan for filling one table of the standby version in a blue/green upgrade.
 
     Attributes:
@@ -248,8 +247,7 @@ class StandbyTablePlan(Struct, frozen=True):
             table.
         source_changelog: The changelog topic of the ``source`` table.
         difference: A description of how the storage formats of the two tables differ. It is "" if
-            they do not differ, or if the active version runs a onceflow release that publishes no
-            manifest.
+            they do not differ, or if the active version has published no manifest.
         inputs: The input topics from which the table is computed, if it is not copied. Only topics
             that both versions read are listed.
     """
@@ -266,7 +264,7 @@ class StandbyTablePlan(Struct, frozen=True):
         return self.treatment in {TableTreatment.REBUILT, TableTreatment.NEW}
 
 
-class StandbyPlan(Struct, frozen=True):
+class ShadowPlan(Struct, frozen=True):
     """The plan by which the standby version of a blue/green upgrade builds its state.
 
     The standby copies some tables from the active version, and computes the other tables from
@@ -295,7 +293,7 @@ class StandbyPlan(Struct, frozen=True):
     """
 
     period: int = 0
-    tables: dict[str, StandbyTablePlan] = field(default_factory=dict[str, StandbyTablePlan])
+    tables: dict[str, ShadowTablePlan] = field(default_factory=dict[str, ShadowTablePlan])
     dropped: tuple[str, ...] = ()
     idle_agents: frozenset[str] = frozenset()
     shared_reads: frozenset[str] = frozenset()
@@ -319,11 +317,11 @@ class StandbyPlan(Struct, frozen=True):
         return self.skipped if self.period else self.skipped | self.deferred
 
     @property
-    def carried(self) -> dict[str, StandbyTablePlan]:
+    def carried(self) -> dict[str, ShadowTablePlan]:
         return {n: t for n, t in self.tables.items() if t.treatment is TableTreatment.CARRIED}
 
     @property
-    def computed(self) -> dict[str, StandbyTablePlan]:
+    def computed(self) -> dict[str, ShadowTablePlan]:
         return {name: table for name, table in self.tables.items() if table.is_computed}
 
 
@@ -351,13 +349,13 @@ class ChangelogCopyPosition(Struct, frozen=True):
 
     Attributes:
         period: The number of the cutover at which the standby last became inactive, or 0
-            (`StandbyPlan.period`). A position from an earlier period is obsolete.
+            (`ShadowPlan.period`). A position from an earlier period is obsolete.
         topic_id: The topic id of the active version's changelog.
         offset: The next offset to copy.
         complete_ms: The Unix time at which copying began or last caught up. If this time is
             too long ago, Kafka may have removed tombstones that were not copied yet.
-        generation: The changelog's generation (see `decisions.changelog_loss`). None if a cutover
-            or an earlier release wrote the position.
+        generation: The changelog's generation (see `decisions.changelog_loss`). None if the
+            stored position has none, as after a cutover.
     """
 
     period: int

@@ -34,7 +34,9 @@ from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, op
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
-from onceflow.engine.delivery.callback_queueing import identify_sinks
+from onceflow.engine.calls.async_call_manager import AsyncCallManager
+from onceflow.engine.calls.async_io import AgentAsyncCallRunner, AsyncCallSpec
+from onceflow.engine.calls.call_pacing import check_rate_limit
 from onceflow.engine.execution.agent_undo_wrapper import with_undo_log
 from onceflow.engine.execution.async_io_results import split_batch_result
 from onceflow.engine.execution.callback_requests import is_in_flight, prepare_request
@@ -46,14 +48,10 @@ from onceflow.engine.execution.record_event import (
     current_record,
     get_inherited_send_args,
     mark_agent_task,
-    should_inherit_metadata,
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.service_errors import parse_transient
-from onceflow.engine.intake.async_call_manager import AsyncCallManager
-from onceflow.engine.intake.async_io import AgentAsyncCallRunner, AsyncCallSpec
-from onceflow.engine.intake.call_pacing import check_rate_limit
 from onceflow.engine.output.sender import OutputRecordSender, get_sender
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
@@ -62,6 +60,7 @@ from onceflow.engine.topology.agent_inspection import (
     ObjectsUsedByCode,
     find_deduplicate_call,
     find_objects_used_by,
+    identify_sinks,
 )
 from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import random_uuid
@@ -367,7 +366,7 @@ class Agent(KeyOrderMixin):
     async def send_to_faust_sinks(self, value: Any, reader: StreamReader | None = None) -> None:
         """Pass a value to the sinks that are topics, agents or functions."""
         record = current_record() or current_detached_record()
-        if record is None or not self._sinks or not should_inherit_metadata(record):
+        if record is None or not self._sinks:
             await super()._delegate_to_sinks(value)
             return
         reader = reader or cast("Stream", _current_actor.get().stream.get_active_stream()).reader
@@ -475,7 +474,7 @@ class Agent(KeyOrderMixin):
             ahead = cast("AsyncCallSpec", self.ahead)
             returned = await ahead.function([plain] if ahead.batch else plain)
             return plain, split_batch_result(returned, 1)[0] if ahead.batch else returned
-        pair = plain, get_runtime(self.app).intake.calls.get_result(self.name, record)
+        pair = plain, get_runtime(self.app).calls.get_result(self.name, record)
         if plain is value:
             record.value = pair  # else Faust needs the request, for its reply
         return pair

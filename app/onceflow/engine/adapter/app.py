@@ -6,7 +6,6 @@ The app also accepts onceflow's settings as keyword arguments.
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, cast, overload
@@ -18,7 +17,7 @@ from mode.utils.aiter import aiter as each_of
 
 from onceflow.engine.adapter import joins
 from onceflow.engine.adapter.agent import Agent
-from onceflow.engine.adapter.app_argument_types import AppOptions
+from onceflow.engine.adapter.app_argument_types import FaustAppOptions
 from onceflow.engine.adapter.declaration_argument_types import (
     AgentOptions,
     EmptyValue,
@@ -34,9 +33,12 @@ from onceflow.engine.adapter.declaration_argument_types import (
     TopicOptions,
 )
 from onceflow.engine.adapter.deduplication import DeduplicateOptions, declare_deduplication
-from onceflow.engine.adapter.faust_settings import check_argument_spelling
+from onceflow.engine.adapter.faust_settings import check_app_arguments
 from onceflow.engine.adapter.key_order import CALL_TIMEOUT_S
-from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
+from onceflow.engine.adapter.keyword_argument_checks import (
+    check_no_topic_options,
+    with_checked_arguments,
+)
 from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.stream import Stream
 from onceflow.engine.adapter.topic import Topic, encode_topic_key
@@ -51,9 +53,9 @@ from onceflow.engine.api_types import (
     Right,
     V,
 )
+from onceflow.engine.calls.async_io import AsyncCallSpec
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, ROWS_SUFFIX
-from onceflow.engine.clients.worker_context import get_compatibility, get_context
-from onceflow.engine.event_time.idle_timeout import set_idle_timeout
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.event_time.windowed_table import WindowWrapper
 from onceflow.engine.execution.record_selection import RecordSelection, RecordSelector
 from onceflow.engine.execution.timestamp_extraction import (
@@ -61,7 +63,6 @@ from onceflow.engine.execution.timestamp_extraction import (
     register_time_source,
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
-from onceflow.engine.intake.async_io import AsyncCallSpec
 from onceflow.engine.runtime.lifespan import Lifespan, check_lifespan
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import (
@@ -75,11 +76,12 @@ from onceflow.engine.tables.table import Table
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import Sessions, WindowedAggregate, Windows
+from onceflow.engine.watermarks.idle_timeout import set_idle_timeout
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.observe.redaction import redact_text
 from onceflow.output_name_suffix import add_name_suffix, has_name_suffix
-from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES, Source, resolve_aliases
+from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES
 
 _SCHEMES = ("kafka", "aiokafka", "confluent")
 
@@ -96,8 +98,8 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
     """Set up a table's ``sink=``: write the rows that its callback yields to ``sinks``.
 
     The callback runs when a window closes, a timer fires or an entry expires. This function
-    also declares the rows topic and its agent, which deliver replayed dead letters and the rows of
-    earlier releases; see `callback_rows`. ``sinks`` is one sink or a list of sinks.
+    also declares the rows topic and its agent, which deliver replayed dead letters and the rows
+    that wait in that topic; see `callback_rows`. ``sinks`` is one sink or a list of sinks.
     """
     callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):
@@ -115,7 +117,6 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
         config=REPARTITION_CONFIG,
     )
     get_runtime(app).context.topology.repartition_topics.update(rows.topics)
-    compatibility = get_compatibility(app)
     has_window = not isinstance(table, Timers) and table.kind.ttl_ms is None
 
     async def write_callback_rows(key: Any, value: Any) -> None:
@@ -124,7 +125,7 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
         encoded = [
             EncodedCallbackRow.from_row(row)
             async for found in each_of(callback(key, value))
-            for row in split_yielded_rows(found, compatibility)
+            for row in split_yielded_rows(found)
         ]
         if encoded:
             key_bytes = await encode_topic_key(cast("Topic", rows), row_key)
@@ -141,19 +142,6 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
     table.route_callback_rows(rows, write_callback_rows)
     sink_list = list(sinks) if isinstance(sinks, list | tuple) else [sinks]
     agent = cast("Agent", app.agent(rows, name=name, sink=sink_list)(write))
-
-
-def _resolve_call_timeout(call_timeout_s: float | None, call_bound_s: float | None) -> float | None:
-    """Return the timeout of an async call, in seconds, or None for the default.
-
-    The user may pass the timeout as ``call_timeout_s`` or under its older name ``call_bound_s``.
-    """
-    if call_timeout_s is None:
-        return call_bound_s
-    if call_bound_s is not None:
-        given = {"call_timeout_s": call_timeout_s, "call_bound_s": call_bound_s}
-        resolve_aliases(given, Source.ARGUMENT, {"call_timeout_s": "call_bound_s"})
-    return call_timeout_s
 
 
 class App(faust.App):
@@ -181,7 +169,7 @@ class App(faust.App):
         **options: Any argument of `faust.App`, such as `topic_partitions`, `version` or `datadir`.
 
     Raises:
-        ConfigError: The broker URL has an unknown scheme.
+        ConfigError: An argument is unknown, or the broker URL has an unknown scheme.
 
     Inherited from Faust:
         send(channel, key=None, value=None, ...): Sends a record to a topic or a topic name; see
@@ -266,10 +254,7 @@ class App(faust.App):
         schema_registry_tls: str | None = None,
         schema_subjects: Literal["topic", "record", "topic-record"] = "topic",
         schema_registration: Literal["refuse", "allow"] = "refuse",
-        compatibility: Literal[
-            "auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
-        ] = "auto",
-        typed_keys: Literal["auto", "plain", "quoted"] = "auto",
+        compatibility: str = "auto",
         topic_ids: Literal["required", "optional"] = "required",
         verify_state_history: Literal["on", "off"] = "on",
         standby_replicas: int = 0,
@@ -284,7 +269,7 @@ class App(faust.App):
         processes: int = 1,
         crash_point: str | None = None,
         kafka: Mapping[str, object] = {},
-        **options: Unpack[AppOptions],
+        **options: Unpack[FaustAppOptions],
     ) -> None:
         """Create the app. `App` describes the arguments."""
 
@@ -293,13 +278,13 @@ class App(faust.App):
         @wraps(__init__)
         def __init__(self, id: str, **options: Any) -> None:  # noqa: A002 - Faust's argument
             self.onceflow_lifespan = check_lifespan(options.pop("lifespan", None))
-            check_argument_spelling(options, self.Settings)
             arguments = {
                 name: options.pop(name)
                 for name in list(options)
                 if name in SETTING_NAMES or name.startswith(KAFKA_PREFIX)
             }
-            self.onceflow_arguments = resolve_aliases(arguments, Source.ARGUMENT)
+            check_app_arguments(self, options)
+            self.onceflow_arguments = arguments
             options["broker"] = normalize_broker_url(
                 options.get("broker", "onceflow://localhost:9092")
             )
@@ -360,7 +345,6 @@ class App(faust.App):
         in_order: Literal["key"] | None = None,
         rate_limit: float | None = None,
         call_timeout_s: float | None = None,
-        call_bound_s: float | None = None,
         **options: Any,
     ) -> AgentDecorator[Any]:
         """Return a decorator that declares an agent: a function that processes a stream.
@@ -404,13 +388,11 @@ class App(faust.App):
                 returns a list, or a NumPy or Arrow array, with one result per value.
             in_order: With `"key"`, calls of `ahead` for the same record key run one after another.
                 Without `ahead`, the agent itself processes up to `concurrency` keys at a time, and
-                each key's records in order. An agent that already ran on 0.3.0 or earlier needs
-                the `compatibility` of 0.4.0 or later for that.
+                each key's records in order.
             rate_limit: The greatest number of calls per second, including retries, that each worker
                 starts for this agent. It needs `ahead` or `in_order="key"`.
             call_timeout_s: The timeout in seconds of one call of `ahead`, or else of one record
                 with `in_order="key"`. None means 60, or there `record_timeout_s` if that is longer.
-            call_bound_s: The original name of `call_timeout_s`.
             name: The agent's name. None uses the names of the module and the function.
             sink: A list of sinks, topics, agents or functions that receive the values that the
                 agent yields.
@@ -433,9 +415,10 @@ class App(faust.App):
                         await large.send(key=customer, value=order)
             ```
         """
-        timeout_s = _resolve_call_timeout(call_timeout_s, call_bound_s)
+        if isinstance(channel, ChannelT):
+            check_no_topic_options(self, options)
         if ahead is not None:
-            timeout_s = CALL_TIMEOUT_S if timeout_s is None else timeout_s
+            timeout_s = CALL_TIMEOUT_S if call_timeout_s is None else call_timeout_s
             ahead = AsyncCallSpec(ahead, at_once, batch, in_order, timeout_s, rate_limit)
             ahead.validate()
         retrying = {"retries_max": retries_max, "retry_backoff_ms": retry_backoff_ms}
@@ -448,7 +431,7 @@ class App(faust.App):
             wait=wait,
             ahead=ahead,
             in_order=in_order,
-            call_timeout_s=timeout_s,
+            call_timeout_s=call_timeout_s,
             rate_limit=rate_limit,
             transient=transient,
             **retrying,
@@ -497,7 +480,7 @@ class App(faust.App):
                 event time, in seconds or as a `timedelta`. A versioned table must be materialized
                 from a topic with `follow`.
             sink: A sink, or a list of sinks, for the rows that `on_window_close` or `on_expire`
-                yields. A versioned table has neither callback, and ignores its sink with a warning.
+                yields. A versioned table has neither callback, so it cannot have a sink.
             default: A function, such as `int`, that returns the value of a missing key.
             key_type: The type of the keys.
             value_type: The type of the values.
@@ -537,11 +520,9 @@ class App(faust.App):
                 attach_table_sinks(plain, sink)
             return plain
         if sink is not None:
-            # Earlier releases accepted this combination, so it cannot become an error.
-            warnings.warn(
-                f"Table {name}: sink= has no effect, because a table with history= has no callback "
-                "that yields rows. Remove sink=, or attach the sink to an agent.",
-                stacklevel=3,
+            raise ConfigError(
+                f"Table {name} has sink=, but a table with history= has no callback that yields "
+                "rows. No records were processed. Remove sink=, or attach the sink to an agent."
             )
         versioned = VersionedTable(
             self, name=name, history=history, beacon=self.tables.beacon, **options
@@ -957,11 +938,6 @@ class App(faust.App):
         """
         options = DeduplicateOptions(key, within, grace, scope, late, name)
         return declare_deduplication(self, topic, options, order)
-
-    @property
-    def is_silent(self) -> bool:
-        """An alias of `App.is_shadow`, under its original name."""
-        return self.is_shadow
 
     @property
     def is_shadow(self) -> bool:

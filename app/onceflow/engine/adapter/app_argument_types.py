@@ -5,7 +5,8 @@ With these declarations, a type checker reports misspelt settings.
 
 from __future__ import annotations
 
-from typing import Any, Literal, TypedDict
+from collections.abc import Mapping
+from typing import Any, TypedDict
 
 from onceflow.engine.api_types import Duration
 
@@ -54,6 +55,7 @@ class FaustAppOptions(TypedDict, total=False):
     datadir: Any
     debug: bool | None
     default_partitions: Any
+    env: Mapping[str, str] | None
     env_prefix: str | None
     id_format: str | None
     key_serializer: Any
@@ -139,16 +141,3 @@ class FaustAppOptions(TypedDict, total=False):
     TableManager: Any
     Topic: Any
     Worker: Any
-
-
-class AppOptions(FaustAppOptions, total=False):
-    """The keyword arguments that `App` accepts in ``**options``.
-
-    They are Faust's arguments, plus the old names of renamed onceflow settings.
-    """
-
-    keep_past: str
-    record_bound_s: float
-    revoke_bound_s: float
-    silent_calls: Literal["refuse", "allow"]
-    verify_past: Literal["on", "off"]

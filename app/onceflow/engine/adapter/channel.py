@@ -8,7 +8,7 @@ from typing import Any
 import faust
 from faust.types import EventT, RecordMetadata
 
-from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
+from onceflow.engine.execution.gate import get_delivery_gate
 
 
 class Channel(faust.Channel):

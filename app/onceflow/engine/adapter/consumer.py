@@ -29,7 +29,7 @@ from onceflow.engine.adapter.faust_settings import log_ignored_settings
 from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_txns_periodically
-from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+from onceflow.engine.execution.cursor import SubscriptionCursor
 from onceflow.engine.runtime.fatal_error_handler import RaisingCrashEvent
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable
@@ -180,7 +180,7 @@ class Consumer(FaustConsumer):
                     await self.runtime.topic_watcher.run_final_check()
             self.runtime.mark_stopping()
             # The next owner repeats records that are not finished within the processing timeout.
-            timeout_s = self.runtime.context.settings.record_bound_s
+            timeout_s = self.runtime.context.settings.record_timeout_s
             if self.runtime.clients.admin.unresponsive_s > OUTAGE_AT_STOP_S:
                 timeout_s = min(timeout_s, STOP_IN_OUTAGE_S)
             await self.runtime.epochs.stop(timeout_s)

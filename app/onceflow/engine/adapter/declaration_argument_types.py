@@ -96,7 +96,6 @@ class AgentOptions(FaustAgentOptions, total=False):
     in_order: Literal["key"] | None
     rate_limit: float | None
     call_timeout_s: float | None
-    call_bound_s: float | None
 
 
 class RareTableOptions(TypedDict, total=False):

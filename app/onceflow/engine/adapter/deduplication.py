@@ -21,13 +21,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from faust.agents.models import ReqRepRequest
 from faust.exceptions import Skip
 
-from onceflow.decisions.compatibility import KeptBehavior
-from onceflow.decisions.error_policy import UNLIMITED_RETRIES
 from onceflow.engine.adapter.repartition import (
     build_key_function,
     forward_unchanged,
@@ -40,9 +38,7 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_SUFFIX,
     clear_declared_partition_counts,
 )
-from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.record_event import RecordEvent, current_record
-from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.table_base import parse_duration_ms, resolve_late_topic
 from onceflow.engine.tables.deduplication_table import (
     DeduplicationInterval,
@@ -53,11 +49,6 @@ from onceflow.engine.tables.deduplication_table import (
 from onceflow.engine.topology.agent_inspection import DeduplicateCall
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, SerializationError
-from onceflow.ids import OnRetriesExhausted
-from onceflow.serialization.tables.ambiguous_keys import (
-    AmbiguousKeyWarnings,
-    should_store_private_fields,
-)
 from onceflow.serialization.tables.key_equality import (
     check_key_lossless,
     encode_canonical_key,
@@ -70,6 +61,12 @@ ORIGIN_HEADER: Final = "onceflow-origin"
 The value is the partition number, a space, and the original key. Without a key, it is only the
 number.
 """
+
+_WHOLE_ID_HEADER: Final = "onceflow-whole-id"
+"""Holds the id of a record that is repartitioned by its short id, to meet the entries of that."""
+
+_EncodedId: TypeAlias = tuple[bytes, bytes | None]
+"""An id, and its *short id* if entries may be stored under that: the id without private fields."""
 
 _TOMBSTONE_ID: Final = b'"onceflow tombstone '
 """The start of the unique id under which a tombstone without an id is repartitioned."""
@@ -196,7 +193,7 @@ def declare_deduplication(
     declare_state(agent, DeduplicateCall(options.name, is_repartitioned, options.late))
     table, interval = _find_table(agent, options), _parse_interval(name, options)
     get_id = None if options.key is None else build_key_function(options.key, "deduplicate")
-    steps = _DeduplicationSteps(table, interval, get_id, AmbiguousKeyWarnings(table=table.name))
+    steps = _DeduplicationSteps(table, interval, get_id)
     unique = _declare_unique_topic(table, topic) if table.topics is None else table.topics.unique
     graph = get_dataflow_graph(app)
     if table.topics is not None:
@@ -217,8 +214,7 @@ def deduplicate_stream(stream: Any, options: DeduplicateOptions) -> Any:
     get_id = None if options.key is None else build_key_function(options.key, "deduplicate")
     if get_id is not None and stream.is_paired:
         get_id = partial(_get_id_from_pair, get_id)
-    warnings = AmbiguousKeyWarnings(table=table.name)
-    steps = _DeduplicationSteps(table, interval, get_id, warnings, agent.name)
+    steps = _DeduplicationSteps(table, interval, get_id)
     if table.topics is None:
         stream.add_processor(steps.check_in_place)
         stream.pin_processors()
@@ -328,16 +324,13 @@ class _DeduplicationSteps:
     Fields:
         get_id: The function that extracts the deduplication id from a record's value. None if the
             record key is the id.
-        agent: The agent that has called ``Stream.deduplicate``; None for ``App.deduplicate``.
     """
 
     table: DeduplicationTable
     interval: DeduplicationInterval
     get_id: Callable[[Any], Any] | None
-    warnings: AmbiguousKeyWarnings
-    agent: str | None = None
 
-    async def _encode_id(self, get_id: Any, value: Any) -> bytes:
+    async def _encode_id(self, get_id: Any, value: Any) -> _EncodedId:
         """Extract the deduplication id from ``value``, and encode it as canonical JSON.
 
         Equal ids always give the same bytes.
@@ -349,31 +342,13 @@ class _DeduplicationSteps:
             raise _build_record_error(
                 "has the id None", "Return an id for every value, or filter() the stream first"
             )
-        if check_key_lossless(found) and should_store_private_fields(
-            found, get_compatibility(self.table.app), self.warnings
-        ):
-            found = get_full_key_structure(found)
-        return encode_canonical_key(found)
+        if not check_key_lossless(found):
+            return encode_canonical_key(found), None
+        whole = encode_canonical_key(get_full_key_structure(found))
+        has_short_ids = self.table.context.facts.has_ids_without_private_fields
+        return whole, encode_canonical_key(found) if has_short_ids else None
 
-    def _may_bypass_check(self, event: RecordEvent) -> bool:
-        """Return whether a record is a tombstone that passes unless ``key=`` gives it an id."""
-        if not _is_tombstone(event):
-            return False
-        if self.agent is None:
-            return True
-        runtime = get_runtime(self.table.app)
-        agent = runtime.app.agents[self.agent]
-        if not runtime.compatibility.is_kept_by(agent, KeptBehavior.TOMBSTONES_DEDUPLICATED):
-            return True
-        if self.get_id is None and event.batch.run.keys[event.index] is not None:
-            return False
-        # A missing id was a failure. Only a program that skips failures can have intended that.
-        options = runtime.failures.policy.options[self.agent]
-        return options.action is not OnRetriesExhausted.SKIP or (
-            options.retries_max == UNLIMITED_RETRIES
-        )
-
-    async def _encode_tombstone_id(self, value: Any) -> bytes | None:
+    async def _encode_tombstone_id(self, value: Any) -> _EncodedId | None:
         """Return the id that ``key=`` gives a tombstone, or None if it gives none."""
         with suppress(AttributeError, TypeError, SerializationError):
             return self.get_id and await self._encode_id(self.get_id, value)
@@ -386,7 +361,7 @@ class _DeduplicationSteps:
         """
         event = _get_current_record()
         key = event.batch.run.keys[event.index]
-        if self._may_bypass_check(event) and await self._encode_tombstone_id(value) is None:
+        if _is_tombstone(event) and await self._encode_tombstone_id(value) is None:
             return value
         if key is None:
             raise _build_record_error(
@@ -394,8 +369,10 @@ class _DeduplicationSteps:
                 "Give every record a key, or pass key= without scope='key' to find duplicates in "
                 "all partitions",
             )
-        id_json = b"" if self.get_id is None else await self._encode_id(self.get_id, value)
-        verdict = self.table.check_record(event, id_json, self.interval)
+        id_json, short_json = (
+            (b"", None) if self.get_id is None else await self._encode_id(self.get_id, value)
+        )
+        verdict = self.table.check_record(event, id_json, self.interval, short_json)
         if verdict is Verdict.LATE and self.table.late is not None:
             headers = self.table.build_late_headers(_get_headers(event))
             await forward_unchanged(event, self.table.late, key, None, headers)
@@ -418,17 +395,17 @@ class _DeduplicationSteps:
         and key, so that both can be restored after the check for duplicates.
         """
         event, topics = _get_current_record(), self._get_topics()
-        if self._may_bypass_check(event):  # It takes the same way, so as not to overtake others.
+        if _is_tombstone(event):  # It takes the same way, so as not to overtake others.
             own_id = b'%b%b"' % (_TOMBSTONE_ID, event.take_call_id().encode())
-            id_json = await self._encode_tombstone_id(value) or own_id
+            id_json, short_json = await self._encode_tombstone_id(value) or (own_id, None)
         else:
-            id_json = await self._encode_id(self.get_id, value)
+            id_json, short_json = await self._encode_id(self.get_id, value)
         key, number = event.batch.run.keys[event.index], event.batch.number
         origin = b"%d" % number if key is None else b"%d %b" % (number, key)
-        headers = readdress_key_header(event, str(topics.unique))
-        await forward_unchanged(
-            event, str(topics.by_id), id_json, None, [*headers, (ORIGIN_HEADER, origin)]
-        )
+        headers = [*readdress_key_header(event, str(topics.unique)), (ORIGIN_HEADER, origin)]
+        if short_json is not None:
+            headers.append((_WHOLE_ID_HEADER, id_json))
+        await forward_unchanged(event, str(topics.by_id), short_json or id_json, None, headers)
         return value
 
     async def check_and_send_to_origin(self, value: Any) -> Any:
@@ -438,15 +415,18 @@ class _DeduplicationSteps:
         not sent. A late record goes to the topic for late records instead, if there is one.
         """
         event = _get_current_record()
+        headers = _get_headers(event)
+        by_name = dict(headers)
         verdict, id_json = Verdict.FIRST, event.batch.run.keys[event.index] or b""
         if not (_is_tombstone(event) and id_json.startswith(_TOMBSTONE_ID)):
-            verdict = self.table.check_record(event, b"", self.interval)
+            whole_json = by_name.get(_WHOLE_ID_HEADER, b"")
+            short_json = b"" if whole_json else None  # The record key is the short id.
+            verdict = self.table.check_record(event, whole_json, self.interval, short_json)
         if verdict is Verdict.DUPLICATE:
             return value
-        headers = _get_headers(event)
-        number, has_key, raw_key = dict(headers)[ORIGIN_HEADER].partition(b" ")
+        number, has_key, raw_key = by_name[ORIGIN_HEADER].partition(b" ")
         key = raw_key if has_key else None
-        headers = [each for each in headers if each[0] != ORIGIN_HEADER]
+        headers = [each for each in headers if each[0] not in (ORIGIN_HEADER, _WHOLE_ID_HEADER)]
         if verdict is Verdict.LATE and self.table.late is not None:
             headers = self.table.build_late_headers(headers)
             await forward_unchanged(event, self.table.late, key, None, headers)

@@ -59,7 +59,7 @@ class DetachedStream(Stream[Any]):
 
 
 class DetachedActor:
-    """Implements `pending.key_order_runner.AgentInstance`."""
+    """Implements `calls.key_order_runner.AgentInstance`."""
 
     def __init__(self, agent: Any, index: int) -> None:
         self.stream = DetachedStream(agent.channel, app=agent.app, concurrency_index=index)

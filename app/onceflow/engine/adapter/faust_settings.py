@@ -8,13 +8,12 @@ assignment. See the guide ``faust-settings.md``.
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-import faust
 from aiokafka.abc import AbstractTokenProvider  # pyright: ignore[reportMissingTypeStubs]
 from faust.auth import GSSAPICredentials, OAuthCredentials, SASLCredentials, SSLCredentials
 from faust.sensors import Monitor
@@ -24,18 +23,23 @@ from yarl import URL
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.engine.adapter.app_argument_types import FaustAppOptions
-from onceflow.engine.adapter.keyword_argument_checks import check_spelling
+from onceflow.engine.adapter.keyword_argument_checks import (
+    has_custom_method,
+    list_constructor_arguments,
+    list_later_bases,
+    reject_unknown_arguments,
+)
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.errors import ConfigError
 from onceflow.kafka.oauth_tokens import parse_token_expiry
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.public_names import get_public_name
-from onceflow.settings import SETTING_NAMES
+from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES
 
 log = EventLogger(__name__)
 
-RECORD_BOUND_S_MAX = 450.0
+RECORD_TIMEOUT_S_MAX = 450.0
 """The highest allowed value of the processing timeout (``record_timeout_s``).
 
 The Kafka transaction timeout is set to twice the processing timeout, and Kafka allows at most 900 s
@@ -69,7 +73,7 @@ TRANSLATIONS: Mapping[str, SettingTranslation] = {
     "broker_session_timeout": SettingTranslation("session_timeout_ms", _to_ms),
     "broker_max_poll_records": SettingTranslation("run_records", int),
     "stream_processing_timeout": SettingTranslation(
-        "record_bound_s", lambda seconds: min(seconds, RECORD_BOUND_S_MAX)
+        "record_timeout_s", lambda seconds: min(seconds, RECORD_TIMEOUT_S_MAX)
     ),
     "consumer_group_instance_id": SettingTranslation("worker_id", str),
     "table_standby_replicas": SettingTranslation("standby_replicas", int),
@@ -148,7 +152,7 @@ IGNORED_SETTINGS: Mapping[str, str] = {
     "consumer_api_version": "librdkafka negotiates API versions with the brokers",
     "producer_api_version": "librdkafka negotiates API versions with the brokers",
     "broker_commit_livelock_soft_timeout": "onceflow's own timeouts abort a stuck transaction",
-    "broker_rebalance_timeout": "revoke_bound_s and max.poll.interval.ms limit a rebalance",
+    "broker_rebalance_timeout": "revoke_timeout_s and max.poll.interval.ms limit a rebalance",
     "broker_request_timeout": "each kind of request has its own timeout",
     "producer_acks": "acks is always 'all', so that acknowledged records survive the loss of a "
     "broker",
@@ -246,16 +250,24 @@ _OLD_NAMES = {
 """Maps Faust settings to their deprecated names, which Faust still accepts."""
 
 
-def check_argument_spelling(names: Iterable[str], settings: type = faust.Settings) -> None:
-    """Warn about a misspelt argument of `App`. Faust would silently ignore it.
+def check_app_arguments(app: Any, names: Iterable[str]) -> None:
+    """Reject the unknown arguments of `onceflow.App`, which Faust would silently ignore."""
+    if (of_faust := _find_faust_arguments(app, list_later_bases(app))) is not None:
+        reject_unknown_arguments("onceflow.App", names, {*of_faust, *SETTING_NAMES, "lifespan"})
 
-    ``settings`` is the app's Faust settings class.
+
+def _find_faust_arguments(app: Any, bases: Sequence[type]) -> set[str] | None:
+    """Return the arguments that the app's Faust settings and the classes ``bases`` take.
+
+    Return None if the program's own code receives the arguments, and may use any of them.
     """
-    of_faust = {*FaustAppOptions.__annotations__, "broker"}
-    # A custom settings class may define more arguments, so then only a resemblance to an onceflow
-    # setting counts as a typo.
-    known = SETTING_NAMES if settings is not faust.Settings else (*SETTING_NAMES, *of_faust)
-    check_spelling("onceflow.App", (name for name in names if name not in of_faust), known)
+    if has_custom_method(bases, "__init__") or has_custom_method(app.Settings.__mro__, "on_init"):
+        return None
+    return {
+        *FaustAppOptions.__annotations__,
+        *app.Settings.SETTINGS,
+        *list_constructor_arguments(bases),
+    }
 
 
 def is_setting_explicit(app: AppT, name: str, conf: Any = None) -> bool:
@@ -405,8 +417,8 @@ def _iter_ignored_values(app: AppT) -> Iterator[tuple[str, str]]:
         winner = winners[TRANSLATIONS[name].name]
         if getattr(conf, name) != getattr(conf, winner):
             yield name, f"{winner} applies to all Kafka clients"
-    if (conf.stream_processing_timeout or 0) > RECORD_BOUND_S_MAX:
-        yield "stream_processing_timeout", f"it is limited to {RECORD_BOUND_S_MAX:.0f} s"
+    if (conf.stream_processing_timeout or 0) > RECORD_TIMEOUT_S_MAX:
+        yield "stream_processing_timeout", f"it is limited to {RECORD_TIMEOUT_S_MAX:.0f} s"
     if conf.broker_credentials is not None and conf.ssl_context is not None:
         yield "ssl_context", "only the SSL context of broker_credentials is used"
     if getattr(conf.broker_credentials, "kerberos_domain_name", None):
@@ -417,6 +429,18 @@ def _iter_ignored_values(app: AppT) -> Iterator[tuple[str, str]]:
         yield "broker_producer", "records are written through the brokers that they are read from"
 
 
+def _iter_unknown_arguments(app: Any) -> Iterator[tuple[str, str]]:
+    """Yield the arguments of a `faust.App` that Faust ignores. `onceflow.App` rejects those."""
+    known = _find_faust_arguments(app, ())
+    for name in _get_app_arguments(app):
+        if known is None or name in known:
+            continue
+        if name in SETTING_NAMES or name.startswith(KAFKA_PREFIX):
+            yield name, "faust.App does not take onceflow's settings; use onceflow.App"
+        else:
+            yield name, "neither Faust nor onceflow has such a setting"
+
+
 def find_ignored_settings(app: AppT) -> dict[str, str]:
     """Return the app's Faust settings and sensors that onceflow ignores fully or partly.
 
@@ -425,6 +449,7 @@ def find_ignored_settings(app: AppT) -> dict[str, str]:
     found = {name: why for name, why in IGNORED_SETTINGS.items() if _is_changed_by_user(app, name)}
     found.update(_iter_ignored_assignments(app))
     found.update(_iter_ignored_values(app))
+    found.update(_iter_unknown_arguments(app))
     sensors = {app.monitor, *app.sensors}
     for name in sorted(
         {get_public_name(type(each)) for each in sensors if type(each) is not Monitor}

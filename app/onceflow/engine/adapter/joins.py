@@ -31,7 +31,7 @@ from onceflow.engine.adapter.record_field_columns import build_record_batch
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.output.oversized_records import find_size_errors
 from onceflow.engine.output.sender import can_send_batch

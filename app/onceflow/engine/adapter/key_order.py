@@ -1,7 +1,7 @@
 """Declares the pending topic of an agent with ``concurrency=`` and ``in_order="key"``.
 
 An internal agent copies the input to that topic, and the agent itself subscribes to it. Its one
-Faust actor only lets the offset pass finished records; `engine.pending` runs the user's function.
+Faust actor only lets the offset pass finished records; `engine.calls` runs the user's function.
 If that function does something that cannot be buffered, the actor takes over and runs it.
 """
 
@@ -22,11 +22,13 @@ from faust.agents.actor import AwaitableActor
 from faust.exceptions import Skip
 from faust.types import ChannelT, StreamT
 
-from onceflow.decisions.compatibility import ADOPTION_ADVICE, Compatibility, KeptBehavior
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.detached_actor import DetachedActor
 from onceflow.engine.adapter.repartition import forward_unchanged, readdress_key_header
 from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.calls.call_pacing import CallPacer
+from onceflow.engine.calls.key_order_runner import KeyOrderRunner
+from onceflow.engine.calls.pending_record import KeyOrderedAgent, compute_mark
 from onceflow.engine.clients.topic_creation import (
     PENDING_SUFFIX,
     REPARTITION_CONFIG,
@@ -34,10 +36,6 @@ from onceflow.engine.clients.topic_creation import (
 )
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import RecordEvent, current_record
-from onceflow.engine.intake.call_pacing import CallPacer
-from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
-from onceflow.engine.pending.key_order_runner import KeyOrderRunner
-from onceflow.engine.pending.pending_record import KeyOrderedAgent, compute_mark
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.detached_partition import is_plain_table
 from onceflow.engine.tables.table import Table
@@ -47,6 +45,7 @@ from onceflow.engine.topology.agent_inspection import (
 )
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
 from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt
+from onceflow.ids import PENDING_AGENT_SUFFIX
 from onceflow.observe.log_events import LogEvent
 
 CALL_TIMEOUT_S: Final = 60
@@ -123,10 +122,11 @@ class KeyOrder:
         self._runner = KeyOrderRunner(
             KeyOrderedAgent(agent.name, self.topic, self.finished, sinks),
             agent.concurrency,
-            agent.call_timeout_s or max(CALL_TIMEOUT_S, runtime.context.settings.record_bound_s),
+            agent.call_timeout_s or max(CALL_TIMEOUT_S, runtime.context.settings.record_timeout_s),
             CallPacer(agent.rate_limit),
             partial(DetachedActor, agent),
             runtime.intake,
+            runtime.calls,
             runtime.pending_effects,
         )
         return self._runner
@@ -174,31 +174,8 @@ class KeyOrderMixin(faust.Agent):
     """The methods of Faust's agent that work differently with a pending topic."""
 
     key_order: KeyOrder | None = None
-    _is_key_order_settled = False
-
-    @property
-    def may_ignore_key_order(self: Any) -> bool:
-        """Whether 0.3.0 would run the agent without key order, and its release is yet to decide."""
-        is_keyed = self.in_order == "key" and self.ahead is None and self.concurrency > 1
-        return is_keyed and self.rate_limit is None and not self._is_key_order_settled
-
-    async def settle_key_order_by_history(self: Any) -> None:
-        """Ask Kafka whether the agent runs in key order. Its declaration has to follow."""
-        resolver = get_runtime(self.app).compatibility
-        is_ignored = await resolver.is_key_order_ignored(self, _name_pending_topic(self))
-        self._settle_key_order(is_ignored=is_ignored)
-
-    def _settle_key_order(self: Any, *, is_ignored: bool) -> None:
-        self._is_key_order_settled, runtime = True, get_runtime(self.app)
-        runtime.compatibility.agent_choices[KeptBehavior.KEY_ORDER_IGNORED, self.name] = is_ignored
-        if is_ignored:
-            self.in_order = None
-            runtime.context.declaration_checks.append(partial(_report_ignored, self))
 
     def _declare_key_order(self: Any) -> None:
-        if self.may_ignore_key_order:
-            kept = Compatibility(get_runtime(self.app).context.settings.compatibility).kept
-            self._settle_key_order(is_ignored=KeptBehavior.KEY_ORDER_IGNORED in kept)
         is_keyed = self.in_order == "key" and self.ahead is None and self.key_order is None
         if is_keyed and (self.concurrency > 1 or self.rate_limit):
             self.key_order = declare_key_order(self)
@@ -265,16 +242,6 @@ def _check_no_rate_limit(agent: Any, obstacle: str) -> None:
             "Move that to another agent, or remove rate_limit=. See "
             "'onceflow docs key-order#limits'."
         )
-
-
-def _report_ignored(agent: Any) -> None:
-    get_runtime(agent.app).context.diagnostics.report(
-        LogEvent.KEY_ORDER_IGNORED,
-        agent=agent.name,
-        meaning="the records of one key run concurrently and in any order, because the agent may "
-        'have run with the behaviour of an earlier release, where in_order="key" needs ahead=',
-        action=f"for key order, {ADOPTION_ADVICE}; otherwise remove in_order=",
-    )
 
 
 def _report_sequential(agent: Any, obstacle: str) -> None:

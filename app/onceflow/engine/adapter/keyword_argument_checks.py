@@ -1,7 +1,4 @@
-"""Makes the methods of `App` report unknown keyword arguments, with the nearest valid name.
-
-An argument is an error only if the call would raise `TypeError` anyway. An argument that Faust
-ignores causes at most a warning, because the program may be right.
+"""Makes `App` and its methods reject unknown keyword arguments, with the nearest valid name.
 
 This module also extends the methods' signatures, so that Python's `help` shows the options that
 they take through ``**options``.
@@ -9,18 +6,18 @@ they take through ``**options``.
 
 from __future__ import annotations
 
-import difflib
 import inspect
 import warnings
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import wraps
 from typing import Any, ForwardRef, TypeVar, cast
 
 import faust
 
+from onceflow.engine.adapter.declaration_argument_types import TopicOptions
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
-from onceflow.settings import PREFERRED_NAMES, SIMILAR
+from onceflow.settings import advise_on_unknown_name
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -39,31 +36,48 @@ class UnknownArgumentError(ConfigError, TypeError):
     """
 
 
-def check_spelling(call: str, names: Iterable[str], known: Collection[str]) -> None:
-    """Warn about each ignored argument whose name resembles a valid name.
+def reject_unknown_arguments(call: str, names: Iterable[str], known: Collection[str]) -> None:
+    """Raise `UnknownArgumentError` for the first of ``names`` that is not in ``known``.
 
-    Args:
-        call: The name of the called function or class, for the message.
-        names: The argument names that the user passed.
-        known: The valid argument names.
+    ``call`` is the name of the called function or class, for the message.
     """
     for name in names:
-        if name not in known and difflib.get_close_matches(name, known, n=1, cutoff=SIMILAR):
-            warnings.warn(
-                f"{call} has no argument {name}. It is ignored. {_advise(call, name, known)}",
-                stacklevel=4,  # past the check and the wrapper of the called method
+        if name not in known:
+            advice = advise_on_unknown_name(name, known, f"help({call}) for its arguments")
+            raise UnknownArgumentError(
+                f"{call} has no argument {name}. Nothing was started. {advice}"
             )
 
 
-def _build_error(call: str, name: str, known: Collection[str]) -> UnknownArgumentError:
-    advice = _advise(call, name, known)
-    return UnknownArgumentError(f"{call} has no argument {name}. Nothing was started. {advice}")
+def list_constructor_arguments(classes: Iterable[type[object]]) -> set[str]:
+    """Return the keyword arguments that the constructors of ``classes`` declare."""
+    return {name for each in classes for name in _list_keyword_names(each.__init__)}
 
 
-def _advise(call: str, name: str, known: Collection[str]) -> str:
-    if nearest := difflib.get_close_matches(name, known, n=1):
-        return f"Did you mean {PREFERRED_NAMES.get(nearest[0], nearest[0])}?"
-    return f"See help({call}) for its arguments."
+def list_later_bases(app: object) -> tuple[type, ...]:
+    """Return the base classes of an app to which `onceflow.App` passes its calls on."""
+    bases = type(app).__mro__
+    ours = max(n for n, each in enumerate(bases) if each.__module__.startswith("onceflow."))
+    return bases[ours + 1 :]
+
+
+def check_no_topic_options(app: Any, options: Mapping[str, object]) -> None:
+    """Report the options of `App.topic` that an agent gets although it declares no topic.
+
+    Faust ignores its own topic options there, so those only cause a warning.
+    """
+    agent_class = app.conf.Agent
+    if not inspect.isclass(agent_class) or has_custom_method(agent_class.__mro__, "__init__"):
+        return
+    of_topic = {*_list_keyword_names(app.topic), *TopicOptions.__annotations__}
+    for name in sorted(options.keys() & of_topic - list_constructor_arguments(agent_class.__mro__)):
+        message = (
+            f"onceflow.App.agent cannot apply {name}= to a channel that is already declared. Pass "
+            "it to app.topic()."
+        )
+        if name not in TopicOptions.__annotations__:
+            raise UnknownArgumentError(f"{message} Nothing was started.")
+        warnings.warn(message, stacklevel=4)  # past `App.agent` and its wrapper
 
 
 def has_custom_method(classes: Iterable[type], name: str) -> bool:
@@ -80,7 +94,7 @@ def has_custom_method(classes: Iterable[type], name: str) -> bool:
 def with_checked_arguments(
     named: Any = None, *, rare: Any = None, creates: str | None = None
 ) -> Callable[[Method], Method]:
-    """Return a decorator that makes an `App` method report unknown keyword arguments.
+    """Return a decorator that makes an `App` method reject unknown keyword arguments.
 
     The decorator adds no defaults: the method receives exactly the arguments that the caller
     passed.
@@ -117,7 +131,7 @@ def with_checked_arguments(
 def _check_unknown_options(
     app: Any, method: Callable[..., Any], names: list[str], known: set[str], creates: str | None
 ) -> None:
-    """Raise `UnknownArgumentError` for unknown options of an `App` method, or warn about them.
+    """Raise `UnknownArgumentError` for unknown options of an `App` method.
 
     Some methods create an object, such as a table, and pass their extra options to its
     constructor. The options of that constructor are valid too. If the application has
@@ -133,26 +147,24 @@ def _check_unknown_options(
             such as ``"Agent"``. None if the method does not pass its options on.
     """
     call = f"onceflow.{method.__qualname__}"
-    if creates is None:
-        raise _build_error(call, names[0], known)
-    bases = type(app).__mro__
-    ours = max(n for n, each in enumerate(bases) if each.__module__.startswith("onceflow."))
-    # An agent passes the options that it does not know to the topic that it creates.
-    settings = (creates, "Topic") if creates == "Agent" else (creates,)
-    created = [getattr(app.conf, each) for each in settings]
-    if not all(map(inspect.isclass, created)):
-        return  # a factory function of the program
-    classes = [base for each in created for base in each.__mro__]
-    if has_custom_method(bases[ours + 1 :], method.__name__) or has_custom_method(
-        classes, "__init__"
-    ):
-        return
-    known = known.union(*(_list_keyword_names(each.__init__) for each in classes))
-    if creates == "Agent":
-        # Faust ignores the unknown options of an agent that reads an existing topic object.
-        check_spelling(call, names, known)
-    elif unknown := [name for name in names if name not in known]:
-        raise _build_error(call, unknown[0], known)
+    if creates is not None:
+        # An agent passes the options that it does not know to the topic that it creates.
+        is_agent = creates == "Agent"
+        settings = (creates, "Topic") if is_agent else (creates,)
+        created = [getattr(app.conf, each) for each in settings]
+        if not all(map(inspect.isclass, created)):
+            return  # a factory function of the program
+        classes = [base for each in created for base in each.__mro__]
+        if (
+            has_custom_method(list_later_bases(app), method.__name__)
+            or has_custom_method(classes, "__init__")
+            or (is_agent and has_custom_method(type(app).__mro__, "topic"))
+        ):
+            return
+        known = known | list_constructor_arguments(classes)
+        if is_agent:
+            known.update(_list_keyword_names(app.topic))
+    reject_unknown_arguments(call, names, known)
 
 
 def _list_keyword_names(function: Callable[..., Any]) -> list[str]:

@@ -27,7 +27,6 @@ from faust.types import ModelT
 from faust.types.models import FieldDescriptorT
 from mode.utils.futures import maybe_async
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
@@ -166,8 +165,8 @@ class _RepartitionKeyEncoder:
         """Return whether a repartitioned key can be sent without a header that gives its type.
 
         ``raw`` is the encoded ``key``. In general, the header is needed if decoding ``raw``
-        would give a different value or type. There are exceptions, for compatibility with
-        Faust and with state that earlier onceflow versions stored.
+        would give a different value or type. The exceptions are Faust's untyped keys, and state
+        that is stored under converted keys.
         """
         if self._kind is None and (not self._is_raw or isinstance(key, str | ModelT)):
             return True  # As in Faust, a topic without a key type has bytes or JSON values.
@@ -177,11 +176,9 @@ class _RepartitionKeyEncoder:
             return False
         if found.__class__ is key.__class__:
             return found == key and str(found) == str(key)
-        # Earlier releases converted the key to the source's type, and state is stored under that.
-        is_kept = KeptBehavior.GROUP_BY_KEYS_CONVERTED in self._runtime.context.compatibility.kept
         was_written = isinstance(key, str) or not self._is_raw or self._kind not in _RAW_KEY_TYPES
         is_converted = not isinstance(found, str) or self._kind is str
-        return is_kept and was_written and is_converted
+        return self._runtime.context.facts.has_converted_keys and was_written and is_converted
 
     def _check_equal_keys_colocated(self, key: Any, raw: bytes) -> None:
         """Warn if an equal key was sent to a different partition before.

@@ -15,9 +15,10 @@ from faust.agents.replies import ReplyPromise
 from faust.models import maybe_model
 from faust.types import AppT, ChannelT
 
-from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.gate_hooks import NO_HOOKS
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import DataAtRisk, OnceflowError, OutsideRecord
 from onceflow.ids import AttemptId, Partition

@@ -40,8 +40,8 @@ from onceflow.engine.adapter.stream_selection import limit_to_selection, report_
 from onceflow.engine.adapter.stream_take import TakeBuffer
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Duration, V_co
+from onceflow.engine.execution.cursor import SubscriptionCursor
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
-from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
 from onceflow.engine.execution.record_event import (
     FILTERED,
     AgentContextMarker,
@@ -49,7 +49,6 @@ from onceflow.engine.execution.record_event import (
     RecordEvent,
     current_event_ref,
     get_inherited_send_args,
-    should_inherit_metadata,
     track_unacknowledged,
 )
 from onceflow.engine.execution.stream_reader import (
@@ -688,11 +687,7 @@ class Stream(faust.Stream[V_co]):
 
         async def echo_value(value: Any) -> Any:
             event = self.current_event
-            send_args = (
-                get_inherited_send_args(event)
-                if isinstance(event, RecordEvent) and should_inherit_metadata(event)
-                else {}
-            )
+            send_args = get_inherited_send_args(event) if isinstance(event, RecordEvent) else {}
             for target in targets:
                 await target.send(value=value, **send_args)
             return value

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import faust
 
 from onceflow.engine.adapter.stream_selection import report_undecoded
-from onceflow.engine.execution.record_delivery_pausing import BufferedTakeRecords
+from onceflow.engine.execution.cursor import BufferedTakeRecords
 from onceflow.engine.execution.record_event import (
     FILTERED,
     CurrentRecordWeakRef,

@@ -17,14 +17,13 @@ from mode.utils.times import want_seconds
 
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.topic_patterns import MatchedTopics, for_each_topic, format_placeholder_name
 from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.record_field_columns import build_record_batch
 from onceflow.engine.api_types import Delivery, K, V
 from onceflow.engine.clients.json_key_quoting import get_key_quoting
 from onceflow.engine.clients.topic_creation import TopicCreationPlan, get_topic_plans
-from onceflow.engine.clients.worker_context import get_compatibility, get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.schema_prefetch import register_registry_codecs
@@ -42,6 +41,7 @@ from onceflow.engine.output.unsendable_record_errors import (
     check_topic_name,
     wrap_encoding_error,
 )
+from onceflow.engine.runtime.first_start import check_send_before_first_start
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import is_typed_key_without_serializer
 from onceflow.engine.serde.schema_codec import TopicSchemaSerdes, get_schema_aware_codec
@@ -334,8 +334,7 @@ class Topic(SubscribedTopic[K, V]):
             elif self._grant is None and len(self.topics) == 1 and not self._has_named_keys:
                 self._grant = SendGrant(self.sender, self.topics, codecs)
             key_bytes = codecs.encode_key(key)
-            is_tombstone = value is None and self._sends_tombstones
-            return key_bytes, None if is_tombstone else codecs.encode_value(value), headers
+            return key_bytes, None if value is None else codecs.encode_value(value), headers
         except Exception as error:
             raise wrap_encoding_error(name, key, value, error) from error
 
@@ -467,17 +466,14 @@ class Topic(SubscribedTopic[K, V]):
         ``topic`` is used in error messages.
         """
         codecs = self._codecs or self.codecs
-        if (
-            self._sends_tombstones
-            and _is_already_encoded(keys, codecs.encode_key)
-            and _is_already_encoded(values, codecs.encode_value)
+        if _is_already_encoded(keys, codecs.encode_key) and _is_already_encoded(
+            values, codecs.encode_value
         ):
             return keys, values
         encoded: list[tuple[bytes | None, bytes | None]] = []
         for key, value in zip(keys, values, strict=True):
             try:
-                is_tombstone = value is None and self._sends_tombstones
-                value_bytes = None if is_tombstone else codecs.encode_value(value)
+                value_bytes = None if value is None else codecs.encode_value(value)
                 encoded.append((codecs.encode_key(key), value_bytes))
             except Exception as error:
                 raise wrap_encoding_error(topic, key, value, error) from error
@@ -548,15 +544,13 @@ class Topic(SubscribedTopic[K, V]):
         return key_bytes, value_bytes, opened
 
     async def resolve_format(self) -> None:
-        """Find out which behaviour of earlier releases applies to this topic's records."""
-        runtime = get_runtime(self.app)
-        # An agent's worker knows its release, and must not depend on the clients of another app.
-        if current_record() is None and runtime.context.settings.compatibility == "auto":
-            await runtime.compatibility.load()
-            if not runtime.sender.in_worker:
-                await runtime.compatibility.check_output(self.get_topic_name())
+        """Read from Kafka what the first send to this topic has to know."""
+        # An agent's worker has checked its cluster, and must not use the clients of another app.
         if current_record() is None:
-            await runtime.compatibility.check_producer_cluster()
+            runtime = get_runtime(self.app)
+            await runtime.clients.check_single_cluster()
+            if not runtime.sender.in_worker:
+                await check_send_before_first_start(runtime, self)
         await self.resolve_key_quoting()
         self._is_format_unknown = False
 
@@ -590,17 +584,9 @@ class Topic(SubscribedTopic[K, V]):
         self, value: Any, value_serializer: Any, schema: Any = None, headers: Any = None
     ) -> tuple[Any, Any]:
         """Encode a value as Faust does, except that None stays None, to send a tombstone."""
-        if value is None and self._sends_tombstones:
+        if value is None:
             return None, headers
         return super().prepare_value(value, value_serializer, schema, headers)
-
-    @property
-    def _sends_tombstones(self) -> bool:
-        """Whether None is sent as a tombstone, instead of being encoded like any other value."""
-        return (
-            KeptBehavior.NONE_AS_NULL not in get_compatibility(self.app).kept
-            or get_schema_aware_codec(self.schema.value_serializer) is not None
-        )
 
     @property
     def sender(self) -> OutputRecordSender:

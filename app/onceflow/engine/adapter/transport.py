@@ -24,8 +24,8 @@ from onceflow.engine.adapter.faust_settings import (
 from onceflow.engine.adapter.reply_consumer import ReplyConsumer, ReplyReader
 from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
 from onceflow.engine.clients.producer_cluster import SeparateBrokers
-from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError

@@ -1,4 +1,1 @@
-"""A worker's access to Kafka: clients, topic creation and the offset backup.
-
-The package also holds `WorkerContext`, the state that all components of a worker share.
-"""
+"""A worker's access to Kafka: clients, topic creation and the offset backup."""

@@ -23,7 +23,7 @@ from onceflow.decisions.changelog_loss import (
     may_miss_tombstones,
 )
 from onceflow.engine.clients.topic_creation import can_retention_delete_live_keys
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.ids import Partition, is_same_topic

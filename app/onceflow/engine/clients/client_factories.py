@@ -24,7 +24,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import TransientErrorTracker
+    from onceflow.engine.context.worker_context import TransientErrorTracker
 
 T = TypeVar("T")
 

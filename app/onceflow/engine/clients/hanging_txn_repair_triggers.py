@@ -30,7 +30,7 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.client_factories import AdminClientProvider
-    from onceflow.engine.clients.worker_context import TransientErrorTracker
+    from onceflow.engine.context.worker_context import TransientErrorTracker
 
 T = TypeVar("T")
 

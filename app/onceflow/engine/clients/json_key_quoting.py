@@ -1,9 +1,8 @@
 """Decides whether typed keys, such as UUIDs, are written with or without JSON quotes.
 
-onceflow 0.1.3 wrote such keys with quotes. All other releases write them without quotes. A key's
-bytes determine its partition. So an application must keep the format with which its existing state
-was partitioned, which `compatibility_resolver` finds. An application that has not run on a release
-before 0.2.0 follows the keys of the latest records in each topic.
+A key's bytes determine its partition, so keys keep the form with which state was partitioned. The
+stored facts say which form that is. If they say that single topics may differ, each topic is
+sampled once, and the answer is stored.
 """
 
 from __future__ import annotations
@@ -14,20 +13,22 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.shared_lookups import SharedLookups
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.stored_facts import APP_WITHOUT_BACKUP
 from onceflow.environment import env
-from onceflow.errors import ConfigError, TopologyError
+from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.limits import RESTORE_POLL_RECORDS, RESTORE_POLL_S
 
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.clients.compatibility_resolver import CompatibilityResolver
+    from onceflow.engine.clients.history_loader import AppHistoryLoader
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 _SAMPLED_OFFSETS: Final = 32
 """How many offsets are read at the end of each partition to see if keys have JSON quotes.
@@ -41,21 +42,12 @@ _SAMPLING_S: Final = 2.0
 The timeout is needed because an open transaction can block the read.
 """
 
-_SETTING_ADVICE: Final = (
-    'Set typed_keys="quoted" to continue as onceflow 0.1.3 did, or typed_keys="plain" to '
-    "continue as all other releases do. See 'onceflow docs upgrading#quoted-keys'."
-)
-
 
 class KeyQuotingResolver:
     """Decides for each topic whether typed keys, such as UUIDs, are written with JSON quotes.
 
     Quotes change a key's bytes, and so its partition. A topic must therefore keep the format
     that it already has.
-
-    Attributes:
-        is_quoted: Whether keys have quotes, by topic. A topic is added once its format is
-            known.
     """
 
     def __init__(
@@ -63,20 +55,13 @@ class KeyQuotingResolver:
         context: WorkerContext,
         clients: KafkaClients,
         offset_backup: OffsetBackup,
-        compatibility: CompatibilityResolver,
+        history: AppHistoryLoader,
     ) -> None:
         self._context = context
         self._clients = clients
         self._offset_backup = offset_backup
-        self._compatibility = compatibility
-        self.is_quoted: dict[str, bool] = {}
+        self._history = history
         self._lookups = SharedLookups(clients)
-        self._conflicting_worker: str | None = None
-        """The name of a worker that wrote keys in the wrong format; None if none was found.
-
-        The app writes typed keys, such as UUIDs, without JSON quotes. That worker ran a
-        release that adds the quotes.
-        """
 
     @property
     def is_resolving_format(self) -> bool:
@@ -87,56 +72,26 @@ class KeyQuotingResolver:
         return self._lookups.is_running
 
     def has_quoted_keys(self, topic: str) -> bool:
-        """Return whether a topic's typed keys, such as UUIDs, are written with JSON quotes.
-
-        If no format has been determined for this topic, the application's format applies.
-        """
-        found = self.is_quoted.get(topic)
-        return self._compatibility.key_format.is_quoted if found is None else found
-
-    def check_format_conflict(self, *new_topics: str) -> None:
-        """Raise `TopologyError` if workers have written keys both with and without quotes."""
-        worker, key_format = self._compatibility.last_worker, self._compatibility.key_format
-        is_plain = self._context.settings.typed_keys == "auto" and not key_format.is_quoted
-        if worker is not None and worker.release == "0.1.3" and is_plain:
-            self._conflicting_worker = worker.name
-        names = ", ".join(sorted({*self.is_quoted, *new_topics}))
-        if self._conflicting_worker is not None and names:
-            error = TopologyError(
-                f"The worker {self._conflicting_worker} has run onceflow 0.1.3, which writes the "
-                f"keys of {names} with quotes, but this application writes them without. A key "
-                "then has state in two partitions, so this worker is stopping. Stop all workers of "
-                f"that release, and check the results since they started. {_SETTING_ADVICE}"
-            )
-            self._fail_worker_and_raise(error)
-
-    def _fail_worker_and_raise(self, error: TopologyError) -> None:
-        """Raise ``error``, and also stop the worker if this process runs a worker."""
-        if self._offset_backup.topics:
-            # The worker would treat the raised error only as a failure of the current record.
-            self._context.fail(error)
-        raise error
+        """Return whether a topic's typed keys, such as UUIDs, are written with JSON quotes."""
+        return self._context.facts.has_quoted_keys or self._history.quoted_topics.get(topic, False)
 
     async def resolve_format(self, topic: str) -> None:
         """Find out whether a topic's typed keys, such as UUIDs, are written with JSON quotes.
 
-        Call this before the first send to the topic. The answer is stored in ``is_quoted``.
-        Concurrent callers share one lookup, and resume in the order in which they called.
-
-        Raises:
-            TopologyError: The format cannot be determined.
+        Call this before the first send to the topic. Concurrent callers share one lookup, and
+        resume in the order in which they called.
         """
-        if topic not in self.is_quoted:
+        await self._history.load()
+        if self._context.facts.may_have_quoted_topics and topic not in self._history.quoted_topics:
             await self._lookups.run(topic, partial(self._detect_format, topic))
 
     async def _detect_format(self, topic: str) -> None:
-        await self._compatibility.load()
-        self.check_format_conflict(topic)
-        is_quoted, is_inherited = self._compatibility.key_format
-        is_known = is_quoted or is_inherited
-        if not is_known and self._context.settings.typed_keys == "auto":
-            is_quoted = await self._has_quoted_samples(topic)
-        self.is_quoted[topic] = is_quoted
+        # Other programs do not write such a topic, so with stored facts it has no form of its own.
+        is_own = topic in self._context.topology.repartition_topics
+        is_known = is_own and self._history.found is not APP_WITHOUT_BACKUP
+        is_quoted = not is_known and await self._has_quoted_samples(topic)
+        self._history.quoted_topics[topic] = is_quoted
+        self._offset_backup.store.put(kinds.QUOTED_TOPIC, topic, is_quoted)
 
     async def _has_quoted_samples(self, topic: str) -> bool:
         """Read a topic's latest records, and return whether all of their keys have JSON quotes."""
@@ -156,17 +111,7 @@ class KeyQuotingResolver:
             keys = await asyncio.to_thread(self._read_keys, starts) if starts else []
         except ConfigError:
             return False  # An application may lack the ACL to read its output topics.
-        forms = {key.startswith(b'"') for key in keys}
-        was_used = any(at.high for at in marks.values())
-        is_own = topic in self._context.topology.repartition_topics
-        if is_own and was_used and len(forms) != 1 and not self._compatibility.has_backup:
-            error = TopologyError(
-                f"It is not known whether the keys of {topic} were written with quotes, because "
-                "the application has no offset backup topic and the records do not show it. The "
-                f"wrong form would separate keys from their state. {_SETTING_ADVICE}"
-            )
-            self._fail_worker_and_raise(error)
-        return forms == {True} and not (is_own and self._compatibility.has_backup)
+        return {key.startswith(b'"') for key in keys} == {True}
 
     def _read_keys(self, starts: Mapping[Partition, int]) -> list[bytes]:
         """Return a sample of record keys, to check whether they have JSON quotes.

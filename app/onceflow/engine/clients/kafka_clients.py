@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
 from onceflow.engine.clients.client_factories import AdminClientProvider
-from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.hanging_txn_repair_triggers import HangingTxnRepairer
 from onceflow.engine.clients.memory_warnings import find_budget_shortfall, find_unknown_limit
 from onceflow.engine.clients.producer_cluster import SeparateBrokers, check_producer_cluster
 from onceflow.engine.clients.shared_lookups import SharedLookups
 from onceflow.engine.clients.standby_topic import standby_topic_name
-from onceflow.engine.clients.upgrade_role_enforcement import (
+from onceflow.engine.context.concurrent_requests import run_concurrently
+from onceflow.engine.context.upgrade_role_enforcement import (
     ShadowPlainProducer,
     unwrap_producer,
     wrap_for_shadow_mode,
@@ -58,7 +58,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, get_librdkafka_logger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.clients.optional_broker_requests import OptionalBrokerFeatures
 
 T = TypeVar("T")
@@ -270,10 +270,10 @@ class KafkaClients(AdminClientProvider):
                 action=warning.action,
             )
 
-    async def check_single_cluster(self, *, only_warns: bool = False) -> None:
+    async def check_single_cluster(self) -> None:
         """Raise `ConfigError` if the program means to write to another cluster than it reads."""
         if (brokers := self.unchecked_brokers) is not None:
-            check = partial(check_producer_cluster, self, brokers, only_warns=only_warns)
+            check = partial(check_producer_cluster, self, brokers)
             await self._lookups.run("cluster", check)
             self.unchecked_brokers = None
 

@@ -40,7 +40,7 @@ from onceflow.engine.clients.topic_creation import (
     TopicCreator,
     can_retention_delete_live_keys,
 )
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import MetadataRecords, MetadataStore
@@ -117,8 +117,7 @@ class WorkerEndpoint(NamedTuple):
             offsets that it commits.
         url: The URL of the worker's HTTP server, or "" if it has no such server.
         web_url: The URL of the web server that serves the app's views.
-        tables: The changelog topics that the worker writes to. None if the worker runs an earlier
-            onceflow release.
+        tables: The changelog topics that the worker writes to. None if its record lacks them.
     """
 
     name: str
@@ -334,7 +333,7 @@ class OffsetBackup:
         """Yield the metadata records that the current transaction writes to the backup topic.
 
         When a worker takes over partitions, it claims them in a transaction. Such a claim
-        publishes the worker's addresses, and any changes to the kept behaviour and the topic ids.
+        publishes the worker's addresses, and any changes to the stored facts and the topic ids.
 
         Args:
             scattered: The names of the tables that are not partitioned by their keys.

@@ -30,9 +30,7 @@ class SeparateBrokers(NamedTuple):
     producer: str
 
 
-async def check_producer_cluster(
-    clients: AdminClientProvider, brokers: SeparateBrokers, *, only_warns: bool
-) -> None:
+async def check_producer_cluster(clients: AdminClientProvider, brokers: SeparateBrokers) -> None:
     """Raise `ConfigError` if the brokers are two clusters, and warn if that cannot be told."""
     if clients.config.bootstrap_servers != brokers.consumer:
         return  # ONCEFLOW_BROKER or --broker replaces both.
@@ -50,13 +48,6 @@ async def check_producer_cluster(
             error=reason,
             meaning=f"all records are written to {brokers.consumer}, but broker_producer is "
             f"{brokers.producer}, which may be another cluster",
-            action=_ADVICE,
-        )
-    elif own != other and only_warns:
-        log.warning(
-            LogEvent.PRODUCER_CLUSTER_IGNORED,
-            meaning=f"all records are written to {brokers.consumer}, and none to broker_producer, "
-            f"which is another cluster at {brokers.producer}",
             action=_ADVICE,
         )
     elif own != other:

@@ -6,7 +6,7 @@ therefore stores the *first topic id* of each name that the application has read
 prefix is its name. Every later topic of the name also has a hash of its topic id in the prefix.
 
 A first topic id never changes, and no reset deletes it, so workers agree without coordination.
-Releases up to 0.3.0 do not store it; the id that they last saw counts as the first.
+If an application has run without storing it, the id that its workers last saw counts as the first.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from onceflow.engine.metadata.first_topic_ids import (
 from onceflow.ids import is_same_topic
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.compatibility_resolver import CompatibilityResolver
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.clients.history_loader import AppHistoryLoader
+    from onceflow.engine.context.worker_context import WorkerContext
 
 
 _HASH_DIGITS: Final = 12
@@ -48,12 +48,12 @@ def set_record_id_prefixes(
 
 
 async def prepare_record_ids(
-    context: WorkerContext, backup: OffsetBackup, compatibility: CompatibilityResolver
+    context: WorkerContext, backup: OffsetBackup, history: AppHistoryLoader
 ) -> None:
     """Choose the prefixes before a takeover, and have its claim store new first topic ids."""
     metadata, read = backup.store.snapshot, context.topology.partition_counts
     topic_ids = {name: at.topic_id for name, at in backup.topics.items() if name in read}
-    first_ids = find_first_topic_ids(compatibility.inherited_metadata)
+    first_ids = find_first_topic_ids(history.inherited_metadata)
     first_ids |= find_first_topic_ids(metadata)
     if OTHER_TOPICS not in first_ids:
         first_ids = topic_ids | first_ids

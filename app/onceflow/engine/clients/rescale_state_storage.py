@@ -2,7 +2,6 @@
 
 The state is kept in the second partition of the application's offset backup topic. That partition
 is added at the first rescale, so a topic with one partition means that there has been no rescale.
-Earlier onceflow releases read only the first partition, and never see the state.
 """
 
 from __future__ import annotations
@@ -36,14 +35,11 @@ RESCALE_KEY: Final = b'"growth"'
 _FORMAT: Final = 1
 
 _FORMAT_RETURNING: Final = 2
-"""The format number that marks a stored rescale state as being undone.
-
-Earlier onceflow releases do not know this format, so their workers fail to start during the undo.
-"""
+"""The format number that marks a stored rescale state as being undone."""
 
 
 _FORMAT_SHUFFLED: Final = 3
-"""The format from an application's first shuffle on. Earlier releases would misroute records."""
+"""The format from an application's first shuffle on."""
 
 
 def encode_rescale_state(rescale: RescaleState) -> bytes:
@@ -57,7 +53,6 @@ def encode_rescale_state(rescale: RescaleState) -> bytes:
         "earlier": _encode_topics(rescale.earlier),
         "owners": rescale.owners,
     }
-    # Release 0.5.0 rejects unknown fields in a topic, but not here.
     if hashing := {
         name: each.omits_schema_id
         for name, each in {**rescale.earlier, **rescale.topics}.items()

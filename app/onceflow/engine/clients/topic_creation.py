@@ -26,9 +26,8 @@ from onceflow.decisions.commit.copartition import (
 )
 from onceflow.decisions.topic_patterns import MatchedTopics
 from onceflow.engine.clients.size_limit_inheritance import SizeLimitInheritance
-from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
-from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX
+from onceflow.ids import LEADER_SUFFIX, PENDING_AGENT_SUFFIX, POSITIONS_SUFFIX
 from onceflow.kafka.blocking_admin_requests import is_topic_auto_created
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimits
 from onceflow.limits import TIMESTAMP_AHEAD_MAX_MS
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from faust.types import AppT
 
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.kafka.admin import TopicDescription
 
 log = EventLogger(__name__)

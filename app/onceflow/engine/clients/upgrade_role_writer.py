@@ -15,8 +15,7 @@ from contextlib import ExitStack
 from typing import Final
 
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.decisions.upgrade.table_manifest import Manifest
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
@@ -37,27 +36,22 @@ def role_writer_txn_id(version: str) -> str:
     return f"{version}.succession"
 
 
-def acquire_role_writer(
-    config: ClientConfig, active: str, standby: str, manifest: Manifest | None
-) -> CliTransactionWriter:
+def acquire_role_writer(config: ClientConfig, active: str, standby: str) -> CliTransactionWriter:
     """Return a transactional writer that can change the roles in a blue/green upgrade.
 
     All earlier writers are fenced. Read the current roles only after this call has
     returned, because an earlier writer can change them until then. This call blocks.
 
-    ``active`` and ``standby`` are the application ids of the two versions. ``manifest`` is
-    the active version's manifest, if it has one.
+    ``active`` and ``standby`` are the application ids of the two versions.
     """
-    # Release 0.1.3 derives its transactional id from the application id that sorts first.
+    # Release 0.1.3 may have left a transaction open under the application id that sorts first.
     former = min(active, standby)
-    # An active version without a manifest may still run that release.
-    holder = former if manifest is None else active
-    if holder != former:
+    if former != active:
         with CliTransactionWriter(config, role_writer_txn_id(former)) as fence:
             fence.take_over()
     with ExitStack() as undo:
         writer = undo.enter_context(
-            CliTransactionWriter(config, role_writer_txn_id(holder), timeout_ms=_TIMEOUT_MS)
+            CliTransactionWriter(config, role_writer_txn_id(active), timeout_ms=_TIMEOUT_MS)
         )
         writer.take_over()
         undo.pop_all()

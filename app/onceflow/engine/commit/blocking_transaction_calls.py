@@ -31,7 +31,7 @@ from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupState, P
 from onceflow.decisions.commit.offset_tracking import PendingTransaction, TransactionPurpose
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import WorkerEndpoint
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import build_manifest_record, put_worker_report
@@ -58,11 +58,11 @@ from onceflow.observe.status_page_data import FinishedEpochSummary
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
     from onceflow.engine.commit.pattern_watcher import PatternWatcher
     from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
     from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
@@ -318,7 +318,7 @@ class KafkaTransactionRunner:
         metadata = backup.build_metadata_records(
             tasks.scattered, self._describe_worker() if is_claim else None
         )
-        # A reader can see a part of a transaction, and offsets alone would indicate onceflow 0.1.1.
+        # A reader can see a part of a transaction, so the metadata precedes the offsets.
         due[:0] = [(backup.topic, entry.value, entry.key, 0) for entry in metadata]
         histories = self.sink_losses.build_records(effect.offsets)
         due += [(backup.topic, value, key, 0) for key, value in histories]

@@ -95,7 +95,7 @@ class CapacityAdvisor:
     def _describe_longer_epochs(self) -> str:
         """Name the settings that limit the length of this worker's epochs."""
         settings = self.work.context.settings
-        if settings.commit_interval_max_ms >= settings.record_bound_s * 1000:
+        if settings.commit_interval_max_ms >= settings.record_timeout_s * 1000:
             return "raise record_timeout_s and commit_interval_max_ms"
         if self.has_two_phase_sinks:  # Their fixed timeout limits the automatic growth.
             return "raise commit_interval_max_ms, commit_records and commit_bytes"

@@ -22,7 +22,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import (
     AGENT,
     CALLBACK,
@@ -35,15 +34,15 @@ from onceflow.decisions.dataflow import (
 )
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
-from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
-from onceflow.engine.event_time.punctuation import DueCallbackPunctuator, has_timers_or_ttl
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
-from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.execution.callback_requests import is_in_flight
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.metadata import kinds
+from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator, has_timers_or_ttl
 from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.watermarks.per_record_watermarks import UNKNOWN_MS
+from onceflow.engine.watermarks.window_timing_settings import has_sessions
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StaleAttempt, TopologyError
 from onceflow.ids import MIN_OFFSET, Partition
@@ -52,8 +51,8 @@ from onceflow.observe.log_events import LogEvent
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.context.worker_context import WorkerContext
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.stores.task import Task
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -419,7 +418,7 @@ class EdgeGuard:
             "for late records then applies; to count them, reprocess the input with 'onceflow "
             "reset'. See 'onceflow docs topology'."
         )
-        if additions and KeptBehavior.LATE_EDGES_ACCEPTED not in self.context.compatibility.kept:
+        if additions:
             raise TopologyError(f"{problem} The current transaction was not committed. {advice}")
         self.context.diagnostics.report(
             LogEvent.EDGE_OBSERVED_LATE,

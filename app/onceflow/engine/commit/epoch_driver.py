@@ -22,15 +22,15 @@ from onceflow.decisions.commit.epoch_sizing import TIMEOUT_S_MIN
 from onceflow.decisions.commit.epoch_states import UNDECIDED, EpochState
 from onceflow.decisions.commit.offset_tracking import TransactionPurpose
 from onceflow.decisions.commit.state_machine import CommitStateMachine
-from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.commit.capacity_advice import CapacityAdvisor
 from onceflow.engine.commit.group_membership import enforce_revocation_timeouts
 from onceflow.engine.commit.record_gathering import RecordGatherer
-from onceflow.engine.event_time.window_closing import get_wall_clock_timers
+from onceflow.engine.context.worker_context import WorkerContext
+from onceflow.engine.execution.gate import set_attempt_id
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
-from onceflow.engine.execution.record_delivery_pausing import set_attempt_id
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.poison_pill_search import BACKOFF_FACTOR
+from onceflow.engine.punctuation.window_closing import get_wall_clock_timers
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -54,6 +54,7 @@ from onceflow.observe.logs import EventLogger
 from onceflow.observe.metric_definitions import TransactionOutcome
 
 if TYPE_CHECKING:
+    from onceflow.engine.calls.effect_applier import EffectApplier
     from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
     from onceflow.engine.commit.open_epoch_effects import OpenEpoch
     from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
@@ -62,9 +63,8 @@ if TYPE_CHECKING:
     from onceflow.engine.delivery.row_dispatch import RowDispatcher
     from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
-    from onceflow.engine.pending.effect_applier import EffectApplier
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
-    from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
+    from onceflow.engine.upgrade.epoch_listener import ShadowEpochListener
 
 log = EventLogger(__name__)
 
@@ -102,7 +102,7 @@ class EpochDriver:
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
     work: OpenEpoch
-    upgrade_listener: StandbyEpochListener
+    upgrade_listener: ShadowEpochListener
     transactions: KafkaTransactionRunner
     two_phase: TwoPhaseCommitter
     unassigned: UnassignedSendCommitter
@@ -148,9 +148,9 @@ class EpochDriver:
 
     def _create_pacer(self) -> CommitPacer:
         settings = self.context.settings
-        longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
+        longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_timeout_s)
         # This leaves half of the transaction timeout for a slow record or an unusual commit.
-        epoch_s_max = settings.record_bound_s
+        epoch_s_max = settings.record_timeout_s
         if settings.is_explicit("commit_interval_max_ms"):
             epoch_s_max = 0.0
         elif self.two_phase.participants.names:
@@ -546,7 +546,7 @@ class EpochDriver:
             self._wait_task = self.inbox.spawn(self._wait_for_in_flight_records())
 
     async def _wait_for_in_flight_records(self) -> None:
-        timeout_s = self.context.settings.record_bound_s
+        timeout_s = self.context.settings.record_timeout_s
         self.failures.on_commit_wait_started()
         try:
             await asyncio.wait_for(self.gate.wait_drained(), timeout_s)
@@ -652,7 +652,7 @@ class EpochDriver:
     async def _wait_for_at_least_once_sends(self, commit_epoch: int) -> bool:
         """Return whether the brokers have the records that were sent outside the transaction."""
         try:
-            await self.sender.unacknowledged.wait(self.context.settings.record_bound_s)
+            await self.sender.unacknowledged.wait(self.context.settings.record_timeout_s)
         except Unreachable as error:
             log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(error))
         except (SerializationError, ConfigError) as error:

@@ -33,8 +33,9 @@ from onceflow.observe.metric_definitions import RebalanceKind
 from onceflow.settings import GroupProtocol
 
 if TYPE_CHECKING:
+    from onceflow.engine.calls.async_call_manager import AsyncCallManager
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
@@ -128,6 +129,7 @@ class GroupMembership:
     clients: KafkaClients
     inbox: CommitEventInbox
     intake: RecordIntake
+    calls: AsyncCallManager
     failures: FailureHandler
     tasks: TaskManager
     graph: DataflowGraph
@@ -226,7 +228,9 @@ class GroupMembership:
         """
         before = self._has_full_fetches
         if not self.context.settings.is_explicit("memory_budget_bytes"):
-            self._has_full_fetches = self.graph.needs_full_fetches(inspects_code=inspects_code)
+            self._has_full_fetches = self.graph.depends_on_arrival_order(
+                inspects_code=inspects_code
+            )
         return self._has_full_fetches != before
 
     def _warn_of_shrunk_fetches(self, brokers: int) -> None:
@@ -266,7 +270,7 @@ class GroupMembership:
                 flight_records_max=settings.in_flight_records,
                 flight_bytes_max=int(settings.in_flight_bytes),
                 # Calls may take as long to finish as the records in flight, and as the release.
-                revoke_s=settings.revoke_bound_s * (3 if intake.calls.agents else 2),
+                revoke_s=settings.revoke_timeout_s * (3 if self.calls.agents else 2),
             ),
         )
         poll.on_overdue = self.on_revoke_overdue
@@ -397,7 +401,7 @@ class GroupMembership:
         if not can_commit:
             await self.hooks.revoked(self.drop_all())
         if not finishes_calls:
-            self.intake.calls.cancel(self.assigned)
+            self.calls.cancel(self.assigned)
         await self.on_revoked(self.assigned)
         # A revocation that has timed out ends before its partitions are dropped.
         while self.inbox.machine.state is not EpochState.UNASSIGNED or self.tasks.open:  # noqa: ASYNC110
@@ -455,7 +459,7 @@ class GroupMembership:
         )
         self.assigned = assignment.partitions
         self.tasks.on_assignment_changed(self.assigned)
-        self.intake.calls.on_assigned(self.assigned)
+        self.calls.on_assigned(self.assigned)
         self.is_member, self._has_lost_session = True, False
         self._rejections = 0
         if assignment.partitions:
@@ -523,7 +527,7 @@ class GroupMembership:
     async def on_revoked(self, partitions: frozenset[Partition]) -> None:
         """Handle a revocation: commit, release the partitions, and then notify Faust."""
         partitions = self._omit_added_partitions(partitions)
-        await self.intake.calls.hand_over(partitions)
+        await self.calls.hand_over(partitions)
         # The classic protocol revokes all partitions, and then returns many of them.
         may_return = self.context.settings.group_protocol is GroupProtocol.CLASSIC
         left = self._remove_from_assignment(partitions, may_return=may_return)
@@ -534,8 +538,8 @@ class GroupMembership:
         started_s = env.monotonic()
         deferred = self.inbox.machine.deferred
         owned = left.intersection(self.inbox.machine.committed_offsets)
-        await self.revoke(left, self.context.settings.revoke_bound_s)
-        left_s = started_s + self.context.settings.revoke_bound_s - env.monotonic()
+        await self.revoke(left, self.context.settings.revoke_timeout_s)
+        left_s = started_s + self.context.settings.revoke_timeout_s - env.monotonic()
         await self._wait_until_release_is_visible(owned, min(_VISIBLE_S_MAX, left_s))
         await self.tasks.release_standbys(deferred & left)
         await self.hooks.revoked(partitions)
@@ -649,9 +653,9 @@ class GroupMembership:
         left = partitions | self.incomplete
         self.tasks.on_assignment_changed(self.assigned - left, may_return=may_return)
         if may_return:
-            self.intake.calls.suspend(left)
+            self.calls.suspend(left)
         else:
-            self.intake.calls.cancel(left)
+            self.calls.cancel(left)
         return left
 
 

@@ -9,19 +9,19 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.worker_context import WorkerContext
-from onceflow.engine.event_time.upstream_close_times import record_upstream_close_times
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowAndTimerCallbackRunner
-from onceflow.engine.event_time.window_closing import (
+from onceflow.engine.execution.side_effect_guard import CallbackRequestFailed
+from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.punctuation.window_closing import (
     close_due_entries,
     get_wall_clock_timers,
     is_wall_clock_timer_due,
 )
-from onceflow.engine.execution.side_effect_guard import CallbackRequestFailed
-from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.stores.changelog_flush import EpochStoreChanges, produce_epoch_changelogs
 from onceflow.engine.stores.table_partition import trim_partition_caches
 from onceflow.engine.tables.deduplication_table import DeduplicationTable
+from onceflow.engine.watermarks.upstream_close_times import record_upstream_close_times
 from onceflow.errors import ProcessingError, invariant
 from onceflow.ids import AttemptId, Offset, Partition, TaskId
 from onceflow.observe import metric_definitions
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.edge_guard import EdgeGuard
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
-    from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
     from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
     from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
     from onceflow.engine.stores.table_base import StoredTable
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
     from onceflow.engine.tasks.task_manager import TaskManager
-    from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
+    from onceflow.engine.upgrade.epoch_listener import ShadowEpochListener
 
 
 @dataclass(eq=False)
@@ -66,7 +66,7 @@ class OpenEpoch:
     participants: TwoPhaseSinkSet
     punctuator: DueCallbackPunctuator
     edges: EdgeGuard
-    standby: StandbyEpochListener
+    standby: ShadowEpochListener
     listeners: Sequence[EpochListener]
 
     def __post_init__(self) -> None:
@@ -133,7 +133,7 @@ class OpenEpoch:
         )
         changed_bytes = sum(self._changed_bytes.values())
         rows_bytes = self.participants.rows.size_bytes
-        given_bytes = self.intake.calls.delivered_bytes
+        given_bytes = self.membership.calls.delivered_bytes
         read_bytes = self.intake.size_bytes
         return self.sender.sent_bytes + rows_bytes + changed_bytes + given_bytes + read_bytes
 

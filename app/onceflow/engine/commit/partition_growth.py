@@ -21,7 +21,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import Access
 from onceflow.decisions.recreated_topic_detection import (
     RecordedTopicIdentity,
@@ -29,7 +28,7 @@ from onceflow.decisions.recreated_topic_detection import (
 )
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
-from onceflow.engine.stores.topic_id_check import is_file_removed, read_pinned_topics
+from onceflow.engine.stores.topic_id_check import read_pinned_topics
 from onceflow.engine.topology.partition_dependence import PartitionDependence
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
@@ -106,8 +105,7 @@ class PartitionGrowthGuard:
             topic = found[name]
             before = self._load_last_count(topic)
             if topic.partition_count > before:
-                error = self._find_dependence(name, before, counts)
-                if error and not self._is_accepted_by_file():
+                if error := self._find_dependence(name, before, counts):
                     raise error
                 self._record_growth(name, topic.topic_id, before, topic.partition_count)
             elif topic.topic_id != NO_TOPIC_ID and name not in settling:
@@ -217,11 +215,6 @@ class PartitionGrowthGuard:
         accepted = self._context.settings.accept_added_partitions or ""
         return topic in map(str.strip, accepted.split(","))
 
-    def _is_accepted_by_file(self) -> bool:
-        """Unlike the setting, this still stops the worker if a record does access the state."""
-        is_kept = KeptBehavior.GROWTH_ACCEPTED_BY_FILE in self._context.compatibility.kept
-        return is_kept and is_file_removed(self.stores.directory)
-
     def find_tables_keyed_like(self, topic: str) -> list[str]:
         """Return the tables that would depend on a topic if they had its partition count."""
         sources = self.dependence.state.list_state_sources()
@@ -286,9 +279,9 @@ class PartitionGrowthGuard:
         """Leave nothing unfinished that would make a rescale wait, and exit."""
         membership = self.membership
         try:
-            membership.intake.calls.cancel(membership.assigned)
+            membership.calls.cancel(membership.assigned)
             with suppress(OnceflowError):
-                await self.stop_epochs(self._context.settings.record_bound_s)
+                await self.stop_epochs(self._context.settings.record_timeout_s)
                 await self.outbox_sinks.drain()
                 await membership.stop(must_leave=True)
         finally:

@@ -31,10 +31,10 @@ from onceflow.decisions.recreated_topic_detection import (
 )
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
-from onceflow.engine.clients.worker_context import WorkerContext
-from onceflow.engine.event_time.overdue_windows import restore_resume_times
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.joins.table_join import restart_stale_backfills
 from onceflow.engine.metadata import kinds
+from onceflow.engine.punctuation.overdue_windows import restore_resume_times
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph

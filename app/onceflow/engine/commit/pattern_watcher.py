@@ -139,7 +139,7 @@ class PatternWatcher:
         intake, creator = self._membership.intake, self.resolver.topic_creator
         count = self._topology.partition_counts.get(name, 0)
         # A revocation keeps the results of calls by offset, which a recreated topic reuses.
-        intake.calls.cancel(frozenset(Partition(name, number) for number in range(count)))
+        self._membership.calls.cancel(frozenset(Partition(name, number) for number in range(count)))
         self._topology.remove_topic(name)
         self._lags = {p: lag for p, lag in self._lags.items() if p.topic != name}
         self.growth.forget_topic(name)

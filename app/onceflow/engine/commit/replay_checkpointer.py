@@ -1,4 +1,4 @@
-"""Writes the checkpoints for point-in-time replay, if ``keep_past`` is set.
+"""Writes the checkpoints for point-in-time replay, if ``state_history`` is set.
 
 `decisions.replay_checkpoints` defines what a checkpoint contains. A checkpoint describes the
 state after one transaction, including the end offsets of the changelogs. These offsets are
@@ -8,7 +8,7 @@ Checkpoints are written periodically, and also as soon as the worker's partition
 rebalance therefore leaves only a small gap in the history.
 
 This module also makes Kafka retain the data that a replay needs. Changelog records are not
-compacted until they are older than ``keep_past``. Records of repartition topics are deleted
+compacted until they are older than ``state_history``. Records of repartition topics are deleted
 only up to the oldest checkpoint.
 """
 
@@ -32,7 +32,7 @@ from onceflow.decisions.replay_checkpoints import (
     oldest_checkpointed_offsets,
 )
 from onceflow.engine.clients.topic_creation import TopicCreationPlan
-from onceflow.engine.clients.worker_context import replay_checkpoint_topic, wall_ms
+from onceflow.engine.context.worker_context import replay_checkpoint_topic, wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
 
@@ -76,16 +76,16 @@ Records of repartition topics are deleted only up to that checkpoint's offsets.
 COMPACTION_LAG_CONFIG: Final = "min.compaction.lag.ms"
 
 
-def plan_checkpoint_topic(keep_past_ms: int) -> TopicCreationPlan:
+def plan_checkpoint_topic(state_history_ms: int) -> TopicCreationPlan:
     """Return the settings for creating the replay checkpoint topic.
 
-    The topic's retention is ``keep_past`` plus one hour.
+    The topic's retention is ``state_history`` plus one hour.
     """
     config = {
         "cleanup.policy": "delete",
         "message.timestamp.type": "LogAppendTime",
-        "retention.ms": str(keep_past_ms + 3_600_000),
-        "segment.ms": str(max(60_000, keep_past_ms // 10)),
+        "retention.ms": str(state_history_ms + 3_600_000),
+        "segment.ms": str(max(60_000, state_history_ms // 10)),
     }
     return TopicCreationPlan(1, None, config, is_internal=True)
 
@@ -111,7 +111,7 @@ def describe_compaction_lag_problem(configs: Mapping[str, Mapping[str, str]], ke
         f"{ms} on {name}" for name, ms in get_compaction_lags_ms(configs).items() if ms < keep_ms
     ]
     return (
-        f"keep_past needs {COMPACTION_LAG_CONFIG}={keep_ms}, but it is {', '.join(short)}"
+        f"state_history needs {COMPACTION_LAG_CONFIG}={keep_ms}, but it is {', '.join(short)}"
         if short
         else ""
     )
@@ -193,12 +193,12 @@ class ReplayCheckpointer(EpochListener):
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
     async def enable_history(self) -> None:
-        """If ``keep_past`` is set, configure the topics' retention and enable checkpoints.
+        """If ``state_history`` is set, configure the topics' retention and enable checkpoints.
 
         Call this method before the worker takes ownership of any partition. If the topics cannot be
         configured, a warning is logged and no checkpoints are written.
         """
-        keep_ms = self._context.settings.keep_past_ms
+        keep_ms = self._context.settings.state_history_ms
         if self._has_begun or not keep_ms:
             return
         try:
@@ -239,13 +239,13 @@ class ReplayCheckpointer(EpochListener):
             await set_topic_configs(admin, wanted)
 
     def check_compaction_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``keep_past``.
+        """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``state_history``.
 
         Kafka could then compact away state history that a point-in-time replay needs.
         """
         if not self._is_enabled or env.monotonic() < self._raised_s + TOPICS_CHECK_INTERVAL_S:
             return  # The settings may be those from before this worker raised them.
-        problem = describe_compaction_lag_problem(configs, self._context.settings.keep_past_ms)
+        problem = describe_compaction_lag_problem(configs, self._context.settings.state_history_ms)
         was_reported, self._lag_problem = problem == self._lag_problem, problem
         # Do not restore the value: a tool that manages the topics would just lower it again.
         if problem and not was_reported:

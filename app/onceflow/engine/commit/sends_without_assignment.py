@@ -23,7 +23,7 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
     from onceflow.engine.output.sender import OutputRecordSender

@@ -1,11 +1,10 @@
 """Pauses callbacks while their rows cannot be written.
 
 That is the case while a sink is down or a rejected row awaits its retry, and while older rows wait
-in a rows topic. Releases up to 0.3.0 send all rows of callbacks through that topic, so a worker
-looks for such rows whenever it takes over a task. They can be in any partition, because the
-topic is partitioned by the table's encoded key, which need not be the key of the input.
-If the rows have just started or stopped passing through that topic, the pause also lasts until the
-outboxes have delivered the older rows; see `callback_routes`.
+in a rows topic. A worker looks for such rows whenever it takes over a task. They can be in any
+partition, because the topic is partitioned by the table's encoded key, which need not be the key of
+the input. If the task's last owner sent all rows through that topic, the pause also lasts until the
+outboxes have delivered them; see `callback_routes`.
 
 The pause covers one *part* of the application in one task: all that is connected with the callback
 through topics, tables or sinks. Its callbacks pause, and so do the inputs that could overtake them:
@@ -13,35 +12,29 @@ those that update a table with a callback, and those whose agents write to the s
 
 Each retry of a row aborts the transaction. If the tasks took turns at that, nothing else would ever
 commit. So after such an abort the part *yields* in all tasks, until other aborted input commits.
-
-Rows that always pass through their topic pause nothing; see `callback_queueing`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import AGENT, Part
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
-from onceflow.engine.delivery.callback_queueing import find_queued_topics
 from onceflow.engine.delivery.callback_routes import OutboxBarrier
 from onceflow.engine.delivery.paused_partitions import Pause, TableCallbacks
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
-from onceflow.engine.intake.on_demand_poller import OnDemandPoller
+from onceflow.engine.ordering.on_demand_poller import OnDemandPoller
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
-from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
@@ -86,28 +79,11 @@ class CallbackPauser(EpochListener):
         self._yields: dict[str, _Yield] = {}
         self._markers = EndOffsetTracker(self.clients)
         self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
-        self._owner_poller = OnDemandPoller(self.context, self.inbox, self._poll_owners, _POLL_S)
-
-    @cached_property
-    def _queued_topics(self) -> frozenset[str]:
-        return find_queued_topics(self.context.app.agents.values(), self.state.list_tables())
-
-    @property
-    def is_route_kept(self) -> bool:
-        """Whether the application has the behaviour of the releases that queue all rows."""
-        return KeptBehavior.CALLBACK_ROWS_QUEUED in self.context.compatibility.kept
-
-    def is_queue(self, rows_topic: str) -> bool:
-        """Return whether all rows of a callback pass through its topic, and pause nothing."""
-        return self.is_route_kept and rows_topic in self._queued_topics
 
     def _map_rows_topics(self) -> dict[str, str]:
         """Map each rows topic to the name of its table."""
         tables = self.state.list_tables()
         return {each.rows.get_topic_name(): each.name for each in tables if each.rows is not None}
-
-    def _list_bypassed_topics(self) -> set[str]:
-        return {each for each in self._map_rows_topics() if not self.is_queue(each)}
 
     def _find_part(self, rows_topic: str) -> Part:
         agents: dict[str, Any] = dict(self.context.app.agents)
@@ -120,7 +96,7 @@ class CallbackPauser(EpochListener):
         """Return the callbacks and inputs of a task that pause for the rows of one table."""
         agents: dict[str, Any] = dict(self.context.app.agents)
         part = self._find_part(rows_topic)
-        rows_topics = self._list_bypassed_topics() & part.topics
+        rows_topics = self._map_rows_topics().keys() & part.topics
         writers = [({*get_topic_names(e.channel)}, e.sink_ids) for e in agents.values()]
         sinks = {sink for read, own in writers if read & rows_topics for sink in own}
         topics = rows_topics.union(*(read for read, own in writers if own & sinks))
@@ -143,7 +119,8 @@ class CallbackPauser(EpochListener):
         """Pause the callbacks of the new tasks until they can overtake no older row."""
         for each in starts:
             self._barriers.pop(each, None)
-        topics, barriers = self._list_bypassed_topics(), await self._create_barriers(starts)
+        topics = self._map_rows_topics().keys()
+        barriers = await self._create_barriers(starts)
         context, awaited = self.context, dict[Partition, int]()
         read = {
             each: starts[each].offset
@@ -186,7 +163,6 @@ class CallbackPauser(EpochListener):
                 if each in starts and routes.take_over(
                     each,
                     starts[each].last_owner if is_active else None,
-                    is_direct=not self.is_queue(topic),
                     has_had_rows=is_active and any(ends.values()),
                 ):
                     barriers[each] = barrier
@@ -199,31 +175,8 @@ class CallbackPauser(EpochListener):
             if topics and not has_queued_rows and await barrier.is_passed():
                 for partition in [p for p, each in self._barriers.items() if each is barrier]:
                     del self._barriers[partition]
-                    is_direct = not self.is_queue(partition.topic)
-                    self.outboxes.callback_routes.record(partition, is_direct=is_direct)
+                    self.outboxes.callback_routes.record(partition)
         self._resume_tasks({})
-
-    def watch_next_owners(self) -> None:
-        """Check in the background how the next owners of this worker's former tasks route rows."""
-        if self._find_released_records() and not self.context.is_stopping:
-            self._owner_poller.request()
-
-    def _find_released_records(self) -> dict[Partition, str]:
-        recorded = self.outboxes.callback_routes.recorded
-        return {p: e for p, e in recorded.items() if p not in self.inbox.machine.committed_offsets}
-
-    async def _poll_owners(self) -> bool:
-        if not (released := self._find_released_records()):
-            return False
-        routes = self.outboxes.callback_routes
-        found = await self.clients.read_offsets(released, OffsetReadConsistency.LATEST)
-        moved = {p for p, at in found.items() if at.marker and at.marker.incarnation != released[p]}
-        if moved:
-            with suppress(OffsetsPending):  # The next poll tries again.
-                await routes.backup.read_metadata()
-                for each in sorted(moved.intersection(self._find_released_records())):
-                    routes.check_next_owner(each)
-        return bool(moved)
 
     async def _find_ends_of_rows(self, own: Mapping[Partition, int]) -> dict[Partition, int]:
         """Return where the waiting rows end, in all partitions of the topics of ``own``."""

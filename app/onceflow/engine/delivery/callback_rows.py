@@ -135,8 +135,6 @@ class CallbackRowWriter(EpochListener):
 
         Return the rows that the caller must send to the rows ``topic``, as when no time is left.
         """
-        if self.pauser.is_queue(topic.get_topic_name()):
-            return rows
         event = cast("RecordEvent", current_record())
         admit_send_or_write(self.failures.gate, event, SINK_ROWS, agent.name)
         event.has_effects = True
@@ -145,9 +143,7 @@ class CallbackRowWriter(EpochListener):
         times_ms = callback.run.kafka_timestamps
         is_wall = callback.table.kind.time_source is ExpiryTimeSource.WALL
         call = partition, callback.entry_id, None if is_wall else times_ms[0]
-        if self._has_current_time(partition.topic):
-            times_ms = [int(env.time() * 1000)]
-        until_s = begun_s + self.failures.context.settings.record_bound_s * _FUNCTION_SHARE
+        until_s = begun_s + self.failures.context.settings.record_timeout_s * _FUNCTION_SHARE
         for index, row in enumerate(rows):
             if agent.has_function_sinks and env.monotonic() > until_s:
                 log.warning(
@@ -180,11 +176,6 @@ class CallbackRowWriter(EpochListener):
         if self._rows >= self._rows_max or self._size_bytes > _EPOCH_BYTES_MAX:
             self.callbacks.is_epoch_full = True
         return ()
-
-    def _has_current_time(self, rows_topic: str) -> bool:
-        """Return whether a row gets the current time, as it would in the kept route."""
-        timestamps = self.failures.dead_letters.sender.timestamps
-        return self.pauser.is_route_kept and rows_topic not in timestamps.inheriting_topics
 
     async def _write_row(
         self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent

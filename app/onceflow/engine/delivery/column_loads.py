@@ -82,7 +82,7 @@ class ColumnLoader:
     ) -> None:
         self._name, self._sink, self._load, self._intake = name, sink, load, intake
         self.can_hold = not can_check_at_write(sink)
-        timeout_s = intake.context.settings.record_bound_s
+        timeout_s = intake.context.settings.record_timeout_s
         self.wait_s = min(_WAIT_SHARE * timeout_s, FINISH_S_MAX)
         self.changes = 0
         self._pause_s = max(timeout_s, PARTICIPANT_RETRY_S_MAX)

@@ -16,7 +16,7 @@ from onceflow.decisions.commit.prepared_txn_recovery import (
     SinkKafkaMismatchFound,
     SinkKafkaMismatchKind,
 )
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.errors import ConfigError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition

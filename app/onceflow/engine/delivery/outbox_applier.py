@@ -31,7 +31,7 @@ from onceflow.decisions.outbox_buffer import OutboxBuffer
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.outbox_progress import Progress, split_around_rejected_message
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
 from onceflow.engine.delivery.outbox_dead_letters import OutboxDeadLetterSender
 from onceflow.engine.delivery.outbox_delivery_state import OutboxState
@@ -345,12 +345,6 @@ class OutboxSinkWriter(OutboxState):
         """
         foreign = {p: end for p, end in ends.items() if p.number not in self.partition_numbers}
         return bool(foreign) and await self._checker.has_undelivered_messages(foreign)
-
-    @property
-    def is_flushed(self) -> bool:
-        """Whether this worker's partitions are delivered as far as the last drain requested."""
-        ends, own = self._flush_ends, self.partition_numbers
-        return self._has_applied_up_to({p: end for p, end in ends.items() if p.number in own})
 
     async def flush_up_to(self, ends: Mapping[Partition, int]) -> bool:
         """End the batch interval, and return whether all workers have delivered up to ``ends``."""

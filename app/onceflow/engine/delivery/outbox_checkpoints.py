@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords

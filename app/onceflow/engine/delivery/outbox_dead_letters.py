@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_delivery_state import OutboxState
 from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
 from onceflow.errors import (

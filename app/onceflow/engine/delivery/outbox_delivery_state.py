@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from onceflow.decisions.outbox_progress import Progress
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
 from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
 from onceflow.environment import env
@@ -16,7 +16,7 @@ from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.limits import (
     PREPARE_S_MAX,
 )
-from onceflow.sinks.outbox import BatchPolicy, OutboxSink
+from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.write_steps import SteppedSink
 
 T = TypeVar("T")
@@ -45,10 +45,7 @@ class OutboxState:
 
     def __init__(self, sink: OutboxSink, topic: str, checkpoints: OutboxCheckpointStore) -> None:
         self.sink = sink
-        # A custom sink of an earlier release may use the attribute for something else.
-        policy = self.policy = (
-            sink.batch_policy if isinstance(sink.batch_policy, BatchPolicy) else None
-        )
+        policy = self.policy = sink.batch_policy
         self.interval_s = policy.interval_s if policy else 0.0
         self.timeout_s = policy.timeout_s if policy else PREPARE_S_MAX
         self.checkpoints = checkpoints

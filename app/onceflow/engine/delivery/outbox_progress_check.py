@@ -228,7 +228,7 @@ class OutboxProgressChecker:
         """Return whether the target may have rows of a partition that has no progress row."""
         outbox, sink = self._outbox, self._outbox.sink
         if self._get_checkpoint(number) is None and number not in self._seen_rows:
-            # Earlier releases write no checkpoint, and create a row only with its first delivery.
+            # Without a checkpoint, a missing row can also mean that nothing was ever delivered.
             stored = await outbox.call_sink(sink.read_all_progress)
             if stored is None:
                 return False

@@ -13,14 +13,13 @@ from collections.abc import Iterable, Mapping
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.topic_patterns import for_each_topic
 from onceflow.engine.clients.topic_creation import (
     OUTBOX_CONFIG,
     TopicCreationPlan,
     outbox_topic_name,
 )
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.delivery.callback_routes import CallbackRouteStore
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore, encode_removals
 from onceflow.engine.delivery.outbox_merging import OutboxMessageMerger
@@ -185,8 +184,6 @@ class OutboxSinks(EpochListener):
 
     async def start(self) -> None:
         """Check each sink's progress, and start delivering in the background. Idempotent."""
-        if KeptBehavior.OUTBOX_MESSAGES_SEPARATE in self.context.compatibility.kept:
-            self._mergers.clear()  # The release was not final when the sinks were opened.
         for applier in self.appliers.values():
             await applier.check_before_start(self.appliers.keys())
             applier.start()
@@ -275,9 +272,6 @@ class OutboxSinks(EpochListener):
             for applier in self.appliers.values()
         ]
         await asyncio.gather(*stopping)
-        for name, applier in self.appliers.items():
-            if not applier.is_flushed:
-                self.callback_routes.warn_of_backlog(name, self._topics[name])
 
     def send_rows(
         self, sink: OutboxSink, value: object, reader: StreamReader, columns: ColumnKnowledge

@@ -57,7 +57,7 @@ from onceflow.observe.logs import EventLogger
 from onceflow.observe.metric_definitions import PreparedTransactionResolution
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox

@@ -35,7 +35,7 @@ from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.participant import new_takeover_row_id
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.outbox_delivery_state import OutboxState
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkCaller, TwoPhaseSinkSet

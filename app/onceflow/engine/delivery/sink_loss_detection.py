@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.sink_baselines import SinkBaselines
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkCaller, TwoPhaseSinkSet
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox

@@ -14,7 +14,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.sinks.row_conversion import KeyedSink, is_row_collection, iter_row_keys
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.stream_reader import StreamReader
 
 FIRST_ROWS: Final = 1_000

@@ -57,7 +57,7 @@ from onceflow.observe.logs import EventLogger
 from onceflow.sinks.row_conversion import REJECTED_SEARCH_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
     from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
     from onceflow.engine.delivery.two_phase_participants import (

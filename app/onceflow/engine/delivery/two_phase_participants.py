@@ -22,7 +22,6 @@ from faust.types import AppT, TopicT
 
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.prepared_txn_recovery import TwoPhaseSinkPresence as Configured
-from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.side_effect_guard import SINK_ROWS, admit_send_or_write
 from onceflow.engine.execution.stream_reader import (
@@ -55,17 +54,14 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
-from onceflow.sinks.row_conversion import (
-    RowConvertingSink,
-)
 from onceflow.sinks.sql_table import SqlTableSink
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.upgrade_role_enforcement import UpgradeState
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.sinks.outbox import OutboxSink
 
@@ -259,8 +255,6 @@ def collect_sinks(
                     "No records were processed. Share one sink object between the agents, or give "
                     "one of the sinks a different name=."
                 )
-            if isinstance(sink, RowConvertingSink):
-                sink.bind_compatibility(get_compatibility(app))
             channel = agent.channel
             topics.setdefault(sink.name, set()).update(channel.topics)
     return found, topics

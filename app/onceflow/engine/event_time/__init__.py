@@ -1,1 +1,1 @@
-"""Tracks a worker's watermarks, and closes windows and fires timers as they advance."""
+"""The state that expires in event time: windows, sessions, timers and entries with a TTL."""

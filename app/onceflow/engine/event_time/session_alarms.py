@@ -5,7 +5,7 @@ entry costs up to three changelog records. Instead, the scan passes the entry, a
 *alarm* in memory. No session closes late (INV-ALARM-1), for these reasons:
 
 - The stored entry remains, and is merely early. Whoever opens the partition scans the index from
-  its start, and so finds the row. That includes earlier releases, and copies of the table.
+  its start, and so finds the row. That includes copies of the table.
 - Alarms change at a commit, together with the start of the scan. An abort discards both changes.
   Session tables have no rollback points.
 - If a row becomes due before its alarm, it loses the alarm and gets a new stored entry.

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
 
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 from msgspec.structs import replace
@@ -34,13 +34,12 @@ from onceflow.decisions.event_time.timer_index import (
 )
 from onceflow.decisions.order.order_gaps import OrderGap
 from onceflow.decisions.order.order_plan import DisorderCause
-from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
     check_write_has_single_record,
     divert_late_record,
 )
-from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
@@ -78,6 +77,12 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
 
 _new: Final = object.__new__
+
+
+class SessionCloseListener(Protocol):
+    """What sessions need of the `DueCallbackPunctuator`, which is built on them."""
+
+    def on_session_closed(self, table: StoredTable, record: RecordEvent) -> None: ...
 
 
 def configure_sessions(
@@ -436,8 +441,7 @@ class SessionWindowSet(MergedWindowSet):
         calls: list[DueCall] = []
         is_copied = table.name in table.context.upgrade_policy.frozen_tables
         if record is not None and table.closes_windows() and not is_copied:
-            punctuator = get_component_registry(table.app)[DueCallbackPunctuator]
-            punctuator.on_session_closed(table, record)
+            get_component_registry(table.app)[SessionCloseListener].on_session_closed(table, record)
             calls.append(_build_closing_call(part, cell, session, record, at_ms))
         part.replace_sessions(cell, touched, None)
         if record is not None and calls:
@@ -458,7 +462,7 @@ def _warn_if_unsorted(table: StoredTable, record: RecordEvent) -> None:
         and (found := order.find_disorder(topic))
         and found[0] is DisorderCause.UNSORTED
     ):
-        gap = OrderGap(topic, agent, *found, order.may_await_senders(found[1]))
+        gap = OrderGap(topic, agent, *found)
         diagnostics.report(
             LogEvent.ORDER_NOT_GUARANTEED,
             topic=topic,

@@ -100,7 +100,6 @@ def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> Sli
     part = partial(SlidingTablePartition, windows)
     kind = CLOSING_WINDOWED_KIND._replace(part=part, codec=SlidingWindowCodec, grace=windows)
     table.set_kind(kind._replace(window_type=SlidingWindowType(windows)))
-    table.has_indirect_value_type = True
     return SlidingWindowWrapper(table)
 
 

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.event_time.ttl_expiry import DueTtlEntries
 from onceflow.engine.event_time.ttl_partition import TtlCallbackPartition, TtlPartition
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior, parse_duration_ms
 from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK, ExpiryTimeSource
+from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
 from onceflow.errors import ConfigError
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout

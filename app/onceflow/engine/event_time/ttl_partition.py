@@ -65,8 +65,8 @@ from onceflow.state.ttl_index import ttl_index_name
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.end_of_input import DueTimeRange
-    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+    from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
     from onceflow.state.task_store import TaskStore
 
 log = EventLogger(__name__)

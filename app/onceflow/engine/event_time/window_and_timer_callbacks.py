@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgspec import Struct
 
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.event_time.callback_order_warnings import check_delayed_expiry
 from onceflow.engine.execution.callback_requests import finish_requests
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
@@ -59,9 +59,9 @@ from onceflow.settings import OnError
 from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.stores.task import OpenTasks
+    from onceflow.engine.watermarks.state_registry_protocol import EventTimeStateView
 
 
 log = EventLogger(__name__)
@@ -519,7 +519,7 @@ class WindowAndTimerCallbackRunner:
             waited_for = next(running.__await__(), _FINISHED)
             if waited_for is not _FINISHED:
                 batch.prepare_tables()
-                async with asyncio.timeout(self.context.settings.record_bound_s):
+                async with asyncio.timeout(self.context.settings.record_timeout_s):
                     await _resume_coroutine(running, waited_for)
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
@@ -530,7 +530,7 @@ class WindowAndTimerCallbackRunner:
             failure = error
         if self.gate.is_read_only and self.gate.attempt_id is self.attempt_id:
             batch.prepare_tables()
-            await finish_requests(self.gate, self.context.settings.record_bound_s)
+            await finish_requests(self.gate, self.context.settings.record_timeout_s)
         if self.gate.attempt_id is not self.attempt_id or self.gate.rejected is not None:
             raise _build_aborted_error(table)
         return failure

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, KeysView
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, cast
 
 from faust.tables.wrappers import WindowSet as FaustWindowSet
@@ -29,7 +29,6 @@ from onceflow.columns.timestamp_parsing import (
     is_plausible_time,
     parse_timestamp_ms,
 )
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
 from onceflow.engine.event_time import window_diagnostics
@@ -118,7 +117,7 @@ class WindowedCodec:
         return build_window_store_key(self.encode_inner_key(inner), start_s, end_s)
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return the store key that earlier onceflow versions used for a ``bytes`` key.
+        """Return the store key that embeds a ``bytes`` key unchanged, instead of its repr.
 
         Return None for other keys.
         """
@@ -653,16 +652,17 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
 
     def _relative_handler(self, relative_to: Any) -> Any:
         if isinstance(relative_to, datetime):
-            # Its zone may depend on the application's release, which is not known yet.
+            # Faust would take a time without a zone as local.
             return self._relative_handler(lambda _event=None: relative_to)
         table = self.table
         handler = super()._relative_handler(relative_to)
         self.is_by_record = handler is None or handler == table._relative_event  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
+        if not self.is_by_record and handler != table._relative_now:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
+            table.has_window_time_function = True
         return None if self.is_by_record else handler
 
     def _parse_event_time(self, value: Any) -> float:
-        is_local = KeptBehavior.WINDOW_TIMES_LOCAL in self.table.context.compatibility.kept
-        seconds = to_unix_seconds(value, None if is_local else UTC)
+        seconds = to_unix_seconds(value)
         if abs(seconds) < PLAUSIBLE_UNTIL_MS / 1000:
             return seconds
         if not math.isfinite(seconds):
@@ -773,12 +773,11 @@ def _share_pane(
     return shared
 
 
-def to_unix_seconds(value: Any, zone: tzinfo | None = UTC) -> float:
+def to_unix_seconds(value: Any) -> float:
     """Convert a time to seconds since 1970.
 
     ``value`` may be a number, a datetime or an ISO 8601 string. A time without a zone is
-    in ``zone``, or local if that is None. An invalid string raises ValueError. Any other value that
-    is not a time gives NaN.
+    in UTC. An invalid string raises ValueError. Any other value that is not a time gives NaN.
     """
     if value.__class__ is bool:
         return math.nan
@@ -787,7 +786,7 @@ def to_unix_seconds(value: Any, zone: tzinfo | None = UTC) -> float:
     found = iso8601.parse(value) if isinstance(value, str) else value
     if isinstance(found, datetime):
         is_naive = found.utcoffset() is None
-        return (found.replace(tzinfo=zone) if is_naive else found).timestamp()
+        return (found.replace(tzinfo=UTC) if is_naive else found).timestamp()
     try:
         return float(found)
     except TypeError:

@@ -17,7 +17,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.execution.cursor import SubscriptionCursor
 
 
 class Turn:

@@ -16,7 +16,7 @@ from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.environment import env
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
 
 
 @coroutine

@@ -19,7 +19,7 @@ from onceflow.environment import env
 from onceflow.errors import StaleAttempt
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
 
 _POLL_S: Final = 0.001

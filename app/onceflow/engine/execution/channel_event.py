@@ -8,8 +8,8 @@ from faust import Event
 from faust.types import AppT, Message
 
 from onceflow.engine.execution.detached_event import DetachedEvent
+from onceflow.engine.execution.gate import EpochAbortFlag, get_delivery_gate
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
-from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag, get_delivery_gate
 from onceflow.engine.execution.record_event import RecordEvent, current_event_ref
 from onceflow.engine.execution.side_effect_guard import CHANNEL_PUT, admit_send_or_write
 

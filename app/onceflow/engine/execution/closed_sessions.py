@@ -1,7 +1,7 @@
 """Holds the sessions that ``close()`` has deleted, until their callbacks have run.
 
 No callback runs while a record is in progress. So such a session waits in memory for the next pause
-between two records (see `engine.event_time.punctuation`), or for the commit. An abort discards it,
+between two records (see `engine.punctuation.punctuation`), or for the commit. An abort discards it,
 together with its deletion.
 """
 

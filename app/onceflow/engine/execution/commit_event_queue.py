@@ -13,8 +13,8 @@ from onceflow.decisions.commit.state_machine_events import EpochEvent
 from onceflow.ids import CommitEpoch, Offset, Partition
 
 if TYPE_CHECKING:
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.input_partition import InputPartition
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 
 
 class EpochEnded(NamedTuple):

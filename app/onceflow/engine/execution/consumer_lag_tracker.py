@@ -12,7 +12,7 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.environment import env

@@ -32,7 +32,7 @@ START_S_MAX: Final = 10.0
 """How many seconds a cross-thread call may wait to be started by the worker's event loop.
 
 The loop may itself be blocked, waiting for the calling thread. This timeout ends such a
-deadlock. It is shorter than the default processing timeout (``record_bound_s``).
+deadlock. It is shorter than the default processing timeout (``record_timeout_s``).
 """
 
 _EXHAUSTED: Final = object()

@@ -1,6 +1,6 @@
 """The event of a record that runs outside any transaction, and the buffer for its effects.
 
-Tables, topics and sinks recognize this class, and leave the transaction alone. `engine.pending`
+Tables, topics and sinks recognize this class, and leave the transaction alone. `engine.calls`
 applies the buffer later.
 """
 

@@ -38,10 +38,10 @@ from onceflow.monkey_patching import FunctionPatcher
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import LIBRARY_PATHS, EventLogger
 from onceflow.output_name_suffix import has_name_suffix
-from onceflow.settings import SilentCalls
+from onceflow.settings import ShadowCalls
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 
 log = EventLogger(__name__)
@@ -91,7 +91,7 @@ class ExternalCallGuard:
         policy = self._context.upgrade_policy
         is_standby = policy.is_shadow and not policy.is_inactive
         is_repeating = is_standby or self.is_replay or has_name_suffix()
-        return is_repeating and self._context.settings.silent_calls is SilentCalls.REFUSE
+        return is_repeating and self._context.settings.shadow_calls is ShadowCalls.REFUSE
 
     def apply_role(self) -> None:
         """Start or stop blocking external calls, to match the application's current mode.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+from onceflow.engine.execution.cursor import SubscriptionCursor
 from onceflow.engine.execution.stream_reader import DeliveredRecords, StreamReader
 
 

@@ -1,7 +1,7 @@
 """The table entries that an attempt to process a record did not find.
 
 If the attempt fails, a later record of the same merge may hold what it needs; see
-`intake.entry_waits`.
+`ordering.entry_waits`.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.execution.cursor import SubscriptionCursor
     from onceflow.ids import Partition
 
 PIECE_S_LONG = 1.0

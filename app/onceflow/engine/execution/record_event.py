@@ -19,10 +19,9 @@ from faust import Event
 from faust.events import USE_EXISTING_HEADERS, USE_EXISTING_KEY, USE_EXISTING_VALUE
 from faust.types import AppT, ChannelT, Message, RecordMetadata
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.api_types import V_co
-from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.clients.worker_context import WorkerContext, get_compatibility
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
 from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
@@ -248,12 +247,11 @@ class RecordEvent(Event, Generic[V_co]):
         """
         del force
         target = self.app.topic(channel) if isinstance(channel, str) else channel
-        is_inherited = timestamp is None and should_inherit_metadata(self)
         return await target.send(
             key=key,
             value=value,
             partition=partition,
-            timestamp=get_inherited_time(self) if is_inherited else timestamp,
+            timestamp=get_inherited_time(self) if timestamp is None else timestamp,
             headers=headers,
             schema=schema,
             key_serializer=key_serializer,
@@ -460,11 +458,6 @@ def track_unacknowledged(event: RecordEvent) -> None:
         event.channel.cursor.unacknowledged[event.batch.partition, event.offset] = event.batch
     else:
         event.ack()  # its reader never finishes a skipped or dead-lettered record
-
-
-def should_inherit_metadata(event: RecordEvent) -> bool:
-    """Return whether yielded, echoed and forwarded records inherit from their input record."""
-    return KeptBehavior.METADATA_NOT_INHERITED not in get_compatibility(event.app).kept
 
 
 def get_inherited_time(event: RecordEvent) -> InheritedEventTime | None:

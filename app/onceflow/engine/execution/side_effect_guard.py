@@ -33,7 +33,7 @@ from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.errors import OnceflowError, OutsideRecord, StaleAttempt
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.execution.undo_log import RollbackPoint
 

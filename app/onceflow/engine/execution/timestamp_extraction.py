@@ -22,15 +22,13 @@ from faust.types.models import FieldDescriptorT
 from onceflow.columns.record_field_decoding import DECODE_ERRORS
 from onceflow.columns.timestamp_parsing import (
     UNITS,
-    AmbiguousLocalTimeError,
     load_time_zone,
     parse_event_time,
     parse_event_times,
 )
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.topic_patterns import for_each_topic
-from onceflow.engine.clients.faust_internals import model_fields
-from onceflow.engine.clients.worker_context import get_compatibility, get_context
+from onceflow.engine.context.faust_internals import model_fields
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.batch_slicing import filter_record_run, slice_record_run
 from onceflow.engine.execution.output_timestamp_policy import (
     get_header_or_kafka_times,
@@ -46,7 +44,6 @@ from onceflow.engine.execution.topic_subscription import SubscribedTopic, explai
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.ids import AttemptId
 from onceflow.kafka.backlog import find_origin
-from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.public_names import repr_error
 from onceflow.serialization.topics.json_codec import is_direct_json_field, is_json_serializer
@@ -169,7 +166,6 @@ class TimestampExtractor:
         self._topic = topic
         self._names = source.locator.split(".") if isinstance(source.locator, str) else []
         self._zone = load_time_zone(source.zone)
-        self._has_guessed = False
         if self._names:
             _check_time_field_exists(topic.value_type, self._names[0])
 
@@ -313,7 +309,7 @@ class TimestampExtractor:
         values = self._decode_values(record)
         try:
             [raw_time] = self._read_raw_times(record, values)
-            return self._parse_or_guess_time(raw_time, sent_ms)
+            return parse_event_time(raw_time, self.source.unit, self._zone, sent_ms)
         except ConfigError:
             raise
         except Exception as error:
@@ -323,18 +319,6 @@ class TimestampExtractor:
                 f"with time={self.source.locator!r}; fix that argument or the record"
             )
             raise DeserializationError(message) from error
-
-    def _parse_or_guess_time(self, raw_time: Any, sent_ms: int) -> int:
-        try:
-            return parse_event_time(raw_time, self.source.unit, self._zone, sent_ms)
-        except AmbiguousLocalTimeError as error:
-            kept = get_compatibility(self._topic.app).kept
-            if KeptBehavior.LOCAL_TIMES_GUESSED not in kept or error.guess_ms < 0:
-                raise
-            if not self._has_guessed:
-                self._has_guessed = True
-                log.warning(LogEvent.LOCAL_TIME_GUESSED, topic=str(self._topic), error=str(error))
-            return error.guess_ms
 
 
 class SharedTopicExtractor(TimestampExtractor):

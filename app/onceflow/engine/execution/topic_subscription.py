@@ -20,8 +20,8 @@ from faust.types import TP, AppT, ChannelT, HeadersArg, Message
 from faust.types.tuples import ConsumerMessage
 
 from onceflow.engine.api_types import K, V
-from onceflow.engine.clients.worker_context import get_compatibility
-from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor, get_delivery_gate
+from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.execution.gate import get_delivery_gate
 from onceflow.engine.execution.record_selection import (
     RecordSelection,
     SelectedValues,
@@ -39,7 +39,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.public_names import repr_error
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.topics.json_codec import is_json_serializer
-from onceflow.serialization.topics.sent_objects import SentObjectConverter
+from onceflow.serialization.topics.sent_objects import call_faust_encoder
 from onceflow.serialization.topics.structured_type_codecs import get_model_reader
 
 _SCHEMA_METHODS = (
@@ -181,8 +181,7 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
                     self.app, schema or self.schema, str(self), value_serializer
                 )
                 return encode(value), headers
-        objects = SentObjectConverter(get_compatibility(self.app))
-        return objects.call_faust(super().prepare_value, value, value_serializer, schema, headers)
+        return call_faust_encoder(super().prepare_value, value, value_serializer, schema, headers)
 
     def _load_value(self, message: Message) -> Any:
         if message.value is None and self.schema.allow_empty:

@@ -27,7 +27,7 @@ from onceflow.public_names import get_public_name, get_public_path
 from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.stream_reader import SuspectedFailureRecords
     from onceflow.ids import Partition
 

@@ -4,8 +4,7 @@ Both kinds of key are JSON arrays that begin with the topic id of the dead-lette
 not match a recreated queue:
 
 - ``[id, partition, offset]`` is the *receipt* of a replay.
-- ``[id, "discarded", "partition:offset"]`` says that nobody intends to replay the record. Releases
-  up to 0.5.0 read it as a receipt that matches no dead letter.
+- ``[id, "discarded", "partition:offset"]`` says that nobody intends to replay the record.
 
 A tombstone withdraws either.
 """

@@ -27,17 +27,16 @@ import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import STOP_ADVICE
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.failures.outage_advice import OutageAdvisor
 from onceflow.engine.failures.service_errors import find_failure_cause
-from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation, Fingerprint
 from onceflow.errors import SerializationError
-from onceflow.ids import OnRetriesExhausted, Partition
+from onceflow.ids import PENDING_AGENT_SUFFIX, OnRetriesExhausted, Partition
 from onceflow.kafka.backlog import find_origin, get_original_headers
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.limits import DEAD_LETTER_HEADER_BYTES_MAX

@@ -31,7 +31,7 @@ from onceflow.state.data_files import read_file, replace_file
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 _FILE_NAME: Final = "exits.txt"
 

@@ -29,9 +29,11 @@ from onceflow.decisions.error_policy import (
     FailurePolicy,
     RecordFailure,
 )
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.cursor import SubscriptionCursor, set_drain_limit
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.in_flight_records import (
     has_untracked_records,
     list_in_flight_records,
@@ -39,11 +41,6 @@ from onceflow.engine.execution.in_flight_records import (
 from onceflow.engine.execution.reader_lockstep import (
     make_readers_wait_for_priority,
     prioritize_reader,
-)
-from onceflow.engine.execution.record_delivery_pausing import (
-    RecordDeliveryGate,
-    SubscriptionCursor,
-    set_drain_limit,
 )
 from onceflow.engine.execution.record_event import (
     RecordEvent,
@@ -715,7 +712,7 @@ class FailureHandler(EpochListener):
         self._sample_in_flight()
         if self._resample_timer is not None:
             self._resample_timer.cancel()
-        after_s = min(WATCH_S, self.context.settings.record_bound_s / 4)
+        after_s = min(WATCH_S, self.context.settings.record_timeout_s / 4)
         self._resample_timer = asyncio.get_running_loop().call_later(
             after_s, self._sample_in_flight
         )
@@ -731,7 +728,7 @@ class FailureHandler(EpochListener):
         Merged agents take turns on a record, so their times add up. If they had no other work,
         smaller transactions cannot help.
         """
-        timeout_s, partition = self.context.settings.record_bound_s, held.culprits.partition
+        timeout_s, partition = self.context.settings.record_timeout_s, held.culprits.partition
         if any(held in each for each in self.at_closing.values()):
             return build_timeout_error(timeout_s)
         cursors = self.isolation.cursors(partition)
@@ -758,7 +755,7 @@ class FailureHandler(EpochListener):
             if error := self._find_timeout_error(held):
                 self._fail_in_flight_records(reader, error, FailureKind.TOO_SLOW)
                 return
-        timeout_s = self.context.settings.record_bound_s
+        timeout_s = self.context.settings.record_timeout_s
         unacknowledged = self.gate.find_unacknowledged_record()
         if unacknowledged is not None:
             self._report_and_abort(
@@ -790,7 +787,7 @@ class FailureHandler(EpochListener):
                     for p, (position, wanted) in blocker.behind.items()
                 },
                 error="the records in flight did not finish within "
-                f"record_timeout_s={self.context.settings.record_bound_s}",
+                f"record_timeout_s={self.context.settings.record_timeout_s}",
                 meaning="the transaction is aborted; its records will be reprocessed, in smaller "
                 "runs if several agents read the same topic",
                 action="if this repeats, find out what blocks these agents, or increase "
@@ -866,7 +863,7 @@ class FailureHandler(EpochListener):
     def check_timeouts(self) -> None:
         """Fail records that exceed the processing timeout. Called about once a second."""
         now_s = env.monotonic()
-        timeout_s = self.context.settings.record_bound_s
+        timeout_s = self.context.settings.record_timeout_s
         seen: dict[int, _InFlightRecordsSnapshot] = {}
         for reader, held in list_in_flight_records(self.gate.cursors):
             before = self.watched.get(id(reader))

@@ -10,7 +10,7 @@ from onceflow.decisions.error_policy import (
     OnRetriesExhausted,
     without_retries,
 )
-from onceflow.engine.failures.service_errors import TransientErrors, read_retry_after_s
+from onceflow.engine.failures.service_errors import TransientErrors
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.settings import OnError, Settings
 
@@ -37,8 +37,3 @@ def resolve_failure_options(
     if on_error in {OnError.RETRY, OnError.WAIT}:
         return retrying
     return without_retries(replace(retrying, action=OnRetriesExhausted(on_error.value)))
-
-
-def resolve_retry_after_s(options: FailureOptions, error: BaseException) -> float:
-    """Return the delay that an error's ``Retry-After`` imposes on an agent, or else 0."""
-    return read_retry_after_s(error) if options.honors_retry_after else 0

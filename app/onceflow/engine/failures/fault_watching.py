@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.engine_faults import engine_fault_listener
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.errors import violation_listener
 

@@ -10,7 +10,7 @@ import msgspec
 from onceflow.engine.metadata.values import Fingerprint
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.kafka.records import RecordRun
 
 

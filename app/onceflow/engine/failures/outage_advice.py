@@ -10,7 +10,7 @@ from onceflow.environment import env
 from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 OUTAGE_RECORDS_MIN: Final = 5
 """The length of a series that is reported. Default retries reach it in 3.5 s in one partition."""

@@ -45,10 +45,8 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.record_delivery_pausing import (
-        RecordDeliveryGate,
-        SubscriptionCursor,
-    )
+    from onceflow.engine.execution.cursor import SubscriptionCursor
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 log = EventLogger(__name__)

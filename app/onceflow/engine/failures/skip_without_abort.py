@@ -15,7 +15,7 @@ from faust.exceptions import DecodeError
 
 from onceflow.decisions.error_policy import FailureKind, FailurePolicy, RecordFailure
 from onceflow.engine.execution.batch_slicing import slice_record_run
-from onceflow.engine.execution.record_delivery_pausing import has_handled_later_record
+from onceflow.engine.execution.cursor import has_handled_later_record
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
     InFlightBatch,
@@ -35,9 +35,9 @@ from onceflow.ids import Offset
 from onceflow.public_names import get_public_name
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 

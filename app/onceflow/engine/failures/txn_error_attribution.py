@@ -35,7 +35,7 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.failures.rejected_sends import RejectedSend, RejectedSendTracker
     from onceflow.engine.output.sender import OutputRecordSender

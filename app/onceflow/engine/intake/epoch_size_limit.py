@@ -21,13 +21,11 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.execution.cursor import SubscriptionCursor
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.input_partition import InputPartition
-    from onceflow.engine.execution.record_delivery_pausing import (
-        RecordDeliveryGate,
-        SubscriptionCursor,
-    )
     from onceflow.ids import Partition
     from onceflow.kafka.records import RecordRun
 
@@ -90,7 +88,7 @@ class EpochSizeLimiter:
             return
         if self._sizer is None:
             settings = self.context.settings
-            timeout_s = min(PREPARE_S_MAX, settings.record_bound_s)
+            timeout_s = min(PREPARE_S_MAX, settings.record_timeout_s)
             self._sizer = EpochSizer(settings.commit_records, timeout_s)
         self._topics = topics if self._sizer.limit is None else self._topics | topics
         self._sizer.record_timeout(self._count_limited_records(), took_s)

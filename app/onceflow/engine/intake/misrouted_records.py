@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.rescale_plan import RescaledTopic
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, find_input_of_pending_topic
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.output_timestamp_policy import prepare_resend_time
 from onceflow.engine.failures.dead_letters import (

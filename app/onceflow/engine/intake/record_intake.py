@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import FailurePolicy
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution import reader_lockstep
 from onceflow.engine.execution.batch_slicing import split_record_run
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
@@ -43,17 +43,17 @@ from onceflow.engine.failures.dead_letters import (
 )
 from onceflow.engine.failures.fingerprints import find_skipping_agents
 from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
-from onceflow.engine.intake.disorder_warning import DisorderWarner
 from onceflow.engine.intake.epoch_size_limit import EpochSizeLimiter
-from onceflow.engine.intake.global_table_wait import GlobalTableProgress
-from onceflow.engine.intake.initial_loads import InitialLoads
-from onceflow.engine.intake.merged_inputs import MergedInputs
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
-from onceflow.engine.intake.progress_poller import ProgressPoller
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
 from onceflow.engine.intake.set_up_hold import SetUpHold
-from onceflow.engine.intake.sorted_inputs import SortedInputs
-from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
+from onceflow.engine.ordering.disorder_warning import DisorderWarner
+from onceflow.engine.ordering.global_table_wait import GlobalTableProgress
+from onceflow.engine.ordering.initial_loads import InitialLoads
+from onceflow.engine.ordering.merged_inputs import MergedInputs
+from onceflow.engine.ordering.progress_poller import ProgressPoller
+from onceflow.engine.ordering.sorted_inputs import SortedInputs
+from onceflow.engine.ordering.table_catch_up_wait import TableWaitTracker
 from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
 from onceflow.ids import MIN_OFFSET, Offset, Partition
@@ -63,11 +63,9 @@ from onceflow.observe import metric_definitions
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.execution.record_delivery_pausing import (
-        RecordDeliveryGate,
-        SubscriptionCursor,
-    )
-    from onceflow.engine.intake.async_call_manager import AsyncCallManager
+    from onceflow.engine.execution.cursor import SubscriptionCursor
+    from onceflow.engine.execution.gate import RecordDeliveryGate
+    from onceflow.engine.intake.call_protocol import CallScheduler
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.kafka.client_protocols import PollThreadProtocol
@@ -155,7 +153,7 @@ class RecordIntake(EpochListener):
         self.gate = gate
         self.inbox = inbox
         self.held_bytes = held_bytes
-        self.calls: AsyncCallManager
+        self.calls: CallScheduler
         self.count_ready_for_columns: Callable[[InputPartition], int] | None = None
         self._graph = graph
         self.inputs = InputPartitions()

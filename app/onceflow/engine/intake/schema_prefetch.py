@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from faust.types import AppT, SchemaT
 
 from onceflow.engine.clients.topic_creation import get_topic_plans
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox
 from onceflow.engine.serde.schema_codec import (
     SchemaAwareCodec,

@@ -19,8 +19,8 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.context.worker_context import WorkerContext
+    from onceflow.engine.execution.cursor import SubscriptionCursor
 
 log = EventLogger(__name__)
 

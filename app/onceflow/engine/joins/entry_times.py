@@ -1,8 +1,8 @@
 """Stores the event times of joined entries in a join's internal tables.
 
 The joined tables keep Faust's format, which has no room for a time. Each time is stored with a
-checksum of its entry's value, because a worker that runs without the join, or with a release before
-0.6.0, changes entries without their times. The time of such an entry is unknown.
+checksum of its entry's value, because a worker that runs without the join changes entries without
+their times. The time of such an entry is unknown.
 """
 
 from __future__ import annotations

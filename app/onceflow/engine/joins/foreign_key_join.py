@@ -55,8 +55,8 @@ from onceflow.decisions.joins.table_join import (
     plan_foreign_key_join_actions,
     plan_subscriber_ranges_to_notify,
 )
-from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.clients.faust_internals import model_fields
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.faust_internals import model_fields
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.joins.entry_times import StoredEntryTimes
@@ -102,7 +102,7 @@ from onceflow.state.foreign_key_join_codec import (
 from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
 
 RESPONSE_BYTES_MAX: Final = 4_000_000
 """Limits the bytes that a foreign-key join sends to report changes of the right table.

@@ -35,12 +35,12 @@ from onceflow.decisions.joins.join_topics import JoinTopics
 from onceflow.decisions.joins.result_time import NO_TIME, EntryTime, compute_result_time_ms
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import JoinedPair, join_values
-from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     clear_declared_partition_counts,
 )
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.joins.entry_times import StoredEntryTimes
 from onceflow.engine.joins.raw_row_partition import RawRowPartition
@@ -59,7 +59,7 @@ from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_v
 from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
     from onceflow.kafka.client_protocols import TxnProducerProtocol
 
 

@@ -6,16 +6,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from onceflow.decisions.progress.initial_load import InitialLoad
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.decisions.upgrade.table_manifest import ShadowPlan
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.compatibility_records import (
-    build_compatibility_records,
-    find_release_history,
-)
 from onceflow.engine.metadata.first_topic_ids import iter_merged_id_records
 from onceflow.engine.metadata.records import Command, Fate, Kind, MetadataRecord
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.stored_facts import build_history_records, find_history
 from onceflow.ids import Partition
 
 _RESTORED: Final = Fate.COPIED, Fate.MERGED, Fate.MERGED_IF_SAME_ID
@@ -57,7 +54,7 @@ def build_rescale_tombstones(metadata: MetadataRecords) -> list[MetadataRecord]:
     return _build_tombstones(metadata, [each for each in kinds.ALL if each.rescale is Fate.DELETED])
 
 
-def iter_cutover_records(active: MetadataRecords, plan: StandbyPlan) -> Iterator[MetadataRecord]:
+def iter_cutover_records(active: MetadataRecords, plan: ShadowPlan) -> Iterator[MetadataRecord]:
     """Yield the records that a standby inherits with the tables that it has copied."""
     merged = [each for each in kinds.ALL if each.cutover is Fate.MERGED]
     for name, table in plan.carried.items():
@@ -100,13 +97,9 @@ def find_unfinished_loads(
 
 
 def _add_implied_records(metadata: MetadataRecords) -> MetadataRecords:
-    """Store the behaviour that releases before 0.3.0 show only in the records of their workers."""
-    history = find_release_history(metadata)
-    if history is None or history.key_format is None:
-        return metadata
-    return metadata.with_records(
-        build_compatibility_records(history.release, history.source, history.key_format)
-    )
+    """Add the facts that only the records of workers, which no savepoint has, may imply."""
+    history = find_history(metadata)
+    return metadata if history is None else metadata.with_records(build_history_records(history))
 
 
 def _build_tombstones(

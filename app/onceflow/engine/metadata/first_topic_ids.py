@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.compatibility_records import find_release_history
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import MetadataRecords
+from onceflow.engine.metadata.stored_facts import find_history
 from onceflow.ids import NO_TOPIC_ID
 
 _UNKNOWN: Final = "unknown"
@@ -22,7 +22,7 @@ UNKNOWN_FIRST_IDS: Final[Mapping[str, str]] = {OTHER_TOPICS: _UNKNOWN}
 def find_first_topic_ids(metadata: MetadataRecords) -> dict[str, str]:
     """Return the first topic id of each name, from the records of an offset backup topic."""
     stored = metadata.scan(kinds.FIRST_TOPIC_ID)
-    if OTHER_TOPICS in stored or find_release_history(metadata) is None:
+    if OTHER_TOPICS in stored or find_history(metadata) is None:
         return stored
     known = metadata.scan(kinds.TOPIC)
     last_seen = {

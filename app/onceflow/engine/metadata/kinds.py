@@ -23,7 +23,7 @@ from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,
     Manifest,
-    StandbyPlan,
+    ShadowPlan,
     StoredEdge,
 )
 from onceflow.engine.metadata import key_codecs as keys
@@ -31,6 +31,7 @@ from onceflow.engine.metadata import value_codecs as values
 from onceflow.engine.metadata.records import Fate, Kind
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.values import (
+    EncodingRecord,
     Hold,
     IdleNotice,
     PatternTopic,
@@ -141,13 +142,25 @@ RELEASE = Kind(
     "compatibility release", keys.SINGLE, values.RELEASE,
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED,
 )
-"""The release under whose behaviour the state was built. A new version adopts it at its start."""
+"""The release under whose rules the application last ran; see `stored_facts`."""
+
+ENCODING = Kind(
+    "stored facts", keys.SINGLE, values.json(EncodingRecord),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED,
+)
+"""The other facts that must stay with the state. A new version adopts them at its start."""
+
+QUOTED_TOPIC = Kind(
+    "quoted keys ", keys.NAME, values.json(bool),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED,
+)
+"""Whether the typed keys of a topic had quotes when it was sampled; see `json_key_quoting`."""
 
 AGENT_BEHAVIOR = Kind(
     "agent keeps ", keys.NAME, values.json(bool),
-    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
-"""Whether an agent keeps a behaviour of that release; see `agent_behaviors`."""
+"""Whether one agent ran under other rules. No worker writes it, and the first claim deletes it."""
 
 MANIFEST = Kind(
     "manifest ", keys.SINGLE, values.json(Manifest),
@@ -319,7 +332,7 @@ UPGRADE_REPORT = Kind(
 """A worker's progress in its role, by the worker's name."""
 
 STANDBY_PLAN = Kind(
-    "standby plan ", keys.SINGLE, values.json(StandbyPlan),
+    "standby plan ", keys.SINGLE, values.json(ShadowPlan),
     Fate.DELETED_WITH_STANDBY, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
 """How a standby builds its state. A later deactivation outdates it."""

@@ -4,8 +4,8 @@ Each application version stores these records as JSON in its offset backup topic
 defined in `decisions.upgrade.table_manifest`.
 
 The manifest is spread over several keys, because Kafka cannot update a record conditionally. Every
-claim replaces the main record, even a claim by an earlier release. So the parts that any worker may
-add have keys of their own: the release, each edge, and each horizon.
+claim replaces the main record. So the parts that any worker may add have keys of their own: each
+edge, and each horizon.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,
     Manifest,
-    StandbyPlan,
+    ShadowPlan,
     StoredEdge,
     TableDefinition,
 )
@@ -34,7 +34,7 @@ from onceflow.ids import Partition
 
 def build_manifest_record(manifest: Manifest) -> MetadataRecord:
     """Return the main record of a manifest."""
-    main = replace(manifest, format_version=MANIFEST_FORMAT, edges=(), release="")
+    main = replace(manifest, format_version=MANIFEST_FORMAT, edges=())
     return kinds.MANIFEST.encode(None, main)
 
 
@@ -45,12 +45,10 @@ def find_stored_edges(metadata: MetadataRecords) -> tuple[StoredEdge, ...]:
 def find_manifest(metadata: MetadataRecords) -> Manifest | None:
     """Return the manifest, which describes an application version's tables and topics.
 
-    Return None if the application has only run on older onceflow releases, which publish no
-    manifest.
+    Return None if no worker has published one.
     """
-    main, stored = metadata.get(kinds.MANIFEST), metadata.get(kinds.RELEASE)
-    release = stored.release if stored else ""
-    return main and replace(main, edges=find_stored_edges(metadata), release=release)
+    main = metadata.get(kinds.MANIFEST)
+    return main and replace(main, edges=find_stored_edges(metadata))
 
 
 def describe_stored_tables(metadata: MetadataRecords) -> Manifest:
@@ -108,7 +106,7 @@ def find_deactivation(metadata: MetadataRecords) -> Deactivation:
     return metadata.get(kinds.DEACTIVATION) or Deactivation(0)
 
 
-def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
+def find_standby_plan(metadata: MetadataRecords) -> ShadowPlan | None:
     """Return the plan for building the standby version's state in a blue/green upgrade.
 
     ``metadata`` holds the standby's metadata records. Return None if they contain no plan, or

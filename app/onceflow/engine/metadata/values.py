@@ -15,7 +15,7 @@ from onceflow.ids import Incarnation, Partition
 class WorkerRecord(NamedTuple):
     """What a worker publishes in its claims; see `WorkerEndpoint`.
 
-    ``revision`` shows the worker's release; see `compatibility_records`.
+    ``revision`` shows the worker's release; see `stored_facts`.
     """
 
     incarnation: str
@@ -26,7 +26,7 @@ class WorkerRecord(NamedTuple):
 
 
 class StoredRelease(NamedTuple):
-    """The release whose behaviour an application keeps, and whether it was only assumed."""
+    """The release under whose rules an application last ran, and whether that was only assumed."""
 
     release: str
     is_assumption: bool
@@ -68,11 +68,19 @@ class KeyFormatRecord(NamedTuple):
 
     Attributes:
         is_quoted: Whether typed keys, such as UUIDs, are written with JSON quotes.
-        is_inherited: Whether the application has run on a release before 0.2.0.
+        is_inherited: Whether keys behind ``group_by()`` are converted to the source's type.
     """
 
     is_quoted: bool
     is_inherited: bool
+
+
+class EncodingRecord(Struct, frozen=True):
+    """The `StoredFacts` that the `KeyFormatRecord` has no room for. This is a stored format."""
+
+    has_unconverted_entries: bool = False
+    has_ids_without_private_fields: bool = False
+    may_have_quoted_topics: bool = False
 
 
 class WorkerUpgradeReport(NamedTuple):

@@ -28,7 +28,7 @@ from onceflow.kafka.errors import ProducerFull, classify_error
 from onceflow.limits import PENDING_SENDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag
+    from onceflow.engine.execution.gate import EpochAbortFlag
     from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 

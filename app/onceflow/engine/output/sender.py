@@ -28,11 +28,12 @@ from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
 from onceflow.decisions.dataflow import Access
-from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.engine_faults import report_engine_fault
+from onceflow.engine.execution.gate import EpochAbortFlag, RecordDeliveryGate
 from onceflow.engine.execution.output_timestamp_policy import (
     EventTimeHeader,
     InheritedEventTime,
@@ -40,7 +41,6 @@ from onceflow.engine.execution.output_timestamp_policy import (
     OutputTimestampPolicy,
     strip_time_header,
 )
-from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag, RecordDeliveryGate
 from onceflow.engine.execution.record_event import (
     AgentContextMarker,
     CurrentRecordWeakRef,
@@ -92,7 +92,7 @@ from onceflow.limits import PENDING_SENDS_MAX
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 

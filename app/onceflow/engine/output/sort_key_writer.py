@@ -29,7 +29,7 @@ from onceflow.kafka.records import Headers, RecordRun
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
     from onceflow.decisions.rescale_plan import RescaleState
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 
 class SortKeyWriter(EpochListener):

@@ -30,8 +30,8 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.engine.topology.edge_observer import EdgeObserver
@@ -128,7 +128,7 @@ class AgentSetUpWaiter:
 
     def _on_merge_held_up(self, agent: str, *, is_blocked: bool) -> None:
         plan = self.graph.order
-        is_strict = plan.has_strict_merges or plan.list_time_ordered_agents(self._get_merge(agent))
+        is_strict = plan.list_time_ordered_agents(self._get_merge(agent))
         outcome = "wait for it"
         if is_blocked and not is_strict:
             self.intake.merged.continue_without(agent)
@@ -181,7 +181,6 @@ class AgentSetUpWaiter:
         """Pause the agents that wait for a set-up now. Return whether all set-ups have finished."""
         for name in self._held_readers.keys() - self.context.topology.starting_agents:
             del self._held_readers[name]
-        # A new application knows its behaviour, and so its merges, only just before it joins.
         merges = map(self._get_merge, self.context.topology.awaited_agents)
         self._held_peers = {each.agent for merge in merges for each in merge}
         self.set_paused_agents(self.paused_by_operator)

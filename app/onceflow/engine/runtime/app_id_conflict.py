@@ -19,8 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_SUFFIX, ROWS_SUFFIX
-from onceflow.engine.clients.worker_context import WorkerContext
-from onceflow.engine.runtime.repartition_name_conflict import check_names_of_members
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import TopologyError
@@ -93,7 +92,6 @@ class AppIdConflictDetector:
         timeouts.
         """
         members = await self._list_members()
-        await check_names_of_members(self.context, self.clients, members)
         topics = await self._find_conflicting_topics(members)
         if not topics:
             self._since_s = None
@@ -115,8 +113,7 @@ class AppIdConflictDetector:
 
     async def _list_members(self) -> Sequence[GroupMember]:
         """Return the members of the group, if any of them could interfere with this worker."""
-        has_state = self.membership.assigned and list_non_global_changelogs(self.state_registry)
-        if not (has_state or self.membership.incomplete):
+        if not (self.membership.assigned and list_non_global_changelogs(self.state_registry)):
             return ()
         group = await self.clients.features.describe_group(self.context.app.conf.id)
         return () if group is None else group.members
@@ -180,7 +177,6 @@ class AppIdConflictDetector:
             if owner is None or owner == self.context.incarnation:
                 continue
             owner_tables = workers[owner].tables if owner in workers else None
-            # A worker of an earlier release does not report its tables.
             if owner_tables is None or not tables.isdisjoint(owner_tables):
                 writing.add(partition)
         return writing

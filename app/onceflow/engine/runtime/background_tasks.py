@@ -15,11 +15,11 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.engine.clients.faust_internals import app_tasks
+from onceflow.engine.context.faust_internals import app_tasks
 from onceflow.monkey_patching import FunctionPatcher
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")

@@ -14,16 +14,15 @@ from faust.types import AppT
 
 from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
 from onceflow.decisions.error_policy import FailurePolicy
-from onceflow.engine.clients.compatibility_resolver import CompatibilityResolver
-from onceflow.engine.clients.component_registry import ComponentRegistry
-from onceflow.engine.clients.concurrent_requests import run_concurrently
+from onceflow.engine.calls.async_call_manager import AsyncCallManager
+from onceflow.engine.calls.effect_applier import EffectApplier
+from onceflow.engine.calls.table_contention import TableContention
+from onceflow.engine.clients.history_loader import AppHistoryLoader
 from onceflow.engine.clients.json_key_quoting import KeyQuotingResolver
 from onceflow.engine.clients.kafka_clients import KafkaClients, transactional_ids
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.record_id_prefixes import prepare_record_ids
-from onceflow.engine.clients.run_mode import RunMode
 from onceflow.engine.clients.topic_creation import TopicCreator
-from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
 from onceflow.engine.commit.edge_guard import EdgeGuard
 from onceflow.engine.commit.epoch_driver import EpochDriver
@@ -36,6 +35,10 @@ from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
 from onceflow.engine.commit.savepoint_hold import SavepointHold
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
 from onceflow.engine.commit.standby_manager import StandbyManager
+from onceflow.engine.context.component_registry import ComponentRegistry
+from onceflow.engine.context.concurrent_requests import run_concurrently
+from onceflow.engine.context.run_mode import RunMode
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.delivery.callback_pausing import CallbackPauser
 from onceflow.engine.delivery.callback_rows import CallbackRowWriter
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
@@ -47,11 +50,11 @@ from onceflow.engine.delivery.sink_baselines import SinkBaselines
 from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
 from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
-from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
+from onceflow.engine.event_time.session_table import SessionCloseListener
 from onceflow.engine.event_time.window_and_timer_callbacks import FailedCallbackTracker
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.gate_hooks import GateHooks
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
@@ -61,20 +64,18 @@ from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.failures.rejected_sends import RejectedSendTracker
 from onceflow.engine.failures.store_failures import StoreFailureHandler
 from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
-from onceflow.engine.intake.async_call_manager import AsyncCallManager
-from onceflow.engine.intake.entry_waits import EntryWaitPlanner
 from onceflow.engine.intake.record_intake import RecordIntake
 from onceflow.engine.intake.topic_registry import TopicRegistry
+from onceflow.engine.ordering.entry_waits import EntryWaitPlanner
 from onceflow.engine.output.sender import OutputRecordSender
-from onceflow.engine.pending.effect_applier import EffectApplier
-from onceflow.engine.pending.table_contention import TableContention
+from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
+from onceflow.engine.queries.strong_read_probe_partition import ProbePartitionSelector
+from onceflow.engine.queries.table_lookup import copy_uncommitted_rows
 from onceflow.engine.runtime.agent_set_up import AgentSetUpWaiter
 from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
 from onceflow.engine.runtime.await_inspection import SetUpInspector
 from onceflow.engine.runtime.fatal_error_handler import exit_on_fatal_error
 from onceflow.engine.runtime.rejected_start import RejectedStartCleaner
-from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
-from onceflow.engine.runtime.table_lookup import copy_uncommitted_rows
 from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.engine.runtime.waiting_dead_letters import WaitingDeadLetterCounter
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
@@ -86,9 +87,9 @@ from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.engine.topology.edge_observer import EdgeObserver
 from onceflow.engine.topology.partition_dependence import PartitionDependence
 from onceflow.engine.topology.pattern_resolver import PatternResolver
-from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
+from onceflow.engine.upgrade.epoch_listener import ShadowEpochListener
 from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
-from onceflow.engine.upgrade.planner import StandbyPlanner
+from onceflow.engine.upgrade.planner import ShadowPlanner
 from onceflow.engine.upgrade.role_watcher import UpgradeRoleWatcher
 from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 from onceflow.environment import env
@@ -135,6 +136,7 @@ class EngineComponents:
         set_ups = SetUpInspector(app)
         self._create_input_components(set_ups)
         self._create_tasks()
+        self._create_state_copiers()
         self.standbys = StandbyManager(self.membership, self.topic_creator)
         self.set_up = AgentSetUpWaiter(
             self.context, self.intake, self.membership, self.edge_observer, self.graph, set_ups
@@ -144,6 +146,7 @@ class EngineComponents:
         self._create_watchers()
         self._close_cycles()
         self.components = ComponentRegistry()
+        self.components[SessionCloseListener] = self.punctuator
         self.components.register(
             self.context,
             IdempotencyKeySampler(self.context.diagnostics),
@@ -197,17 +200,13 @@ class EngineComponents:
         self.offset_backup = OffsetBackup(
             app_id=self.app.conf.id, clients=clients, topic_creator=self.topic_creator
         )
-        self.compatibility = CompatibilityResolver(
-            context, clients, self.topic_creator, self.offset_backup
-        )
-        self.key_quoting = KeyQuotingResolver(
-            context, clients, self.offset_backup, self.compatibility
-        )
+        self.history = AppHistoryLoader(context, clients, self.topic_creator, self.offset_backup)
+        self.key_quoting = KeyQuotingResolver(context, clients, self.offset_backup, self.history)
 
     def _create_processing_components(self) -> None:
         """Create the components for record delivery, sends and state stores."""
         context, clients = self.context, self.clients
-        self.gate = RecordDeliveryGate(AttemptId(0, 0), context.settings.record_bound_s)
+        self.gate = RecordDeliveryGate(AttemptId(0, 0), context.settings.record_timeout_s)
         self.tracing = RecordTracerHolder(app=self.app, gate=self.gate)
         self.inbox = CommitEventInbox(
             gate=self.gate,
@@ -332,7 +331,7 @@ class EngineComponents:
         return PatternResolver(self.dependence, self.clients, self.topic_creator)
 
     def _create_tasks(self) -> None:
-        """Create the task manager, the group membership, and the components that use task state."""
+        """Create the task manager, the group membership, and the components that act on tasks."""
         context, state_registry, clients = self.context, self.state_registry, self.clients
         self.tasks = TaskManager(
             context=context,
@@ -380,10 +379,17 @@ class EngineComponents:
             clients=clients,
             inbox=self.inbox,
             intake=self.intake,
+            calls=self.calls,
             failures=self.failures,
             tasks=self.tasks,
             graph=self.graph,
         )
+
+    def _create_state_copiers(self) -> None:
+        """Create the components that keep task state for a replay, or copy it for an upgrade."""
+        context = self.context
+        state_registry = self.state_registry
+        clients = self.clients
         self.replay_checkpointer = ReplayCheckpointer(
             context=context,
             state_registry=state_registry,
@@ -450,7 +456,7 @@ class EngineComponents:
 
     def _create_upgrade_watcher(self) -> None:
         """Create the component that follows this version's role in a blue/green upgrade."""
-        planner = StandbyPlanner(
+        planner = ShadowPlanner(
             context=self.context,
             state_registry=self.state_registry,
             graph=self.graph,
@@ -524,9 +530,7 @@ class EngineComponents:
             topic_creator=self.topic_creator,
             conflict_detector=self.conflict_detector,
             growth=self.growth,
-            witnesses=self._witnesses,
-            compatibility=self.compatibility,
-            key_quoting=self.key_quoting,
+            history=self.history,
             pause=self.set_up.set_paused_agents,
             on_changelog_configs=self.replay_checkpointer.check_compaction_lags,
         )
@@ -535,7 +539,7 @@ class EngineComponents:
             lambda: run_concurrently(
                 self.topic_watcher.check_all(), self.conflict_detector.wait_until_no_conflict()
             ),
-            lambda: prepare_record_ids(context, self.offset_backup, self.compatibility),
+            lambda: prepare_record_ids(context, self.offset_backup, self.history),
             self.replay_checkpointer.enable_history,
             self.upgrade_watcher.prepare_partition_takeover,
         ]
@@ -576,8 +580,9 @@ class EngineComponents:
         return (
             self.topic_creator.is_ensuring_topic
             or self.key_quoting.is_resolving_format
-            or env.monotonic() - self.sender.queue_full_s < self.context.settings.record_bound_s / 2
-            or self.clients.admin.unresponsive_s > self.context.settings.record_bound_s / 2
+            or env.monotonic() - self.sender.queue_full_s
+            < self.context.settings.record_timeout_s / 2
+            or self.clients.admin.unresponsive_s > self.context.settings.record_timeout_s / 2
         )
 
     def _list_written_topics(self) -> set[str]:
@@ -592,7 +597,7 @@ class EngineComponents:
         after the built-in listeners.
         """
         context, state_registry, clients = self.context, self.state_registry, self.clients
-        standby = StandbyEpochListener(
+        standby = ShadowEpochListener(
             context=context,
             state_registry=state_registry,
             offset_backup=self.offset_backup,
@@ -653,7 +658,7 @@ class EngineComponents:
         return self.epochs
 
     def _create_open_epoch(
-        self, standby: StandbyEpochListener, others: Iterable[EpochListener]
+        self, standby: ShadowEpochListener, others: Iterable[EpochListener]
     ) -> OpenEpoch:
         """Create the `OpenEpoch`, which represents the work of the current transaction."""
         # At each commit and abort, the listeners are called in this order.
@@ -676,7 +681,7 @@ class EngineComponents:
             self.failures.dead_letters,
             self.failures,
             self.pending_effects,
-            self.intake.calls,
+            self.calls,
             self.txn_errors,
             self.coordinator_reports,
             standby,

@@ -14,7 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Never, cast
 
-from onceflow.engine.clients.faust_internals import mark_app_crashed
+from onceflow.engine.context.faust_internals import mark_app_crashed
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, InvariantViolation, OnceflowError
 from onceflow.observe.program_logging import flush_program_handlers
@@ -23,7 +23,7 @@ from onceflow.text_sanitizing import format_error_message
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.output.sender import OutputRecordSender
 

@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from onceflow.engine.execution.record_delivery_pausing import BufferedTakeRecords, release_lists
+from onceflow.engine.execution.cursor import BufferedTakeRecords
+from onceflow.engine.execution.gate import release_lists
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.calls.async_call_manager import AsyncCallManager
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.ids import Partition
 
@@ -22,8 +24,12 @@ _STILL_CHECKS: Final = 25
 class FinalListReleaser:
     """Decides when the lists of a bounded run cannot fill any more."""
 
-    def __init__(self, gate: RecordDeliveryGate, intake: RecordIntake) -> None:
-        self._gate, self._intake = gate, intake
+    def __init__(
+        self, gate: RecordDeliveryGate, intake: RecordIntake, calls: AsyncCallManager
+    ) -> None:
+        self._gate = gate
+        self._intake = intake
+        self._calls = calls
         self._last_state: object = None
         self._still_checks = 0
 
@@ -47,7 +53,7 @@ class FinalListReleaser:
         """
         cursors = self._gate.cursors
         state = dict(left), [len(each.records) for cursor in cursors for each in cursor.collected]
-        is_busy = self._intake.calls.is_busy or any(each.in_progress for each in cursors)
+        is_busy = self._calls.is_busy or any(each.in_progress for each in cursors)
         self._still_checks = 0 if is_busy or state != self._last_state else self._still_checks + 1
         self._last_state = state
         if self._still_checks >= _STILL_CHECKS:

@@ -4,7 +4,7 @@ One windowed table may feed another. An upstream window emits its result one gra
 result's event time. If the two watermarks advanced together, the downstream window could already be
 closed, and the result would be late. The downstream watermark therefore stops just before the
 earliest result that may still arrive. While there is still input,
-`engine.event_time.upstream_watermarks` enforces the same rule.
+`engine.watermarks.upstream_watermarks` enforces the same rule.
 
 Tables with the same input topics share one watermark, so the limits apply per set of input topics.
 Tables in a cycle have no limit, because each table would wait for itself.
@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 from onceflow.decisions.event_time.watermarks import FeedingTopics
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
+    from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
 
 
 class DownstreamWatermarkLimiter:

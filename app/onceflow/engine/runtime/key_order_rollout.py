@@ -1,8 +1,5 @@
 """Introduces key order to an application that has run without it.
 
-Releases up to 0.3.0 ignore ``in_order="key"`` without ``ahead=``. So the history of such an agent
-decides whether it has a pending topic, and must be read before that topic is declared.
-
 A worker stays out of its group while other members run without its pending topics. The group would
 assign an input topic and its pending topic independently, and `check_tasks_not_split` would stop
 this worker.
@@ -14,7 +11,6 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.compatibility import KeptBehavior, list_behaviors
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -29,18 +25,6 @@ log = EventLogger(__name__)
 
 _RECHECK_S: Final = 1.0
 _LOG_INTERVAL_S: Final = 60.0
-
-
-def needs_history_for_key_order(components: EngineComponents) -> bool:
-    """Return whether `settle_key_order` has to precede the declaration of hidden state."""
-    release = components.context.settings.compatibility
-    is_possible = release == "auto" or KeptBehavior.KEY_ORDER_IGNORED in list_behaviors(release)
-    return is_possible and any(e.may_ignore_key_order for e in components.app.agents.values())
-
-
-async def settle_key_order(components: EngineComponents) -> None:
-    for agent in [each for each in components.app.agents.values() if each.may_ignore_key_order]:
-        await agent.settle_key_order_by_history()
 
 
 async def wait_for_key_order_rollout(components: EngineComponents) -> bool:
@@ -65,8 +49,8 @@ async def wait_for_key_order_rollout(components: EngineComponents) -> bool:
                     LogEvent.JOIN_POSTPONED,
                     agent=name,
                     members=members,
-                    meaning="other workers run the agent without its pending topic, as onceflow "
-                    "0.3.0 does. They process all input; this worker joins when they have left",
+                    meaning="other workers run the agent without its pending topic. They "
+                    "process all input; this worker joins when they have left",
                     action="continue the rolling restart",
                 )
             await asyncio.sleep(_RECHECK_S)

@@ -18,7 +18,7 @@ from onceflow.observe.logs import print_to_console
 from onceflow.public_names import repr_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 Lifespan: TypeAlias = Callable[[Any], AbstractAsyncContextManager[object]]
 

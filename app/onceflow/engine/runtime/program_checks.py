@@ -13,7 +13,7 @@ from onceflow.decisions.upgrade.table_manifest import is_rollback_of_added_table
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.engine.runtime.deployment_review import DeploymentReview, map_pending_topics
-from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
+from onceflow.engine.runtime.unread_records import has_unprocessed_records
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_names
@@ -41,7 +41,7 @@ _REPORTED_CHANGES: Final = frozenset(
 def check_declarations(components: EngineComponents) -> None:
     """Report the mistakes in the application's declarations."""
     context = components.context
-    context.diagnostics.validate_ignored_names()
+    context.diagnostics.warn_of_unknown_ignored_names()
     for check in context.declaration_checks:
         check()
     for table in components.state_registry.list_tables():
@@ -125,12 +125,26 @@ def describe_standby_copy(app_id: str, active: str) -> tuple[str, str] | None:
 
 
 def check_standby_copy(components: EngineComponents) -> None:
-    """Report a copy (``--into``) that is to replace its original. Read the offset backup first."""
+    """Refuse to make a copy (``--into``) the standby of its original. Read the offset backup first.
+
+    A copy that already is such a standby gets advice, because its upgrade must be able to end.
+    """
     context, role = components.context, find_role(components.offset_backup.store.snapshot)
-    active = context.settings.predecessor if role is STANDALONE_ROLE else role.other
-    is_standby = active and (role is STANDALONE_ROLE or role.stage in SHADOW_STAGES)
-    if is_standby and (found := describe_standby_copy(str(context.app.conf.id), active)):
-        context.diagnostics.report(LogEvent.COPY_IS_STANDBY, meaning=found[0], action=found[1])
+    app_id = str(context.app.conf.id)
+    if role is not STANDALONE_ROLE:
+        if role.stage in SHADOW_STAGES and (found := describe_standby_copy(app_id, role.other)):
+            context.diagnostics.report(LogEvent.COPY_IS_STANDBY, meaning=found[0], action=found[1])
+        return
+    active = context.settings.predecessor
+    is_mistake = active and describe_standby_copy(app_id, active)
+    if is_mistake and context.diagnostics.is_wanted(LogEvent.COPY_IS_STANDBY, ""):
+        raise ConfigError(
+            f"{app_id} is a copy (--into), but upgrade_from= or after= would make it the standby "
+            f"of {active}: it would emit nothing, and a cutover would end the output of {active}. "
+            "No records were processed. Remove that setting for the copy. To start a copy with "
+            "state, use 'onceflow savepoint restore --into'. If the output is meant to move to the "
+            'names with the suffix, add "copy_is_standby" to ignore_diagnostics.'
+        )
 
 
 async def check_stored_state(components: EngineComponents) -> DeploymentReview:
@@ -184,7 +198,7 @@ def _has_other_grid(review: DeploymentReview, change: Change) -> bool:
 
 
 def _advise_of_change(diagnostics: DiagnosticReporter, change: Change) -> None:
-    """Report a change after a command, with which strict workers of 0.5.0 and earlier start."""
+    """Advise of a difference between the code and the state that a command has left."""
     if change.kind is ChangeKind.FIELD_REMOVED:
         return  # It is safe, and the plan of a check lists it.
     name = change.old[0] if change.kind is ChangeKind.TABLE_RENAMED else change.subject

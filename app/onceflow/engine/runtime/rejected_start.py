@@ -40,8 +40,8 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.stores.store_manager import StoreManager
 
 log = EventLogger(__name__)

@@ -18,8 +18,7 @@ raises an error instead.
 
 `Stream.group_by` names its topics when the agents start, after `choose_stream_topic_names`. The
 names begin with the application id, unless the application already uses Faust's names, which two
-applications with the same agent would share. Releases before 0.3.0 know only Faust's names. If
-their workers join an application, the newer workers restart and adopt those names.
+applications with the same agent would share.
 """
 
 from __future__ import annotations
@@ -31,15 +30,11 @@ from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_stored_edges
-from onceflow.engine.runtime.repartition_name_conflict import (
-    has_unprocessed_records,
-    list_assigned_topics,
-)
+from onceflow.engine.runtime.unread_records import has_unprocessed_records
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
@@ -52,7 +47,7 @@ from onceflow.output_name_suffix import has_name_suffix
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.runtime.component_wiring import EngineComponents
 
 
@@ -136,14 +131,10 @@ async def choose_stream_topic_names(components: EngineComponents, known: Collect
     ]
     with_id = {name for name in names for agent in agents if name.startswith(own + agent)}
     lacks_id = any(e.startswith(agents) or not (e in declared or e.startswith(own)) for e in names)
-    is_kept = (
-        KeptBehavior.REPARTITION_NAMES_WITHOUT_ID in context.compatibility.kept
-        and not components.compatibility.source.is_assumption
-    )
     if with_id:
         context.has_shared_topic_names = await _are_superseded(components, with_id, known)
     else:
-        context.has_shared_topic_names = lacks_id or is_kept
+        context.has_shared_topic_names = lacks_id
 
 
 async def _are_superseded(
@@ -152,15 +143,14 @@ async def _are_superseded(
     """Return whether these topics are drained, and workers have gone on under Faust's names."""
     clients, app_id = components.clients, str(components.app.conf.id)
     without_id = {name.removeprefix(f"{app_id}-") for name in with_id}
-    group = await clients.features.describe_group(app_id)
+    if without_id.isdisjoint(known):
+        return False
+    backup = OffsetBackup(app_id, clients, components.topic_creator)
+    positions = (await backup.read_stable_metadata()).scan(kinds.POSITION)
     both = without_id.union(with_id)
-    in_use = both & list_assigned_topics(group.members if group else ())
-    if not in_use and without_id.intersection(known):
-        backup = OffsetBackup(app_id, clients, components.topic_creator)
-        positions = (await backup.read_stable_metadata()).scan(kinds.POSITION)
-        backed_up = [key.topic for key in positions if key.topic in both]
-        in_use = {*backed_up[-1:]}
-    return bool(in_use & without_id) and not await has_unprocessed_records(clients, with_id)
+    backed_up = [key.topic for key in positions if key.topic in both]
+    is_last = not without_id.isdisjoint(backed_up[-1:])
+    return is_last and not await has_unprocessed_records(clients, with_id)
 
 
 async def _find_own_topics(clients: KafkaClients, app_id: str, agents: tuple[str, ...]) -> set[str]:
@@ -232,7 +222,7 @@ def load_stored_topology(components: EngineComponents) -> None:
             if await clients.admin.describe_topics([backup.topic]):
                 await backup.read_stable_metadata()
         components.graph.add_stored_edges(find_stored_edges(backup.store.snapshot))
-        await components.compatibility.load()
+        await components.history.load()
         with suppress(ConfigError):
             await choose_stream_topic_names(components, backup.known_topics)
 

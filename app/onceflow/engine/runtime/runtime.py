@@ -18,26 +18,25 @@ import aiohttp.web  # noqa: F401 # pyright: ignore[reportUnusedImport]
 from faust.types import AppT
 
 from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported
-from onceflow.decisions.compatibility import CURRENT_RELEASE, KeptBehavior
 from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE, RescaleStage, RescaleState
-from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.clients.concurrent_requests import run_concurrently
+from onceflow.engine.calls.earlier_offsets import find_first_kept_offset
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
-from onceflow.engine.clients.worker_context import wall_ms
-from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
-from onceflow.engine.event_time.watermark_status import iter_watermark_statuses
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.concurrent_requests import run_concurrently
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.execution.django_connections import install_django_connection_renewal
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.metadata import kinds
-from onceflow.engine.pending.earlier_offsets import find_first_kept_offset
+from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
+from onceflow.engine.queries.query_service import QueryService
+from onceflow.engine.queries.table_lookup import look_up_key
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.deployment_review import report_unsafe_changes
 from onceflow.engine.runtime.final_lists import FinalListReleaser
+from onceflow.engine.runtime.first_start import check_first_start
 from onceflow.engine.runtime.key_order_rollout import (
-    needs_history_for_key_order,
-    settle_key_order,
     wait_for_key_order_rollout,
 )
 from onceflow.engine.runtime.lifespan import LifespanRunner
@@ -48,7 +47,6 @@ from onceflow.engine.runtime.program_checks import (
     check_standby_copy,
     check_stored_state,
 )
-from onceflow.engine.runtime.query_service import QueryService
 from onceflow.engine.runtime.repartition_topic_names import (
     check_repartition_names,
     choose_stream_topic_names,
@@ -57,7 +55,6 @@ from onceflow.engine.runtime.repartition_topic_names import (
 from onceflow.engine.runtime.stall_detection import WorkerStallMonitor
 from onceflow.engine.runtime.status_collector import StatusCollector
 from onceflow.engine.runtime.stop_at_end_of_input import BoundedRunDriver
-from onceflow.engine.runtime.table_lookup import look_up_key
 from onceflow.engine.runtime.topic_advice import report_topic_advice
 from onceflow.engine.runtime.topology_description import (
     find_blocked_input_topics,
@@ -67,6 +64,7 @@ from onceflow.engine.runtime.wait_chain import LongWaitReporter
 from onceflow.engine.stores.table_lookup import LookupClient
 from onceflow.engine.stores.topic_materialization import make_agent_wait_for_tables
 from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.watermarks.watermark_status import iter_watermark_statuses
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk, OnceflowError
 from onceflow.http.access_control import HttpSecurity
@@ -79,7 +77,6 @@ from onceflow.limits import (
     ADMIN_S_MAX,
     COORDINATOR_STOP_S,
     OUTAGE_AT_STOP_S,
-    START_S_MAX,
     TRIM_INTERVAL_S,
     YOUNG_OBJECTS_MAX,
 )
@@ -150,7 +147,7 @@ class EngineRuntime(EngineComponents):
     ) -> None:
         super().__init__(app, bootstrap_servers, settings, replication_factor)
         self.bounded_run = BoundedRunDriver(
-            lists=FinalListReleaser(self.gate, self.intake),
+            lists=FinalListReleaser(self.gate, self.intake, self.calls),
             context=self.context,
             state_registry=self.state_registry,
             graph=self.graph,
@@ -163,6 +160,9 @@ class EngineRuntime(EngineComponents):
             produced=self.produced,
             may_inherit_prepared_txns=lambda: (
                 bool(self.participants.handles) and self.membership.is_takeover_pending
+            ),
+            has_unstored_facts=lambda: (
+                self.history.found.had_other_rules and self.membership.is_takeover_pending
             ),
             get_paused_agents=lambda: self.set_up.paused_by_operator,
         )
@@ -201,11 +201,29 @@ class EngineRuntime(EngineComponents):
         self._trimmed_s = self._housekeeping_s = 0.0
         self._measured_s = float("-inf")
         self._seen: tuple[int, frozenset[Partition]] | None = None
-        self._has_checked_orphans = self._has_release_defaults = False
+        self._has_checked_orphans = False
+        self._has_checked_first_start = False
         self._http: HttpServer | None = None
 
     async def start_worker(self) -> None:
         """Start clients, sinks and threads, and create the driver of the commit protocol."""
+        self._declare()
+        if not await self.lifespan.start():
+            return
+        await self._connect()
+        await self._load_history()
+        await self._check_deployment()
+        await self._open_sinks()
+        traced = () if self.tracing.traces is None else (self.tracing.traces,)
+        self.create_epoch_driver(self.status, self.queries, *traced)
+        self.status.start()
+        self.sender.in_worker = True
+        if self.context.mode.tunes_process:
+            _tune_gc()
+        self._log_start()
+
+    def _declare(self) -> None:
+        """Prepare the process and the program, which needs no Kafka."""
         self.context.report_state(WorkerState.STARTING)
         self.gate.loop.bind()
         install_django_connection_renewal()
@@ -216,15 +234,14 @@ class EngineRuntime(EngineComponents):
             self.context.health.record_heartbeat(source)
         self._acquire_worker_id()
         self.bind_log_context()
-        if not (needs_history := needs_history_for_key_order(self)):
-            self._complete_declarations()
+        self._complete_declarations()
         self.status.publish_identity()
         self._start_http_server()
         worker = self.app.conf.id, self.context.settings.worker_id or ""
         versions = version("onceflow"), python_version(), librdkafka_version()
         self.context.metrics.update(metric_definitions.BUILD_INFO, 1, *worker, *versions)
-        if not await self.lifespan.start():
-            return
+
+    async def _connect(self) -> None:
         self.branches.start_early_fencing(self.stores.liveness_files.find_dead_workers())
         topics = {
             *self.topic_creator.plans,
@@ -234,17 +251,21 @@ class EngineRuntime(EngineComponents):
         await self.clients.start(
             topics.union(self._leader_topics, self.context.topology.other_names.values())
         )
-        if needs_history:
-            until_s = env.monotonic() + START_S_MAX
-            await self.clients.retry_transient_errors(partial(settle_key_order, self), until_s)
-            self._complete_declarations()
         self.membership.connect()  # Its fetch size depends on the number of brokers.
+
+    async def _load_history(self) -> None:
+        """Read what earlier workers and commands have stored."""
         await check_repartition_names(self.context, self.clients)
         await self._load_rescale_state()
         await self.patterns.start()
         await self.upgrade_watcher.load_initial_role()
-        await self._load_history()
+        await self.history.load()
+        await self.clients.check_single_cluster()
+        self.edge_observer.load()
         await choose_stream_topic_names(self, self.offset_backup.known_topics)
+
+    async def _check_deployment(self) -> None:
+        """Compare the program with its topics and its stored state."""
         await self.rejected_start.release_unused_topics(self.growth)
         await self.growth.check_declared_inputs()
         await check_pending_records(self)
@@ -252,18 +273,13 @@ class EngineRuntime(EngineComponents):
         check_standby_copy(self)
         await report_topic_advice(self)
         self.context.diagnostics.raise_if_strict()
+
+    async def _open_sinks(self) -> None:
         self._subscribe_to_role_changes()
         await self.intake.schemas.start()
         await self.coordinator_reports.start(self.clients)
         await self.participants.start()
         await self.outbox_sinks.open()
-        traced = () if self.tracing.traces is None else (self.tracing.traces,)
-        self.create_epoch_driver(self.status, self.queries, *traced)
-        self.status.start()
-        self.sender.in_worker = True
-        if self.context.mode.tunes_process:
-            _tune_gc()
-        self._log_start()
 
     def _log_start(self) -> None:
         log.info(
@@ -300,6 +316,9 @@ class EngineRuntime(EngineComponents):
 
     async def join_group(self, topics: list[str]) -> None:
         """Subscribe to ``topics``, after a warm-up if the application has standby replicas."""
+        if not self._has_checked_first_start:
+            await check_first_start(self)
+            self._has_checked_first_start = True
         has_warmed_up = await self.standbys.start()
         if await wait_for_key_order_rollout(self) or has_warmed_up:
             if self.context.is_stopping:
@@ -339,33 +358,11 @@ class EngineRuntime(EngineComponents):
                     agent, self.state_registry.list_state_sources(), self.intake.waits
                 )
             if agent.key_order is not None:
-                self.intake.calls.add_runner(agent.key_order.create_runner(), agent.channel.topics)
+                self.calls.add_runner(agent.key_order.create_runner(), agent.channel.topics)
             if agent.ahead is not None:
-                agent.register_async_calls(self.intake.calls)
-
-    async def _load_history(self) -> None:
-        """Load the release and the edges that earlier workers have stored."""
-        await self.compatibility.load()
-        await self.compatibility.check_producer_cluster()
-        if (
-            self.compatibility.release != CURRENT_RELEASE
-            and not self.compatibility.source.is_assumption
-        ):
-            self._apply_defaults_of_release()  # Global tables open their stores early.
-        self.edge_observer.load()
-
-    def _apply_defaults_of_release(self) -> None:
-        """Set the defaults that depend on which release's behaviour the application keeps."""
-        if self._has_release_defaults:
-            return
-        self._has_release_defaults, kept = True, self.context.compatibility.kept
-        self.context.settings = self.context.settings.with_kept_defaults(kept)
-        threads = sum(each.concurrent_calls_max for each in self.app.agents.values())
-        if threads and KeptBehavior.FIXED_THREAD_POOL not in kept:
+                agent.register_async_calls(self.calls)
+        if threads := sum(each.concurrent_calls_max for each in self.app.agents.values()):
             env.grow_default_executor(asyncio.get_running_loop(), threads)
-        for name, agent in self.app.agents.items():
-            if self.compatibility.ignores_retry_after(agent):
-                self.failures.policy.ignore_retry_after(name)
 
     def _subscribe_to_role_changes(self) -> None:
         """Notify the components of this version's blue/green upgrade role.
@@ -374,7 +371,7 @@ class EngineRuntime(EngineComponents):
         """
         self.background.restrict_leader_to_active_version()
         self.app.exit_stack.callback(self.call_guard.close)
-        for part in (self.intake.calls, self.call_guard, self.background, self.status):
+        for part in (self.calls, self.call_guard, self.background, self.status):
             part.apply_role()
             self.context.upgrade.on_adopted.append(part.apply_role)
 
@@ -438,14 +435,14 @@ class EngineRuntime(EngineComponents):
 
         if self.inbox.is_running and not (self.context.is_stopping or self.app.crashed):
             self.bind_log_context()
-            await self.intake.calls.drain(can_commit)
+            await self.calls.drain(can_commit)
 
     def mark_stopping(self) -> None:
         """Mark the worker as stopping; further calls do nothing."""
         if not self.context.is_stopping:
             self.context.is_stopping = True
             self.context.report_state(WorkerState.STOPPING)
-            self.intake.calls.cancel(self.membership.assigned)
+            self.calls.cancel(self.membership.assigned)
             log.info(LogEvent.WORKER_STOPPING, partitions=len(self.membership.assigned))
 
     def _start_http_server(self) -> None:
@@ -575,7 +572,6 @@ class EngineRuntime(EngineComponents):
         outboxes = await self.outbox_sinks.create_topics()
         await self.offset_backup.declare_topic()
         await self.topic_watcher.pin_topic_ids(names, outboxes)
-        self._apply_defaults_of_release()  # Only now is an unrecorded release final.
         await self.offset_backup.load_topic_ids(names)
         self.clients.admin.timeout_s = ADMIN_S_MAX
         self.clients.admin.cache = MetadataCache()  # Takeovers must see the topics as they are.
@@ -595,7 +591,6 @@ class EngineRuntime(EngineComponents):
         self.topic_watcher.schedule_check_if_due(now_s)  # also while idle: it notices paused agents
         self.patterns.schedule_scan_if_due(now_s)
         self.waiting_dead_letters.schedule_count_if_due(now_s, self.membership.assigned)
-        self.callback_rows.pauser.watch_next_owners()
         seen = self.inbox.machine.commit_epoch, self.membership.assigned
         if seen == self._seen and now_s - self._housekeeping_s < _IDLE_S and self.epochs.is_idle():
             return
@@ -635,7 +630,7 @@ class EngineRuntime(EngineComponents):
                 update(metric_definitions.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
         for topic, records in self.intake.count_waiting_records().items():
             update(metric_definitions.RECORDS_WAITING, records, topic)
-        self.intake.calls.update_metrics()
+        self.calls.update_metrics()
         self.status.measure()
 
     def _trim_repartition_topics(self) -> None:
@@ -684,7 +679,7 @@ class EngineRuntime(EngineComponents):
             machine = self.inbox.machine
             if machine.committed_offsets or machine.branch.left_unreleased:
                 await asyncio.to_thread(self.exits.record_exit)
-        await self.intake.calls.stop()
+        await self.calls.stop()
         self.intake.sorted.close()
         self.context.schemas.close()
         await self.replicas.stop()

@@ -40,11 +40,11 @@ from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.output.sender import OutputRecordSender
@@ -80,7 +80,7 @@ class WorkerStallMonitor:
     def check(self, now_s: float) -> None:
         """Report a stall, and exit if it has lasted too long; called about once a second."""
         settings = self.context.settings
-        timeout_s = compute_stall_timeout_s(settings.record_bound_s, settings.retries_max)
+        timeout_s = compute_stall_timeout_s(settings.record_timeout_s, settings.retries_max)
         waiting = self._collect_waiting_work()
         stall = self._detector.check_for_stall(now_s, waiting, timeout_s)
         self.context.health.set_failing_commits(self._describe_failing_commits(now_s, waiting))
@@ -113,7 +113,7 @@ class WorkerStallMonitor:
             now_s,
             self.inbox.commits,
             self.failures.aborts,
-            self.context.settings.record_bound_s,
+            self.context.settings.record_timeout_s,
             has_work=any(each.waits_for is not WaitCause.AGENT for each in waiting.values()),
         )
         if not failing_s:

@@ -20,13 +20,13 @@ from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, options_fro
 from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.optional_broker_requests import DENIED_BACKOFF_S
-from onceflow.engine.clients.worker_context import wall_ms
-from onceflow.engine.event_time.watermark_status import iter_watermark_statuses
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.consumer_lag_tracker import compute_lag
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.engine.runtime.wait_chain import find_order_wait
+from onceflow.engine.watermarks.watermark_status import iter_watermark_statuses
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition, TaskId
@@ -55,8 +55,8 @@ from onceflow.observe.status_page_data import (
 if TYPE_CHECKING:
     from onceflow.coordinator.connection_options import ClientOptions
     from onceflow.coordinator.transaction_log_client import CoordinatorClusterStatus
+    from onceflow.engine.queries.query_service import QueryService
     from onceflow.engine.runtime.component_wiring import EngineComponents
-    from onceflow.engine.runtime.query_service import QueryService
 
 CLUSTER_POLL_INTERVAL_S = 5.0
 """How often a worker fetches the state of the coordinator nodes for its status page."""
@@ -382,7 +382,7 @@ class StatusCollector(EpochListener):
         elif at.held_by is DeliveryWaitReason.COLUMNS:
             why = DeliveryWaitReason.COLUMNS.value
         elif at.held_by is DeliveryWaitReason.CALLS:
-            cause = self._runtime.intake.calls.describe_wait(at.partition)
+            cause = self._runtime.calls.describe_wait(at.partition)
             why = f"its next record is waiting for {cause}"
         elif at.held_by is DeliveryWaitReason.OTHER_VERSION:
             role = self._runtime.context.upgrade.role

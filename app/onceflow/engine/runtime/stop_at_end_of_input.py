@@ -36,14 +36,14 @@ from onceflow.decisions.event_time.end_of_input import (
 from onceflow.decisions.event_time.watermarks import FeedingTopics
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.event_time.session_table import SessionTablePartition
-from onceflow.engine.event_time.window_timing_settings import get_closing_grid
+from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.runtime.final_lists import FinalListReleaser
 from onceflow.engine.runtime.final_window_close_order import DownstreamWatermarkLimiter
-from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.engine.watermarks.window_timing_settings import get_closing_grid
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StandsStill
 from onceflow.ids import Partition
@@ -53,10 +53,10 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.execution.cursor import SubscriptionCursor
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -196,6 +196,7 @@ class BoundedRunDriver:
     outbox_sinks: OutboxSinks
     produced: set[str]
     may_inherit_prepared_txns: Callable[[], bool]
+    has_unstored_facts: Callable[[], bool]
     get_paused_agents: Callable[[], Collection[str]]
 
     def __post_init__(self) -> None:
@@ -225,6 +226,8 @@ class BoundedRunDriver:
             await self._close_all_windows()
         while left := await self._find_pending_sinks():
             await self._wait_for_progress(left)
+        while self.has_unstored_facts():
+            await self._wait_for_progress({"the first claim after an upgrade": 1})
         await self._wait_until_markers_are_passed()
         self.is_over, self.context.is_bounded = True, False
         log.info(LogEvent.RUN_OVER)

@@ -15,32 +15,29 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
-from onceflow.engine.clients.concurrent_requests import run_concurrently
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.concurrent_requests import run_concurrently
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_sinks import check_outbox_topic_config
 from onceflow.engine.stores.store_manager import validate_changelog_configs
 from onceflow.engine.stores.topic_id_check import TopicIdGuard, advise_for_empty_topics
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
-from onceflow.ids import NO_TOPIC_ID, is_same_topic
+from onceflow.ids import NO_TOPIC_ID, Partition, is_same_topic
 from onceflow.kafka.broker_features import (
     ACCEPT_NO_TOPIC_IDS,
     NO_TOPIC_IDS,
     BrokerFeature,
-    are_topic_ids_required,
 )
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.limits import ADMIN_RETRY_S, TOPICS_CHECK_INTERVAL_S
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.compatibility_resolver import CompatibilityResolver
-    from onceflow.engine.clients.json_key_quoting import KeyQuotingResolver
+    from onceflow.engine.clients.history_loader import AppHistoryLoader
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
     from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
-    from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
     from onceflow.engine.stores.changelog_guard import ChangelogGuard
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -72,9 +69,7 @@ class TopicChangeWatcher:
     changelog_guard: ChangelogGuard
     conflict_detector: AppIdConflictDetector
     growth: PartitionGrowthGuard
-    witnesses: ProbePartitionSelector
-    compatibility: CompatibilityResolver
-    key_quoting: KeyQuotingResolver
+    history: AppHistoryLoader
     pause: Callable[[frozenset[str]], None]
     on_changelog_configs: Callable[[_Configs], None]
     """A callback that receives the changelog topics' configs whenever they are checked."""
@@ -100,7 +95,10 @@ class TopicChangeWatcher:
         self._outboxes = frozenset(outboxes)
         if self._pins is None:
             self._pins = TopicIdGuard(self.stores.directory, self.context.app.conf.id)
-        await self.check_all(await self.clients.admin.fetch_cluster_id())
+        cluster_id = await self.clients.admin.fetch_cluster_id()
+        await run_concurrently(
+            self.check_all(cluster_id), self.history.confirm(self._read | self._matched.keys())
+        )
 
     @property
     def _changelogs(self) -> set[str]:
@@ -128,7 +126,6 @@ class TopicChangeWatcher:
             self._check_topics(self._pins, cluster_id),
             self._check_topic_configs(),
             self._refresh_metadata(),
-            self.witnesses.repair_legacy_probe(),
         )
 
     async def _check_topics(self, pins: TopicIdGuard, cluster_id: str) -> None:
@@ -137,8 +134,6 @@ class TopicChangeWatcher:
         while True:
             pinned = self._pinned
             found = await self._describe_required_topics(pinned | own)
-            # The release decides whether topic ids are required.
-            await self.compatibility.confirm(self._read | self._matched.keys(), self._changelogs)
             if pinned == self._pinned:  # Otherwise an agent has subscribed to a topic meanwhile.
                 break
         self._require_topic_ids(found)
@@ -171,16 +166,11 @@ class TopicChangeWatcher:
         return topic if is_recreated else replace(topic, partition_count=count)
 
     async def _refresh_metadata(self) -> None:
-        """Reload two settings that the app stores in its offset backup topic.
-
-        They say which agents are paused, and which behaviour of earlier releases is kept.
-        """
+        """Reload from the offset backup topic which agents are paused."""
         backup = self.offset_backup
         if backup.is_enabled:
             await backup.refresh()
             self.pause(backup.paused_agents)
-            self.compatibility.compare_with_stored(backup.store.snapshot)
-            self.key_quoting.check_format_conflict()
 
     async def _describe_required_topics(self, names: set[str]) -> dict[str, TopicDescription]:
         """Describe topics that must exist; raise `DataAtRisk` if one was deleted."""
@@ -206,7 +196,7 @@ class TopicChangeWatcher:
             return
         # Only a topic id reliably shows that a topic was recreated. Records are deleted by
         # retention, and committed offsets expire or are committed again by a running worker.
-        if are_topic_ids_required(self.context.settings, self.context.compatibility.kept):
+        if self.context.settings.topic_ids == "required":
             raise ConfigError(
                 f"This worker is stopping, because {NO_TOPIC_IDS}: "
                 f"{BrokerFeature.TOPIC_IDS.consequence}. No data was lost. {ACCEPT_NO_TOPIC_IDS}"
@@ -218,14 +208,19 @@ class TopicChangeWatcher:
             self._check_offset_backup_id(each)
 
     def _check_offset_backup_id(self, topic: TopicDescription) -> None:
-        known, self._backup_topic_id = self._backup_topic_id or topic.topic_id, topic.topic_id
-        if not is_same_topic(known, topic.topic_id):
+        if not is_same_topic(self._backup_topic_id or topic.topic_id, topic.topic_id):
+            # Nothing else shows the facts, and the next start needs them to find the state.
+            clients = self.clients
+            for record in self.history.build_records():
+                clients.factories.send_record(
+                    clients.config, Partition(topic.name, 0), record, TOPICS_FINAL_CHECK_S
+                )
             raise OnceflowError(
                 f"The topic {topic.name} was deleted and recreated while this worker was running. "
                 "No data is lost, but the offset backup is gone, and Kafka expires committed "
-                "offsets after a week without workers. Restart the worker to rewrite the backup, "
-                f"with {self.compatibility.format_settings()}, which were stored there too."
+                "offsets after a week without workers. Restart the worker to rewrite the backup."
             )
+        self._backup_topic_id = topic.topic_id
 
     async def _check_topic_configs(self) -> None:
         """Validate the configs of the internal topics, if they have changed."""

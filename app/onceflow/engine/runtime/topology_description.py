@@ -28,16 +28,15 @@ from onceflow.engine.clients.topic_creation import (
     outbox_topic_name,
 )
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
-from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
+from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.metadata.store import NO_METADATA
-from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.code_hints import may_call
 from onceflow.engine.topology.expected_edges import is_onceflow_function
-from onceflow.ids import LEADER_SUFFIX
+from onceflow.ids import LEADER_SUFFIX, PENDING_AGENT_SUFFIX
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -48,7 +47,7 @@ if TYPE_CHECKING:
     from onceflow.columns.aggregate_spec import AggregateSpec
     from onceflow.decisions.event_time.window_grid import WindowGrid
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.runtime.component_wiring import EngineComponents
     from onceflow.errors import NameRefused
 
@@ -68,7 +67,7 @@ class TopicRole(StrEnum):
     POSITIONS = "positions"
     """The topic that backs up the group's committed offsets, in case Kafka deletes them."""
     MOMENTS = "moments"
-    """The topic of checkpoints for `onceflow replay`. It exists only if ``keep_past`` is set."""
+    """The topic of checkpoints for `onceflow replay`. It exists only with ``state_history``."""
     LEADER = "leader"
     """Faust's leader election topic. It has one partition, whose owner is the leader."""
     REPLAYED = "replayed"
@@ -362,7 +361,7 @@ class _TopologyBuilder:
         dead_letters = self._runtime.context.dead_letter_topic
         self._add_topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTER_PLAN)
         self._add_topic(self._runtime.offset_backup.topic, TopicRole.POSITIONS, OFFSET_BACKUP_PLAN)
-        if keep_ms := self._runtime.context.settings.keep_past_ms:
+        if keep_ms := self._runtime.context.settings.state_history_ms:
             self._add_topic(
                 self._runtime.replay_checkpointer.topic,
                 TopicRole.MOMENTS,
@@ -433,7 +432,7 @@ class _TopologyBuilder:
     def _build_topic_node(self, name: str) -> TopicNode:
         plan = self._plans.get(name) or self._runtime.topic_creator.plans.get(name)
         roles, config = self._roles[name], dict(plan.config) if plan else {}
-        keep_ms = self._runtime.context.settings.keep_past_ms
+        keep_ms = self._runtime.context.settings.state_history_ms
         if (
             keep_ms
             and TopicRole.CHANGELOG in roles

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.ids import is_same_topic
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import ADMIN_ATTEMPT_S
@@ -56,3 +57,7 @@ async def count_unread_records(
         if waiting[partition] is not None if partition in waiting else is_cautious:
             found[partition.topic] += ends[partition] - at
     return found
+
+
+async def has_unprocessed_records(clients: KafkaClients, topics: Collection[str]) -> bool:
+    return bool(await count_unread_records(clients, NO_METADATA, topics))

@@ -32,7 +32,7 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.kafka.records import RecordRun
 
 log = EventLogger(__name__)

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from faust.types import AppT
 
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.topic_codecs import build_topic_codecs
 from onceflow.schemas.registry import RegistryClient
 from onceflow.schemas.schema_cache import SchemaCache

@@ -32,7 +32,7 @@ from faust.types import AppT, ModelT, SchemaT
 
 from onceflow.engine.clients.json_key_quoting import get_key_quoting
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX, REPARTITION_SUFFIX
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.structured_value_encoder import iter_input_topics
 from onceflow.errors import ConfigError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
@@ -83,8 +83,7 @@ exactly. Decoding the header then raises `KeyDecodeError`.
 _CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {"tuple": tuple, "frozenset": frozenset}
 """The containers whose items the ``onceflow-key`` header can describe one by one.
 
-The class name is then ``tuple,ITEM,ITEM``, with the description of each item in base64. Release
-0.2.0 finds no such class, and reads the key as plain data.
+The class name is then ``tuple,ITEM,ITEM``, with the description of each item in base64.
 """
 
 _JSON_STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"')

@@ -30,7 +30,7 @@ class OfflineRecordSerializer:
 
     def serialize(self, value: object) -> list[SerializedRecord]:
         """Return the records that the sink would write for a yielded value."""
-        if not self._has_encoders:  # Only a started worker knows its compatibility.
+        if not self._has_encoders:  # Only a started worker knows its stored facts.
             self._install_encoders()
         try:
             return [*map(decode_message, self._sink.encode(value).payload)]

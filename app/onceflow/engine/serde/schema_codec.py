@@ -28,7 +28,7 @@ from faust.serializers import codecs as faust_codecs
 from faust.serializers.codecs import Codec, get_codec
 from faust.types import AppT, ModelT
 
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.errors import ConfigError
 from onceflow.public_names import get_public_name
 from onceflow.schemas.registered_schema import (

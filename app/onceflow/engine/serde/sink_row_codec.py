@@ -2,7 +2,7 @@
 
 Window and timer callbacks can yield rows for sinks. A dead letter holds such a row, and so does a
 record of the table's rows topic. `SinkRowCodec` restores the rows exactly, including times,
-decimals and deletions. Earlier versions wrote plain JSON, which is still read as plain JSON.
+decimals and deletions. A row without hints is read as plain JSON.
 
 In tests and `onceflow try`, rows are output as records instead of being written to sinks; see
 `DisplayRowCodec`.
@@ -16,7 +16,6 @@ from typing import Any, NamedTuple, cast
 
 from faust.serializers.codecs import Codec
 
-from onceflow.decisions.compatibility import Compatibility
 from onceflow.errors import SerializationError
 from onceflow.serialization.builtin_scalar_conversion import array_to_list
 from onceflow.serialization.json_parsing import bytes_to_json_value, read_json
@@ -35,7 +34,6 @@ from onceflow.sinks.kafka.messages import KafkaRecord
 from onceflow.sinks.row_conversion import (
     Delete,
     ModelRow,
-    apply_kept_row_form,
     is_row_collection,
     show_sql_only_values,
     to_rows_or_deletions,
@@ -78,7 +76,7 @@ def restore_row(row: Any, headers: Mapping[str, bytes]) -> Any:
     return row if optional is None else ModelRow(row, read_json(optional))
 
 
-def split_yielded_rows(value: Any, compatibility: Compatibility) -> Sequence[Any]:
+def split_yielded_rows(value: Any) -> Sequence[Any]:
     """Split a value that was yielded to a sink into single rows and deletions.
 
     If the value is invalid, no error is raised here. The result is then ``[value]``, so that
@@ -88,7 +86,7 @@ def split_yielded_rows(value: Any, compatibility: Compatibility) -> Sequence[Any
     if any(isinstance(each, KafkaRecord) for each in items):
         return items
     try:
-        return to_rows_or_deletions(apply_kept_row_form(value, compatibility))
+        return to_rows_or_deletions(value)
     except SerializationError:
         return [value]
 
@@ -138,12 +136,8 @@ class DisplayRowCodec(Codec):
     A single row stays a single JSON value. A collection of rows becomes a JSON list.
     """
 
-    def __init__(self, compatibility: Compatibility | None = None) -> None:
-        super().__init__()
-        self._compatibility = compatibility or Compatibility()
-
     def _dumps(self, s: Any) -> bytes:
-        items = split_yielded_rows(s, self._compatibility)
+        items = split_yielded_rows(s)
         rows = [format_nested_bytes(_tag_non_row(each)) for each in items]
         return write_json(rows if is_row_collection(s) else rows[0])
 

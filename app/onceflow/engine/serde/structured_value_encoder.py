@@ -16,8 +16,7 @@ from typing import Any, Protocol, cast
 
 from faust.types import AppT, ModelT, SchemaT, TopicT
 
-from onceflow.decisions.compatibility import KeptBehavior
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.serialization.libraries.external_form import OutputValueFormat, SerializedFieldSet
@@ -33,7 +32,6 @@ from onceflow.serialization.topics.json_codec import (
     is_json_serializer,
     write_json,
 )
-from onceflow.serialization.topics.older_records import replace_non_finite_floats
 from onceflow.serialization.topics.round_trip import (
     JSON_TYPES,
     DeclaredInputType,
@@ -111,7 +109,6 @@ class TopicValueEncoder:
         serializer: the topic's codec; None for the default.
         decoder_of: takes a type, and returns a function that decodes the topic's values into that
             type.
-        has_declared_type: whether the sender declares the type, or only names the topic.
     """
 
     def __init__(
@@ -120,8 +117,6 @@ class TopicValueEncoder:
         topic: str,
         serializer: Any,
         decoder_of: Callable[[Any], Callable[[bytes | None], Any]],
-        *,
-        has_declared_type: bool,
     ) -> None:
         self._app = app
         self._topic = topic
@@ -135,11 +130,6 @@ class TopicValueEncoder:
         self._context = get_context(app)
         self._dropped: set[str] = set()
         self._public_form = PlainDataConverter(dropped=self._dropped)
-        self._nan_as_null = (
-            KeptBehavior.NAN_AS_NULL_IN_TYPED_TOPICS
-            if has_declared_type
-            else KeptBehavior.NAN_AS_NULL
-        )
 
     def encode(self, value: Any) -> bytes | None:
         """Encode a record value.
@@ -157,20 +147,14 @@ class TopicValueEncoder:
         reader = self._find_type_read_by_app()
         if reader is None:
             return self._encode_public_fields(value)
-        form = PlainDataConverter(SerializedFieldSet.ALL, kept=self._context.compatibility.kept)
-        encoded = self._encode_with_converter(value, form)
+        encoded = self._encode_with_converter(value, _WHOLE_JSON)
         if reader.classes and contains_instance_of(value, reader.classes):
             decode = self._decode = self._decode or self._decoder_of(reader.kind)
             self._check_round_trip(reader, value, lambda: decode(encoded))
         return encoded
 
     def _encode_public_fields(self, value: Any) -> bytes | None:
-        form, kept = self._public_form, self._context.compatibility.kept
-        if form.kept is not kept:
-            form = self._public_form = form._replace(kept=kept)
-        if self._nan_as_null in kept and self._needs_json and not form.is_plain(value):
-            value = replace_non_finite_floats(form(value))
-        encoded = self._encode_with_converter(value, form)
+        encoded = self._encode_with_converter(value, self._public_form)
         if self._dropped:
             self._warn_of_omitted_fields(self._dropped)
         return encoded
@@ -255,4 +239,5 @@ class TopicValueEncoder:
             warned.update(dropped)
 
 
+_WHOLE_JSON = PlainDataConverter(SerializedFieldSet.ALL)
 _WHOLE_NATIVE = PlainDataConverter(SerializedFieldSet.ALL, OutputValueFormat.NATIVE)

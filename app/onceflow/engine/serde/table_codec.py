@@ -5,8 +5,8 @@ unchanged and other keys as JSON, so ``b"17"`` and ``17`` have the same encoding
 keys, a type hint in front of the stored value records the key's type (see `type_preserving_json`).
 
 In windowed tables and set tables, the key is embedded in a larger JSON value. There Faust writes
-bytes as their Python repr, such as ``"b'ann'"``. Earlier onceflow versions wrote the raw bytes
-instead. Their entries are still found.
+bytes as their Python repr, such as ``"b'ann'"``. Entries whose keys embed the raw bytes instead
+are found too.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast, get_origin
 from faust.exceptions import KeyDecodeError
 from faust.types import ModelT
 
-from onceflow.engine.clients.faust_internals import model_fields
-from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.context.faust_internals import model_fields
 from onceflow.engine.serde.key_codecs import build_key_decoder
 from onceflow.engine.serde.value_codec import ValueCodec
 from onceflow.errors import SerializationError
@@ -28,7 +27,6 @@ from onceflow.serialization.models.type_inspection import is_named_tuple
 from onceflow.serialization.stored_value import encode_hint, read_leading_hint
 from onceflow.serialization.tables.ambiguous_keys import (
     AmbiguousKeyWarnings,
-    should_store_private_fields,
 )
 from onceflow.serialization.tables.key_equality import (
     KeyEncodingCount,
@@ -84,7 +82,6 @@ class UnwindowedTableCodec:
             _find_string_or_other_fields(table.key_type) if self._json_keys else []
         )
         self._is_generic = self._json_keys and get_origin(table.key_type) is not None
-        self._compatibility = get_compatibility(table.app)
         self._warnings = AmbiguousKeyWarnings(table=table.name)
 
     def store_key(self, key: Any) -> bytes:
@@ -99,7 +96,7 @@ class UnwindowedTableCodec:
         if self._json_keys and key.__class__ is int:
             return b"%d" % key
         if self._json_keys and key is not None:
-            is_full = check_key_lossless(key) and self._has_full_json(key)
+            is_full = check_key_lossless(key)
             if is_full or key.__class__ is tuple or not isinstance(key, ModelT | bytes):
                 return encode_full_key_json(key) if is_full else encode_key_json(key)
         encoded = self._registry.dumps_key(self._key_type, key, serializer=self._key_serializer)
@@ -107,9 +104,6 @@ class UnwindowedTableCodec:
             message = f"Table {self.name}: the key cannot be None. Nothing was written."
             raise TypeError(message)
         return encoded
-
-    def _has_full_json(self, key: Any) -> bool:
-        return should_store_private_fields(key, self._compatibility, self._warnings)
 
     def variety(self, key: Any) -> KeyEncodingCount:
         """Return whether the keys that equal ``key`` have one encoding or several.
@@ -119,9 +113,9 @@ class UnwindowedTableCodec:
         return count_equal_key_encodings(key) if self._json_keys else KeyEncodingCount.ONE
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return the key as earlier onceflow versions encoded it, if that encoding differs.
+        """Return the second encoding under which a key may be stored.
 
-        For this codec the encoding is the same, so the result is always None.
+        For this codec there is only one, so the result is always None.
         """
         del key
 
@@ -208,7 +202,7 @@ class UnwindowedTableCodec:
         except ValueError:
             return store_key
         if self._has_bytes and hint is None and isinstance(key, int | float):
-            # Stock Faust and earlier versions wrote no type hints; this agent uses keys of bytes.
+            # The entry may lack its hint, as Faust's do; this agent uses keys of bytes.
             return store_key
         return _to_hashable(apply_type_hint(key, hint))
 
@@ -222,8 +216,8 @@ class UnwindowedTableCodec:
     def legacy_inner_key(self, key: Any) -> bytes | None:
         """Return the old encoding of a ``bytes`` key that is part of a larger store key.
 
-        The store keys of windows and sets contain the table key. Earlier onceflow versions
-        embedded a ``bytes`` key unchanged, so the old encoding is ``key`` itself.
+        The store keys of windows and sets contain the table key. The old encoding embeds a
+        ``bytes`` key unchanged, so it is ``key`` itself.
 
         This applies only to tables with JSON keys and a ``key_type`` of None or ``str``. Return
         None for other tables, and for keys of other types.
@@ -237,7 +231,7 @@ class UnwindowedTableCodec:
 
     def encode_member(self, member: Any) -> bytes:
         """Encode a set member as Faust does."""
-        if check_key_lossless(member) and self._json_values and self._has_full_json(member):
+        if check_key_lossless(member) and self._json_values:
             return encode_full_key_json(member)
         if self._value_type is None:
             return write_table_json(str(member) if member.__class__ is bytes else member)

@@ -18,7 +18,6 @@ from faust.models import registry as MODELS  # noqa: N812 - it is one for all
 from faust.serializers.registry import Registry
 from faust.types import AppT, SchemaT
 
-from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.serde.key_codecs import build_topic_key_decoder, build_topic_key_encoder
 from onceflow.engine.serde.schema_codec import TopicSchemaSerdes, get_schema_aware_codec
 from onceflow.engine.serde.structured_value_encoder import (
@@ -42,11 +41,7 @@ from onceflow.serialization.topics.json_codec import (
     is_json_serializer,
     to_decimal,
 )
-from onceflow.serialization.topics.older_records import (
-    decode_as_earlier_release,
-    list_reading_differences,
-)
-from onceflow.serialization.topics.sent_objects import SentObjectConverter
+from onceflow.serialization.topics.sent_objects import call_faust_encoder, convert_sent_object
 from onceflow.serialization.topics.structured_type_codecs import (
     build_model_decoder,
     get_model_reader,
@@ -153,31 +148,11 @@ def _build_decimal_decoder(
 
 def _build_topic_value_decoder(app: AppT, schema: SchemaT) -> Callable[[bytes | None], Any]:
     try:
-        decode = _build_compatible_decoder(app, schema.value_type, schema.value_serializer)
+        decode = build_value_decoder(app.serializers, schema.value_type, schema.value_serializer)
     except ConfigError as error:
         # A topic that is only sent to may have a type that cannot be decoded.
         return partial(_raise_undecodable, str(error))
     return _wrap_decoder_for_tombstones(decode) if schema.allow_empty else decode
-
-
-def _build_compatible_decoder(
-    app: AppT, kind: Any, serializer: Any
-) -> Callable[[bytes | None], Any]:
-    """Return a value decoder that follows the release whose behaviour the application keeps."""
-    current = build_value_decoder(app.serializers, kind, serializer)
-    if not needs_topic_value_encoder(kind) or not (differences := list_reading_differences(kind)):
-        return current
-    # Those releases had the same JSON in topics as in tables.
-    earlier = build_value_decoder(app.serializers, kind, serializer, ModelDataOrigin.STORED)
-    untyped = build_value_decoder(app.serializers, None, serializer)
-    compatibility = get_compatibility(app)
-
-    def decode(raw: bytes | None) -> Any:
-        if differences.isdisjoint(compatibility.kept):
-            return current(raw)
-        return decode_as_earlier_release(earlier, current, untyped, raw)
-
-    return decode
 
 
 def _raise_undecodable(reason: str, raw: bytes | None) -> NoReturn:
@@ -231,25 +206,20 @@ def build_value_encoder(
     registry, sent = app.serializers, get_schema_for_sends(app, schema, topic)
     kind, serializer = sent.value_type, serializer or sent.value_serializer
     if needs_topic_value_encoder(kind):
-        return _create_value_writer(app, serializer, topic, has_declared_type=sent is schema).encode
+        return _create_value_writer(app, serializer, topic).encode
 
     def encode_via_faust(value: Any) -> bytes | None:
         return registry.dumps_value(kind, value, serializer=serializer)
 
     if kind in (str, bytes) and not serializer:
         return encode_via_faust
-    objects = SentObjectConverter(get_compatibility(app))
-    slow = partial(objects.call_faust, encode_via_faust)
-    return with_json_fast_path(serializer or registry.value_serializer, slow, objects.convert)
+    slow = partial(call_faust_encoder, encode_via_faust)
+    return with_json_fast_path(serializer or registry.value_serializer, slow, convert_sent_object)
 
 
-def _create_value_writer(
-    app: AppT, serializer: Any, topic: str, *, has_declared_type: bool = True
-) -> TopicValueEncoder:
-    decoder_of = partial(_build_compatible_decoder, app, serializer=serializer)
-    return TopicValueEncoder(
-        app, topic, serializer, decoder_of, has_declared_type=has_declared_type
-    )
+def _create_value_writer(app: AppT, serializer: Any, topic: str) -> TopicValueEncoder:
+    decoder_of = partial(build_value_decoder, app.serializers, serializer=serializer)
+    return TopicValueEncoder(app, topic, serializer, decoder_of)
 
 
 def build_topic_codecs(app: AppT, schema: SchemaT, topic: str) -> TopicCodecs:

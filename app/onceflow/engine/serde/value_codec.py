@@ -14,8 +14,7 @@ from faust.exceptions import ValueDecodeError
 from faust.serializers.registry import Registry
 from faust.types import ModelT
 
-from onceflow.decisions.compatibility import KeptBehavior
-from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.context.worker_context import get_stored_facts
 from onceflow.engine.serde.topic_codecs import build_value_decoder
 from onceflow.serialization.json_parsing import parse_strict_json, read_json
 from onceflow.serialization.models.model_decoding import ModelDataOrigin, has_fields
@@ -23,9 +22,6 @@ from onceflow.serialization.stored_value import (
     has_type_hint,
     read_trailing_hint,
     strip_write_time,
-)
-from onceflow.serialization.tables.constructed_entries import (
-    construct_faust_models,
 )
 from onceflow.serialization.tables.key_equality import encode_canonical_key
 from onceflow.serialization.tables.object_attribute_access import get_instance_state_accessor
@@ -36,7 +32,6 @@ from onceflow.serialization.tables.type_preserving_json import (
     encode_typed_value,
     get_flat_record_encoder,
     has_hints_or_nested_models,
-    write_with_type_hint,
 )
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper, call_with_keeper
 from onceflow.serialization.tables.value_templates import ValueTemplates
@@ -49,15 +44,10 @@ from onceflow.serialization.topics.flat_structs import (
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.serialization.topics.structured_type_codecs import (
     encode_table_value,
-    needs_model_reader,
 )
 
 if TYPE_CHECKING:
     from faust.tables.table import Table
-
-
-_ENTRIES_CONSTRUCTED = KeptBehavior.ENTRIES_CONSTRUCTED
-_ENTRIES_AS_JSON = KeptBehavior.ENTRIES_AS_JSON
 
 
 class _StoredTable(Protocol):
@@ -65,17 +55,12 @@ class _StoredTable(Protocol):
 
     unknown_fields: UnknownFieldKeeper
 
-    @property
-    def is_faust_kind(self) -> bool: ...
 
-
-def find_ignoring_behavior(table: Any) -> KeptBehavior | None:
-    """Return the behaviour of earlier releases under which a table ignores its value type."""
-    if not needs_model_reader(table.value_type):
-        return None
-    if table.has_indirect_value_type or not has_fields(table.value_type):
-        return KeptBehavior.VALUE_TYPES_IGNORED
-    return KeptBehavior.VALUE_CLASSES_IGNORED
+def create_declared_codec(table: Any) -> TypedValueCodec | None:
+    """Return the codec for a table's value type, or None if it needs none."""
+    return create_typed_codec(
+        table.name, table.value_type, lambda: get_stored_facts(table.app).has_unconverted_entries
+    )
 
 
 class ValueCodec:
@@ -87,23 +72,19 @@ class ValueCodec:
     Attributes:
         annotation: the value type that the table was declared with.
         value_type: the same type, if it is a scalar or a class with fields; otherwise None.
+        declared: the codec for a value type that Faust cannot decode; None for other types.
         stable: the classes whose values are unchanged by encoding and decoding.
     """
 
     def __init__(self, table: Table) -> None:
         registry, serializer = table.app.serializers, table.value_serializer
         self._registry, self._value_serializer = registry, serializer
-        self.compatibility = get_compatibility(table.app)
         self.annotation: Any = table.value_type
         self.value_type = _faust_decodable_type(table.value_type)
         self._json_values = is_json_serializer(serializer)
         self._is_json_model = self._json_values and self.value_type not in (None, *_SCALARS)
         self.stable = _get_round_trip_safe_classes(self.value_type, serializer)
-        self._declared = (
-            create_typed_codec(table.name, table.value_type, self.compatibility)
-            if self._json_values
-            else None
-        )
+        self.declared = create_declared_codec(table) if self._json_values else None
         self._unknown_fields = cast("_StoredTable", table).unknown_fields
         is_record = (
             self._json_values
@@ -112,26 +93,19 @@ class ValueCodec:
         )
         self._model = self.value_type if is_record else None
         self._model_names = _list_attribute_names(self._model) if is_record else frozenset[str]()
-        self._ignored_by = find_ignoring_behavior(table)
-        self._older_behaviors = frozenset({_ENTRIES_CONSTRUCTED, self._ignored_by})
-        is_untyped = self._declared is None and self.value_type is None and self._json_values
-        self._has_json_form = (is_untyped or is_record) and cast(
-            "_StoredTable", table
-        ).is_faust_kind
-        if self._declared is not None:
+        is_untyped = self.value_type is None and self._json_values
+        if self.declared is not None:
             self.stable = frozenset[type[Any]]()
             self._encode_any, self._decode_any = self.encode_json, self.decode_json
         elif is_untyped:
-            self._encode_any, self._decode_any = self._encode_untyped, self._decode_untyped
+            self._encode_any = encode_typed_value
+            self._decode_any = decode_typed_value
         else:
             self._decode = build_value_decoder(
                 registry, self.value_type, serializer, ModelDataOrigin.STORED
             )
             self._encode_any, self._decode_any = self._encode_typed, self._decode_typed
-        # These two need not know the behaviour of earlier releases.
-        self._encode_current = encode_typed_value if is_untyped else self._encode_any
-        self._decode_current = decode_typed_value if is_untyped else self._decode_any
-        self._templates = ValueTemplates(self.value_type, self._decode_current)
+        self._templates = ValueTemplates(self.value_type, self._decode_any)
         has_shortcuts = self._has_shortcuts = self._json_values and type(registry) is Registry
         self._has_plain_integers = has_shortcuts and int in self.stable
         self._encode_flat, self._decode_flat = self._build_flat_codec()
@@ -145,7 +119,7 @@ class ValueCodec:
             return None, None
         if self._model and (specialize := get_record_specializer(cls, is_stored=True)):
             return get_flat_record_encoder(cls), specialize(_decline)
-        if self._declared and (specialize := get_stored_struct_specializer(cls)):
+        if self.declared and (specialize := get_stored_struct_specializer(cls)):
             return get_flat_struct_encoder(cls, STORED_START), specialize(_decline)
         return None, None
 
@@ -154,16 +128,14 @@ class ValueCodec:
         cls = value.__class__
         if cls is int and self._has_plain_integers:
             return b"%d" % value, None
-        kept = self.compatibility.kept
-        if self._unknown_fields.by_id or (kept and kept & self._older_behaviors):
-            row, copy = self._encode_any(value)
-            return row, None if _ENTRIES_AS_JSON in kept else copy
+        if self._unknown_fields.by_id:
+            return self._encode_any(value)
         if cls is self.value_type and self._encode_flat and (row := self._encode_flat(value)):
             return row, None
         templates = self._templates
         if cls in templates.accessors and (row := templates.encode(value)):
             return row, None
-        encoded = self._encode_current(value)
+        encoded = self._encode_any(value)
         if templates.values_to_skip > 0:
             templates.values_to_skip -= 1
         elif self._has_shortcuts:
@@ -177,64 +149,32 @@ class ValueCodec:
                 return parse_strict_json(row)
             except ValueError:
                 pass  # Raw bytes, such as b"007".
-        kept = self.compatibility.kept
-        if kept and kept & self._older_behaviors:
-            if _ENTRIES_AS_JSON in kept and self._has_json_form:
-                # The hints are still written, so that the application can adopt a later release.
-                return self._registry.loads_value(
-                    self.value_type, row, serializer=self._value_serializer
-                )
-            return self._decode_any(row)
         if self._decode_flat and (value := self._decode_flat(row)) is not None:
             return value
         if self._templates.readers and (value := self._templates.decode(row)) is not None:
             return value
-        return self._decode_current(row)
-
-    @property
-    def declared(self) -> TypedValueCodec | None:
-        """The codec for a value type that Faust cannot decode; None if no such type applies."""
-        return None if self._ignored_by in self.compatibility.kept else self._declared
-
-    @property
-    def is_type_ignored(self) -> bool:
-        """Whether the table has a `declared` codec only in later releases."""
-        return self.declared is not self._declared
+        return self._decode_any(row)
 
     def encode_json(self, value: Any) -> tuple[bytes, Any]:
         """Encode a value with the `declared` codec, or else as in a table without a type."""
         declared = self.declared
         if declared is None:
-            return self._encode_untyped(value)
+            return encode_typed_value(value)
         return self._unknown_fields.encode(declared.encode_with_copy, value)
 
     def decode_json(self, row: bytes) -> Any:
-        """Decode a value that `encode_json` or an earlier release has encoded."""
+        """Decode a value with the `declared` codec, or else as in a table without a type."""
         declared = self.declared
         if declared is None:
-            return self._decode_untyped(row)
+            return decode_typed_value(row)
         return call_with_keeper(self._unknown_fields, declared.decode_value, row)
 
     def decode_member(self, text: bytes) -> Any:
-        """Decode a member of a set table. No release stores hints with members."""
+        """Decode a member of a set table. Members are stored without hints."""
         declared = self.declared
-        if declared is None or _ENTRIES_CONSTRUCTED in self.compatibility.kept:
+        if declared is None:
             return self.decode_value(text)
         return declared.convert_json(text)
-
-    def _encode_untyped(self, value: Any, model: Any = None) -> tuple[bytes, Any]:
-        try:
-            return encode_typed_value(value, model)
-        except TypeError:
-            if _ENTRIES_CONSTRUCTED not in self.compatibility.kept:
-                raise
-        return write_with_type_hint(value, model), None  # Construction needs only the JSON.
-
-    def _decode_untyped(self, row: bytes, model: Any = None) -> Any:
-        value = decode_typed_value(row, model)
-        if _ENTRIES_CONSTRUCTED in self.compatibility.kept and has_type_hint(row):
-            return construct_faust_models(row, value, model)
-        return value
 
     def encode_value(self, value: Any) -> bytes:
         """Encode a value as Faust does."""
@@ -246,18 +186,15 @@ class ValueCodec:
         if self._is_json_model and isinstance(value, ModelT):
             return self._unknown_fields.encode(self._encode_model, value)
         if self._is_json_model and isinstance(value, tuple):
-            return encode_typed_value(
-                value
-            )  # as earlier versions, which would read lists otherwise
-        kind = None if self._ignored_by in self.compatibility.kept else self.value_type
-        encoded = encode_table_value(self._registry, kind, value, self._value_serializer)
+            return encode_typed_value(value)  # The type hint keeps it from being read as a list.
+        encoded = encode_table_value(self._registry, self.value_type, value, self._value_serializer)
         return b"null" if encoded is None else encoded, None
 
     def _encode_model(self, value: Any) -> tuple[bytes, Any]:
-        return self._encode_untyped(value, self.value_type)
+        return encode_typed_value(value, self.value_type)
 
     def _decode_model(self, row: bytes) -> Any:
-        return self._decode_untyped(row, self.value_type)
+        return decode_typed_value(row, self.value_type)
 
     def _keep_unknown_fields(self, value: Any, row: bytes) -> Any:
         """Return a decoded model. Faust has made attributes of unknown fields, but drops those."""
@@ -271,8 +208,6 @@ class ValueCodec:
         if row[-1:] == b"}" and self._is_json_model and row.count(b'"__faust"') <= 1:
             # The usual model: no write time, hint or nested model.
             return self._keep_unknown_fields(self._decode(row), row)
-        if self._ignored_by in self.compatibility.kept:
-            return self._registry.loads_value(None, row, serializer=self._value_serializer)
         if self._json_values:
             row = strip_write_time(row)
         if self._is_json_model and has_hints_or_nested_models(row):
@@ -280,11 +215,7 @@ class ValueCodec:
             return self._keep_unknown_fields(value, row)
         if self._json_values and row.endswith(b"null"):
             return None
-        if (
-            self.value_type is int
-            and b"." in row
-            and _ENTRIES_CONSTRUCTED not in self.compatibility.kept
-        ):
+        if self.value_type is int and b"." in row:
             # Faust's decoder would cut off the fraction.
             number = decode_typed_value(row)
             if number.__class__ is float and not number.is_integer():

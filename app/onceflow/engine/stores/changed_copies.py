@@ -14,9 +14,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeVar
 
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.detached_event import DetachedEvent
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import SourceLine, find_calling_line, list_function_nodes

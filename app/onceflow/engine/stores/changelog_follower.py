@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from onceflow.decisions.changelog_loss import may_miss_tombstones
 from onceflow.engine.clients.changelog_inspection import fingerprint_record
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets

@@ -39,7 +39,7 @@ from onceflow.state.task_store import RebuildCause, RebuildReason, TaskStore
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.stores.store_manager import StoreManager
 
 log = EventLogger(__name__)

@@ -51,9 +51,9 @@ class TableCodec(Protocol):
         ...
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return the store key under which earlier onceflow versions stored ``key``.
+        """Return the store key that embeds a ``bytes`` key unchanged, instead of its repr.
 
-        Return None if the encoding of this key has not changed. A row that exists under the old
+        Return None if that is the usual store key. A row that exists under the other
         store key stays there until it is deleted.
         """
         ...

@@ -2,7 +2,7 @@
 
 For example, ``1`` and ``1.0`` are equal keys with different encodings. As in a `dict`, an entry
 keeps the form of the key that created it. Keys are not normalized, so the stored bytes are the same
-that Faust and earlier onceflow releases write and look up.
+that Faust writes and looks up.
 
 If a key is not found under its own encoding, the sorted store keys are searched like a trie. For
 each part of the key, the search follows only the encodings that occur in the store. That takes a
@@ -77,7 +77,7 @@ def iter_equal_keys(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
     result is a prefix of a store key, and not necessarily a whole store key.
     """
     forms = [expand_faust_model_key(key)]
-    if check_key_lossless(key):  # Entries of releases before 0.3.0 lack the private fields.
+    if check_key_lossless(key):  # A stored key may have or lack the private fields.
         forms.insert(0, get_full_key_structure(key))
     for form in forms:
         for text in _iter_equal_key_encodings(form, head, seek):

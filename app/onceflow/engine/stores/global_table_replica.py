@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.memory_budget import DEFAULT_BUFFER_SIZES, BufferSizes
 from onceflow.engine.clients.changelog_inspection import fingerprint_record
-from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.stores.changelog_follower import ChangelogEnds, ChangelogFollower
 from onceflow.engine.stores.changelog_guard import ChangelogGuard, StoredChangelog
 from onceflow.environment import env

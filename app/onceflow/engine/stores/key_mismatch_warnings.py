@@ -23,8 +23,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from onceflow.engine.clients.partitioner_comparison import PARTITIONER_ADVICE, SAMPLE_KEYS
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.context.partitioner_comparison import PARTITIONER_ADVICE, SAMPLE_KEYS
+from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.table_partition import TablePartition

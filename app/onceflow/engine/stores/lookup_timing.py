@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref, is_part_of_batch
-from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.topology.expected_edges import is_onceflow_function
+from onceflow.ids import PENDING_AGENT_SUFFIX
 from onceflow.limits import WATCHED_KEYS_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import find_calling_line

@@ -24,8 +24,8 @@ from onceflow.serialization.models.type_inspection import get_field_values
 from onceflow.serialization.tables.value_snapshots import SCALARS, take_snapshot
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.context.worker_context import WorkerContext
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.stores.table_partition import TablePartition
 
 WATCHED_ACCESSES: Final = 200

@@ -30,7 +30,7 @@ from onceflow.settings import OnError
 from onceflow.text_sanitizing import encode_utf8, format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.stores.changelog_flush import EpochChangeSource
     from onceflow.kafka.client_protocols import TxnProducerProtocol

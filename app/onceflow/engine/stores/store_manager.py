@@ -32,13 +32,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.changelog_inspection import DELETE_RETENTION_MS, ChangelogInspector
-from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.topic_creation import (
     TopicCreator,
     can_retention_delete_live_keys,
     has_finite_retention,
 )
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env

@@ -30,10 +30,10 @@ from onceflow.decisions.dataflow import Access
 from onceflow.decisions.event_time.calendar_grid import UNITS
 from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
 from onceflow.engine.api_types import K, V
-from onceflow.engine.clients.worker_context import WorkerContext, get_context
+from onceflow.engine.context.worker_context import WorkerContext, get_context
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.detached_event import DetachedEvent
-from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
+from onceflow.engine.execution.gate import get_delivery_gate
 from onceflow.engine.execution.record_event import (
     AheadEvent,
     RecordEvent,
@@ -215,8 +215,8 @@ class StoredTable(TableMapping[K, V]):
         lookup_timing: checks the lookups of a materialized table, unless it is versioned.
         apply_changes: writes a batch of records from a materialized topic into a partition.
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
-        has_indirect_value_type: whether ``value_type`` is that of a followed topic, or of the
-            values inside the entries of sliding windows. Releases before 0.2.0 ignored it then.
+        has_window_time_function: whether a function or a field gives the time of a window, as with
+            ``relative_to()``, instead of the record's timestamp or the clock.
         gets_results: whether the table has timers that the results of an earlier stage reach.
         is_joined: whether the table is a side of a table-table join.
         is_foreign_key_target: whether a foreign-key join looks up keys in this table. Each entry
@@ -239,7 +239,7 @@ class StoredTable(TableMapping[K, V]):
     apply_changes: Callable[[Any, RecordBatch], None]
     lookup_timing: LookupTimingDetector | None = None
     materialized_key_type: Any = None
-    has_indirect_value_type: bool = False
+    has_window_time_function: bool = False
     gets_results = is_joined = is_foreign_key_target = False
     follower: str | None = None
     fed_by: frozenset[str] | None = None
@@ -381,14 +381,6 @@ class StoredTable(TableMapping[K, V]):
         if part is not None:
             self.misrouted_reads.warn_partial_scan(part, self.partition_count)
         return super()._iter_items()
-
-    @property
-    def is_faust_kind(self) -> bool:
-        """Whether the table is plain or has Faust's windows, and is written by the program."""
-        has_expiring_windows = self.kind.time_source is ExpiryTimeSource.PARTITION
-        return (
-            self.kind.part is TablePartition or has_expiring_windows
-        ) and not self.materialized_topics
 
     def create_codec(self) -> Any:
         """Return the codec of this table's keys and values."""
@@ -830,14 +822,6 @@ class StoredTable(TableMapping[K, V]):
             part.on_commit()
         if self.lookup_timing is not None:
             self.lookup_timing.on_commit()
-
-    def settle(self) -> None:
-        """Call `on_commit`, which earlier releases offer under this name."""
-        self.on_commit()
-
-    def drop(self) -> None:
-        """Call `on_abort`, which earlier releases offer under this name."""
-        self.on_abort()
 
     def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""

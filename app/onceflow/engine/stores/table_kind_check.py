@@ -6,7 +6,7 @@ from the store keys: a windowed table's keys contain the window bounds, and a se
 keys contain a length field. The check reads only a few entries, mainly the first and the
 last.
 
-Earlier onceflow versions had no such check, so a store may contain entries of two kinds.
+A store that was written without this check may contain entries of two kinds.
 Such a store is accepted if it has entries of the table's current kind.
 
 One case cannot be detected: a plain table that is restored from the changelog of a

@@ -13,7 +13,7 @@ import faust
 from faust.types import AppT
 
 from onceflow.engine.api_types import ConsistencyLevel, Instant, K, MaybeNone, V, V_co
-from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.record_event import AheadEvent, current_record
 from onceflow.engine.execution.uncommitted_writes import SpeculativeLookups

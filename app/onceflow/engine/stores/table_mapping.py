@@ -9,12 +9,10 @@ from typing import Any, Final, cast
 
 from faust import Table as FaustTable
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.api_types import K, MaybeNone, V
-from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.missed_lookups import MissedLookup
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
@@ -148,16 +146,11 @@ class TableMapping(FaustTable[K, V]):
             value = self.copies.watch(key, found)
         elif default is not ABSENT:
             value = default
-        elif self.default is not None and not self._is_default_ignored:
+        elif self.default is not None:
             value = self.copies.watch(key, self.default())
         if self.updates.is_watching:
             self.updates.on_read(key, value, is_missing=found is ABSENT)
         return value
-
-    @property
-    def _is_default_ignored(self) -> bool:
-        """Whether `get` returns None instead of the table's own default."""
-        return KeptBehavior.GET_IGNORES_DEFAULT in get_compatibility(self.app).kept
 
     def pop(self, key: K, *default: Any) -> V | MaybeNone:
         """Delete a key and return its value.

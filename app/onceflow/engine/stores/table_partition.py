@@ -376,8 +376,8 @@ class TablePartition(ExpiringPartition):
     def _find_alias(self, key: Any, store_key: bytes, mark: bytes) -> TableCacheEntry | None:
         """Return the entry of a key that has none under its usual ``store_key``, or None.
 
-        The entry may exist under another encoding. An earlier onceflow version may have written
-        it, or it may be stored under an equal key, such as 1.0 for 1.
+        The entry may exist under another encoding. That is the codec's ``legacy_key``, or an equal
+        key, such as 1.0 for 1.
         """
 
         def get_type_hint(candidate: bytes) -> bytes | None:
@@ -388,7 +388,7 @@ class TablePartition(ExpiringPartition):
                 self.clear_key_indexes()  # That equal key must find the entry that this one gets.
             return None
 
-        # A row that an earlier version wrote keeps its key until it is deleted.
+        # A row keeps its legacy key until it is deleted.
         found = self.codec.legacy_key(key)
         if found is None or not self.has_store_key(found):
             found = self.find_equal_key(key, store_key, self.store_keys.seek, get_type_hint)

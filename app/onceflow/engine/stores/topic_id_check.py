@@ -149,11 +149,6 @@ def read_pinned_topics(directory: Path) -> Mapping[str, tuple[str, int]]:
     return _read_stored_topic_ids(directory / FILE_NAME, is_quiet=True).topics
 
 
-def is_file_removed(directory: Path) -> bool:
-    """Return whether a data directory has state stores, but no longer the ids of their topics."""
-    return not (directory / FILE_NAME).exists() and any(directory.glob("[0-9]*-[0-9]*"))
-
-
 def unpin_topics(directory: Path, names: Collection[str]) -> None:
     """Make the workers of a data directory accept these topics with their present ids."""
     pinned = _read_stored_topic_ids(directory / FILE_NAME)

@@ -18,13 +18,12 @@ from typing import TYPE_CHECKING, Any, cast
 from faust import Table as FaustTable
 from faust.types import TopicT
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.topic_patterns import for_each_topic
-from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.record_event import current_record
-from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker, get_table_wait_tracker
+from onceflow.engine.ordering.table_catch_up_wait import TableWaitTracker, get_table_wait_tracker
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_large_records
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs
+from onceflow.engine.serde.value_codec import create_declared_codec
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.table_partition import TablePartition
@@ -33,7 +32,6 @@ from onceflow.errors import ConfigError, DeserializationError
 from onceflow.ids import Partition
 from onceflow.kafka.partitioner import partition_for
 from onceflow.serialization.models.type_inspection import has_fields
-from onceflow.serialization.tables.structured_value_codec import create_typed_codec
 from onceflow.serialization.topics.structured_type_codecs import needs_model_reader
 
 if TYPE_CHECKING:
@@ -71,7 +69,7 @@ def materialize_topic(
         )
     _require_declared_key_type(table, channel)
     if table.value_type is None and needs_model_reader(channel.value_type):
-        table.value_type, table.has_indirect_value_type = channel.value_type, True
+        table.value_type = channel.value_type
     table.materialized_topics = frozenset(map(str, channel.topics))
     table.get_source_codecs = cache(partial(_resolve_source_topic_codecs, table, channel))
     table.materialized_key_type = (
@@ -126,15 +124,13 @@ def _resolve_source_topic_codecs(table: StoredTable, channel: Any) -> TopicCodec
         schema = copy(channel.schema)
         schema.update(key_type=table.key_type)
         codecs = build_topic_codecs(table.app, schema, str(channel))
-    compatibility, decode = get_compatibility(table.app), codecs.decode_value
-    declared = create_typed_codec(table.name, table.value_type, compatibility)
+    decode = codecs.decode_value
+    declared = create_declared_codec(table)
     # The codec of a class converts the dicts that are assigned to it.
     if declared is None or channel.value_type is not None or has_fields(table.value_type):
         return codecs
 
     def decode_and_convert(row: bytes | None) -> Any:
-        if KeptBehavior.VALUE_TYPES_IGNORED in compatibility.kept:
-            return decode(row)
         return declared.convert_to_declared_type(decode(row))
 
     return codecs._replace(decode_value=decode_and_convert)

@@ -143,11 +143,16 @@ class DeduplicationTable(Table[bytes, int]):
         self._warned_s = float("-inf")
 
     def check_record(
-        self, event: RecordEvent, id_json: bytes, interval: DeduplicationInterval
+        self,
+        event: RecordEvent,
+        id_json: bytes,
+        interval: DeduplicationInterval,
+        short_json: bytes | None,
     ) -> Verdict:
         """Return whether a record is new, a duplicate, or late. The record must have a key.
 
-        The id of a new record is stored, so that later duplicates are detected.
+        The id of a new record is stored, so that later duplicates are detected. ``short_json`` is
+        a second form of the id, which is only looked up.
 
         If there is no topic for late records, a late record reaches the agent too. Its id is
         then stored as well, unless the id has already expired.
@@ -163,7 +168,16 @@ class DeduplicationTable(Table[bytes, int]):
                 at_ms = round(env.time() * 1000) if now_ms is None else now_ms
             now_ms = at_ms if now_ms is None else now_ms
             latest_ms = part.get_value(key)
-            if latest_ms is not ABSENT and _is_duplicate(part, key, at_ms, latest_ms, interval):
+            is_duplicate = latest_ms is not ABSENT and _is_duplicate(
+                part, key, at_ms, latest_ms, interval
+            )
+            if short_json is not None and not is_duplicate:
+                short = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, short_json)
+                short_ms = part.get_value(short)
+                is_duplicate = short_ms is not ABSENT and _is_duplicate(
+                    part, short, at_ms, short_ms, interval
+                )
+            if is_duplicate:
                 self._duplicate_count += event.batch.attempt_id is self.gate.attempt_id
                 return Verdict.DUPLICATE
             expiry_ms = at_ms + interval.within_ms + interval.grace_ms

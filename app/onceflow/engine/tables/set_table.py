@@ -78,7 +78,7 @@ class SetTableCodec:
     def all_prefixes(self, key: Any) -> tuple[bytes, ...]:
         """Return the store key prefixes under which a set's members may be stored.
 
-        There is a second prefix if earlier onceflow versions encoded the set's key differently.
+        There is a second prefix if the set's key is ``bytes``, which may be embedded unchanged.
         """
         now, former = self.encode_prefix(key), self._build_prefix(key, self._legacy_inner_key)
         return (now,) if now == former else (now, former)
@@ -120,7 +120,7 @@ class SetTableCodec:
         return self.encode_prefix(of_set) + self._plain.encode_member(member)
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return the store key that earlier onceflow versions used for a (set key, member) pair.
+        """Return the store key of a (set key, member) pair that embeds ``bytes`` unchanged.
 
         Return None if it equals the current store key.
         """
@@ -545,7 +545,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         """Return all store key prefixes under which the members of a key's set may be stored.
 
         There can be several for two reasons. Equal keys, such as 1 and 1.0, have different
-        encodings. And earlier onceflow versions encoded some keys differently.
+        encodings. And a ``bytes`` key may be embedded unchanged, or as its repr.
         """
         own = self.part_for_read()
         parts = self.parts.values() if own is None or isinstance(self, ReplicatedTable) else [own]
@@ -577,8 +577,6 @@ class _SetTable(Table[K, Any], Generic[K, V]):
             key: The key to read.
             default: If given, it is returned instead of an empty set.
         """
-        if default is ABSENT and self._is_default_ignored:
-            default = None
         return TableBackedSet(self, key) if default is ABSENT or key in self else default
 
     def __contains__(self, key: object) -> bool:

@@ -21,7 +21,7 @@ class StatefulOperatorRegistry:
     """Lists the tables, aggregates and table joins that one application has declared.
 
     Lower layers use it through `topology.dataflow_graph.TableAndAggregateProvider` and
-    `event_time.state_registry_protocol.EventTimeStateView`.
+    `watermarks.state_registry_protocol.EventTimeStateView`.
 
     Attributes:
         aggregates: the columnar aggregates, in the order of their declaration.

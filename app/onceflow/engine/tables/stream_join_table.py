@@ -21,7 +21,7 @@ from faust.types import AppT
 from faust.windows import TumblingWindow
 
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
-from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.event_time.grace_window_table import divert_late_record
 from onceflow.engine.event_time.windowed_table import CLOSING_WINDOWED_KIND, WindowedCodec
 from onceflow.engine.execution.engine_faults import report_engine_fault

@@ -33,7 +33,7 @@ from onceflow.decisions.event_time.versioned_values import (
 )
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
-from onceflow.engine.clients.faust_internals import get_table_current_time_s
+from onceflow.engine.context.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch

@@ -39,12 +39,12 @@ from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
 from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
 from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.engine.api_types import CalendarUnit, Duration
-from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.event_time import grid_windows
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
+from onceflow.engine.execution.gate import get_delivery_gate
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
-from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
 from onceflow.engine.execution.record_event import current_record, filter_inherited_headers
 from onceflow.engine.execution.side_effect_guard import AGGREGATE_UPDATE, admit_send_or_write
 from onceflow.engine.output.oversized_records import build_size_error, find_large_records
@@ -74,7 +74,7 @@ from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
     from onceflow.kafka.client_protocols import TxnProducerProtocol
 
 
@@ -368,7 +368,7 @@ class WindowedAggregate(LookupMixin):
         found = {key: store.get(self.name, key) for key in self._metadata_rows}
         metadata = {key: row for key, row in found.items() if row is not None}
         if first is not None and last is not None and first < WINDOW_KEYS_END:
-            # Earlier versions did not check this, so one of these rows may belong to a table.
+            # If the store was written without this check, one of these rows may belong to a table.
             is_own = has_time_prefix(first) or has_time_prefix(last)
             self._check_stored_state_is_compatible(
                 store.get(self.name, first) or b"", metadata, is_own=is_own
@@ -520,14 +520,6 @@ class WindowedAggregate(LookupMixin):
         self._has_metadata.update(number for number, rows in self._sealed.items() if len(rows))
         self._touched.clear()
         self._sealed.clear()
-
-    def settle(self) -> None:
-        """Call `on_commit`, which earlier releases offer under this name."""
-        self.on_commit()
-
-    def drop(self) -> None:
-        """Call `on_abort`, which earlier releases offer under this name."""
-        self.on_abort()
 
     def on_abort(self) -> None:
         for part in self.parts.values():

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.stores.changelog_follower import ChangelogFollower, load_run
 from onceflow.engine.stores.changelog_guard import ChangelogGuard, StoredChangelog
 from onceflow.environment import env

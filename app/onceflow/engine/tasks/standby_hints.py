@@ -23,7 +23,7 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.kafka.admin import ConsumerGroupInfo
 
 log = EventLogger(__name__)

@@ -12,8 +12,7 @@ object, and discards what it has read.
 
 **The lock.** Another process may need the directory, so a revoked task's store is closed:
 
-- as soon as another worker uses the data directory. That worker may get the task, and release 0.3.0
-  exits if a store is locked;
+- as soon as another worker uses the data directory. That worker may get the task;
 - if no assignment arrives within the session timeout. The group may then be empty, which allows
   commands such as ``reset`` and ``state repair`` to run.
 """
@@ -34,7 +33,7 @@ from onceflow.state.data_files import is_file_locked
 from onceflow.state.store_directory import MARKER_NAME
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.state.task_store import TaskStore
 

@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.changelog_loss import RecordFingerprint
 from onceflow.decisions.commit.copartition import group_by_task
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
-from onceflow.engine.event_time.task_watermarks import TaskWatermarks
-from onceflow.engine.event_time.upstream_watermarks import SortedPartitions, UpstreamWatermarks
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.task import OpenTasks, Task
@@ -25,6 +23,8 @@ from onceflow.engine.tasks.restore import RestoringStore, StoreRestorer
 from onceflow.engine.tasks.standby_stores import StandbyStores
 from onceflow.engine.tasks.suspended_tasks import SuspendedTasks
 from onceflow.engine.tasks.table_backfill import TableBackfill
+from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
+from onceflow.engine.watermarks.upstream_watermarks import SortedPartitions, UpstreamWatermarks
 from onceflow.environment import env
 from onceflow.errors import invariant
 from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition, TaskId
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
-    from onceflow.engine.intake.progress_poller import ProgressPoller
     from onceflow.engine.intake.topic_registry import TopicRegistry
+    from onceflow.engine.ordering.progress_poller import ProgressPoller
     from onceflow.engine.stores.changelog_flush import EpochStoreChanges
     from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.stores.static_member_id import StaticMemberId

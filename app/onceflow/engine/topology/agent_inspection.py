@@ -16,12 +16,12 @@ import dis
 import inspect
 import sys
 import textwrap
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import chain, pairwise
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, cast
 
 from faust.types import AgentT, TopicT
@@ -451,3 +451,10 @@ def get_topic_names(channel: Any) -> list[str]:
 
 def is_known_library_module(module: str | None) -> bool:
     return (module or "").partition(".")[0] in _LIBRARIES
+
+
+def identify_sinks(sinks: Sequence[Any]) -> set[object]:
+    """Return values that are equal for sinks that are the same object, method or topic."""
+    # Each access to a method creates another object, but these objects are equal.
+    ids = (each if isinstance(each, MethodType | BuiltinMethodType) else id(each) for each in sinks)
+    return {*ids, *(topic for each in sinks for topic in get_destinations(each))}

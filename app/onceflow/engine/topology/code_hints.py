@@ -1,9 +1,9 @@
 """Finds the tables and topics that a function names, before it has processed a record.
 
-A hint lets a table wait for a topic from the first start on, as releases up to 0.2.0 did. Without
-it, a rare branch could first use the table after its windows have closed, and the worker would have
-to stop. A missing hint proves nothing: `possible_uses` bounds what else the code may use, and
-`edge_observer` sees every actual use.
+A hint lets a table wait for a topic from the first start on. Without it, a rare branch could first
+use the table after its windows have closed, and the worker would have to stop. A missing hint
+proves nothing: `possible_uses` bounds what else the code may use, and `edge_observer` sees every
+actual use.
 
 A wrong hint delays a table, so two methods of one object must not get each other's tables. A path
 such as ``self.ledger.book`` is therefore followed exactly. Of an object that is passed on as a
@@ -25,7 +25,6 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from inspect import getattr_static
 from itertools import pairwise, product
 from types import (
-    BuiltinMethodType,
     CodeType,
     FunctionType,
     MappingProxyType,
@@ -106,11 +105,11 @@ def _find_spec(module: str) -> ModuleSpec | None:
 class CodeSearch:
     """A breadth-first search through the objects that application code names."""
 
-    def __init__(self, function: Any, known: Iterable[Any], *further: Any) -> None:
+    def __init__(self, function: Any, known: Iterable[Any]) -> None:
         module = getattr(getattr(function, "func", function), "__module__", "")
         self._package = str(module).partition(".")[0]
         self._tables = {id(each): each for each in known}
-        self._waiting: deque[Any] = deque([function, *further])
+        self._waiting: deque[Any] = deque([function])
         self.names = {"__wrapped__"}
         self._name_parts: list[str] = []
         """The strings from which code may build the argument of ``getattr``."""
@@ -137,19 +136,6 @@ class CodeSearch:
             named = [each for each in self._tables.values() if each.name in self._strings]
             found += named or self._tables.values()
         return found
-
-    def has_met(self, target: Any) -> bool:
-        """Return whether the finished search has met a string, a function or another callable."""
-        cls: type[Any] = type(target)
-        if cls is str:
-            return target in self._strings
-        if cls is partial:
-            return self.has_met(target.func)
-        if cls is MethodType:
-            return any(type(each) is MethodType and each == target for each in self._seen.values())
-        if cls is BuiltinMethodType and issubclass(type(target.__self__), CONTAINERS):
-            target = target.__self__  # Paths end at a collection.
-        return id(target) in self._seen
 
     def _drain(self, objects_max: int = _OBJECTS_MAX) -> list[Any]:
         found, seen = list[Any](), self._seen

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from faust.types import AppT
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import (
     AGENT,
     CALLBACK,
@@ -34,8 +33,8 @@ from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.topic_patterns import MatchedTopics
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
-from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, format_source_name
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.topology.agent_inspection import (
     AgentTopicsAndTables,
     find_agent_connections,
@@ -52,7 +51,7 @@ from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 _REPARTITION_CALLS: Final = frozenset({"group_by", "through", "deduplicate"})
 
@@ -129,7 +128,6 @@ class DataflowGraph:
         self._expected: ExpectedEdges | None = None
         self._flow: Dataflow | None = None
         self._start_up = StartUp(context.app)
-        self._kept: object = None
         self._names: dict[str, frozenset[str]] = {}
 
     @property
@@ -238,14 +236,6 @@ class DataflowGraph:
             if topics and not any(map(self.may_repartition, agents)):
                 found[name] = topics
         return found
-
-    def needs_full_fetches(self, *, inspects_code: bool) -> bool:
-        """Return whether the default memory budget must not shrink fetches.
-
-        Inspection cannot tell what else relies on the order of an existing application's output.
-        """
-        is_kept = KeptBehavior.FULL_FETCHES in self._context.compatibility.kept
-        return is_kept or self.depends_on_arrival_order(inspects_code=inspects_code)
 
     def depends_on_arrival_order(self, *, inspects_code: bool) -> bool:
         """Return whether results can change if some partitions are read far ahead of others."""
@@ -441,40 +431,37 @@ class DataflowGraph:
 
     def refresh(self) -> Dataflow:
         """Bring `flow` and `order` up to date, and return the former."""
-        expected, context = self.expected, self._context
-        # Which release the application last ran is known only after the start has begun.
-        if self._flow is None or self._kept is not context.compatibility.kept:
-            self._kept = context.compatibility.kept
+        expected = self.expected
+        if self._flow is None:
             edges = self.map_edges_to_origins()
-            is_kept = KeptBehavior.SENDS_GET_CURRENT_TIME in context.compatibility.kept
-            inherits_always = self._topology.has_event_time and not is_kept
+            has_event_time = self._topology.has_event_time
             # Where the sender was unknown, the use of a table by the receiver may still be.
             awaited = [
                 each.target
                 for each in edges.keys() - expected.origins.keys()
-                if each.access is Access.SENDS and inherits_always
+                if each.access is Access.SENDS and has_event_time
             ]
             flow = self._build_flow(edges, (), awaited)
             # Sends sort first. They show which agents only get a table's results.
             for end in sorted({each[1:] for each in expected.possible}):
                 added = flow.exclude_feedback(e for e in expected.possible if e[1:] == end)
                 flow = self._build_flow(edges, flow.possible.union(added), awaited)
-            if inherits_always and flow.history_readers:
+            if has_event_time and flow.history_readers:
                 awaited += [e for each in flow.history_readers.values() for e in each.topics]
                 flow = self._build_flow(edges, flow.possible, awaited)
             for join in dict.fromkeys(self.joins.values()):
-                if join.written_tables and self._topology.has_event_time:
+                if join.written_tables and has_event_time:
                     self.origins |= join.map_sources(flow)
                     flow = self._build_flow(edges, flow.possible, awaited)
             self._flow = flow
             order = self._order = self._planner.build(flow, edges, self.sortable, self.join_steps)
             timed = order.timed_topics.union(flow.sources)
-            if inherits_always:
+            if has_event_time:
                 others = flow.feedback_topics.union(self.origins, self._topology.repartition_topics)
                 timed |= self._topology.partition_counts.keys() - others
             sources = [*self.origins.values(), *[each.topics for each in flow.sources.values()]]
             self._polled_topics = order.graph.polled_topics.union(
-                *sources if self._topology.has_event_time else ()
+                *sources if has_event_time else ()
             )
             self._on_change(order, frozenset(timed))
         return self._flow
@@ -491,9 +478,6 @@ class DataflowGraph:
         origins = {topic: frozenset(sources) for topic, sources in self.origins.items()}
         sends = [e for e in self.list_valid_stored_edges() if e.edge.access is Access.SENDS]
         observed_ms = {each.edge: each.observed_ms for each in reversed(sends)}
-        if KeptBehavior.SENDS_GET_CURRENT_TIME in self._context.compatibility.kept:
-            # Records were already in the cycles, so the order of observation means nothing.
-            observed_ms = {each: 0 for each in self.expected.origins if each.access is Access.SENDS}
         return Dataflow(edges, tables, frozenset(read), origins, awaited, observed_ms, possible)
 
     def _describe_table(self, source: TableDeclaration) -> TableFacts:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.dataflow import CALLBACK, STREAM, Access, Edge, EdgeOrigin
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_stored_edges

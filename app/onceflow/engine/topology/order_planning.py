@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from faust.types import AgentT
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, Edge, EdgeOrigin
 from onceflow.decisions.order.order_plan import OrderPlan, RecordOrder
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
@@ -18,7 +17,7 @@ from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 _REQUEST_CALLS: Final = frozenset({"ask", "ask_nowait", "map", "kvmap", "join", "kvjoin"})
 _BATCH_CALLS: Final = frozenset(
@@ -56,7 +55,6 @@ class OrderPlanner:
             if each.unmatched_join is not None and each.closes_windows()
             for topic in each.unmatched_join.pairs_topics
         ]
-        kept = self.context.compatibility.kept
         return OrderPlan(
             flow=flow,
             agents={name: each.order for name, each in (agents | deduplicating).items()},
@@ -96,8 +94,6 @@ class OrderPlanner:
             },
             unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
             is_ordered_by_default=self.is_ordered_by_default(),
-            awaits_senders=KeptBehavior.SENDERS_NOT_AWAITED not in kept,
-            has_strict_merges=KeptBehavior.STRICT_MERGES in kept,
         )
 
     def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:
@@ -133,11 +129,7 @@ class OrderPlanner:
         return {**found}
 
     def is_ordered_by_default(self) -> bool:
-        """Programs for Faust, like those for early releases, may need independent agents."""
-        kept = self.context.compatibility.kept
-        is_plain_faust = "onceflow_arguments" not in vars(self.context.app) and not any(
+        """Return False for a plain Faust program, whose agents may have to be independent."""
+        return "onceflow_arguments" in vars(self.context.app) or any(
             each.materialized_topics or each.is_order_sensitive for each in self.list_tables()
         )
-        if is_plain_faust:
-            return KeptBehavior.FAUST_APPS_MERGED in kept
-        return KeptBehavior.ARRIVAL_ORDER not in kept

@@ -18,18 +18,18 @@ from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.dataflow import AGENT, STREAM, Access, Edge, find_transitive_closure
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.partitioner_comparison import CopartitionedGroup
 from onceflow.engine.clients.topic_creation import (
     DEDUPLICATED_SUFFIX,
     PENDING_SUFFIX,
     get_topic_plans,
 )
+from onceflow.engine.context.partitioner_comparison import CopartitionedGroup
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.topology.agent_inspection import get_topic_names
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.topology.dataflow_graph import DataflowGraph, TableAndAggregateProvider
 
 _TABLE = "table:"

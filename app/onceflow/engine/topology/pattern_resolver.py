@@ -21,7 +21,7 @@ from onceflow.decisions.topic_patterns import (
 )
 from onceflow.decisions.upgrade.cutover import STANDALONE_ROLE, UpgradeStage
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_role, find_stored_edges, find_version_info

@@ -13,8 +13,8 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
-from onceflow.engine.clients.worker_context import (
+from onceflow.engine.context.upgrade_role_enforcement import UpgradeState
+from onceflow.engine.context.worker_context import (
     WorkerContext,
     dead_letter_topic_name,
     offset_backup_topic_name,
@@ -182,7 +182,7 @@ class DeadLetterReader:
         return sorted(found, key=lambda each: each.place)
 
 
-class StandbySkippedRecordTracker:
+class ShadowSkippedRecordTracker:
     """Tracks the input records that the standby version of a blue/green upgrade must skip.
 
     A record that the active version dead-lettered had no effect in that version. The

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
-from onceflow.engine.execution.record_delivery_pausing import release_lists
+from onceflow.engine.execution.gate import release_lists
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
@@ -25,9 +25,9 @@ from onceflow.errors import ConfigError, StaleAttempt, Unreachable
 from onceflow.ids import Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+    from onceflow.decisions.upgrade.table_manifest import ShadowPlan
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
     from onceflow.engine.failures.store_failures import StoreFailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(eq=False)
-class StandbyEpochListener(EpochListener):
+class ShadowEpochListener(EpochListener):
     """Adds the work of a blue/green upgrade to a worker's transactions.
 
     A standby version commits the table entries that it copies from the active version, and the
@@ -68,7 +68,7 @@ class StandbyEpochListener(EpochListener):
         self._frozen = self._upgrade.policy.frozen_tables
         self._published: list[MetadataRecord] = []
         self._publishing: list[MetadataRecord] = []
-        self._encoded: tuple[StandbyPlan, MetadataRecord] | None = None
+        self._encoded: tuple[ShadowPlan, MetadataRecord] | None = None
         self._copied: list[CopiedChangelogRecords] = []
         self._has_adopted_watermarks = False
         self._released_number: int | None = None
@@ -296,7 +296,7 @@ class StandbyEpochListener(EpochListener):
 
         In a blue/green upgrade, the standby copies some tables from the active version. This
         method produces metadata records that say how far copying has got. It also publishes the
-        `StandbyPlan`, which says how each table is built, unless the plan is already published.
+        `ShadowPlan`, which says how each table is built, unless the plan is already published.
 
         Return the copied table entries, which the caller must write to the standby's changelogs.
         If this version is not in shadow mode, do nothing and return an empty list.

@@ -15,7 +15,6 @@ from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
 from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition, TtlDefinition
-from onceflow.engine.metadata.agent_behaviors import PENDING_AGENT_SUFFIX
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
@@ -24,6 +23,7 @@ from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import may_call
+from onceflow.ids import PENDING_AGENT_SUFFIX
 from onceflow.serialization.libraries.instance_state import ClassFieldDescription
 from onceflow.serialization.libraries.type_annotations import get_union_alternatives
 from onceflow.serialization.models.type_inspection import has_fields, is_named_tuple
@@ -32,7 +32,7 @@ from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 

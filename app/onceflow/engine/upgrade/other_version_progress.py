@@ -16,14 +16,14 @@ from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.upgrade_role_enforcement import (
+from onceflow.engine.context.upgrade_role_enforcement import (
     map_renamed_tables_and_agents,
     merge_closed_windows,
 )
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_version_info, find_worker_reports
-from onceflow.engine.upgrade.dead_letter_reader import StandbySkippedRecordTracker
+from onceflow.engine.upgrade.dead_letter_reader import ShadowSkippedRecordTracker
 from onceflow.ids import Offset, Partition, TaskId
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
@@ -35,13 +35,13 @@ from onceflow.limits import OFFSETS_S_MAX
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.metadata.store import MetadataRecords
     from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
-    from onceflow.engine.upgrade.planner import StandbyPlanner
+    from onceflow.engine.upgrade.planner import ShadowPlanner
     from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 
 
@@ -72,11 +72,11 @@ class PeerVersionTracker:
     intake: RecordIntake
     tasks: TaskManager
     copies: UpgradeTableCopier
-    planner: StandbyPlanner
+    planner: ShadowPlanner
 
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
-        self._skipped_records = StandbySkippedRecordTracker(self.clients, self.context.upgrade)
+        self._skipped_records = ShadowSkippedRecordTracker(self.clients, self.context.upgrade)
         self._offset_backup: OffsetBackup | None = None
         self._offsets: CommittedOffsetReader | None = None
         self._pending: _PendingReadLimits | None = None

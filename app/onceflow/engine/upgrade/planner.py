@@ -1,7 +1,7 @@
 """Plans which tables the standby version of a blue/green upgrade copies or computes.
 
 A table is either copied from the active version or computed from the input. This module keeps the
-`StandbyPlan` and the manifest consistent with the other version. The manifest is a version's
+`ShadowPlan` and the manifest consistent with the other version. The manifest is a version's
 published description of its tables, agents and topics.
 """
 
@@ -16,7 +16,7 @@ from onceflow.decisions.dataflow import Access, Dataflow, EdgeOrigin
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.standby_planning import (
     DataflowProcessor,
-    StandbyDataflow,
+    ShadowDataflow,
     UpgradeVersionPair,
     find_invalidated_tables,
     find_lost_writers,
@@ -48,17 +48,17 @@ from onceflow.engine.upgrade.manifest import (
 from onceflow.engine.upgrade.program_definition import describe_program
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.settings import SilentCalls
+from onceflow.settings import ShadowCalls
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.engine.topology.edge_observer import EdgeObserver
 
 
-class StandbyPlanner:
+class ShadowPlanner:
     """Plans how the standby version of a blue/green upgrade fills each of its tables.
 
     A table is either copied from the active version or computed from the input. The plan and this
@@ -130,7 +130,7 @@ class StandbyPlanner:
                 rebuild = self._resolve_rebuild_setting() if settings.upgrade_from else ()
                 carries = bool(settings.upgrade_from)
                 manifest = replace(manifest, carries_state=carries, rebuild=rebuild)
-        allows_calls = settings.silent_calls is SilentCalls.ALLOW
+        allows_calls = settings.shadow_calls is ShadowCalls.ALLOW
         upgrade.manifest = replace(manifest, allows_calls=allows_calls)
         upgrade.ancestors = manifest.ancestors
         if predecessor_metadata is None:
@@ -253,18 +253,16 @@ class StandbyPlanner:
     def _get_peer_manifest(self, other: str, metadata: MetadataRecords) -> Manifest:
         """Return the other application version's description (manifest) of its tables.
 
-        Earlier onceflow releases publish no manifest. For them, the manifest is inferred from the
-        changelog topics.
+        If that version has stored no manifest, it is inferred from the changelog topics.
         """
         manifest = find_manifest(metadata)
         if manifest is not None:
             return manifest
         if self._upgrade.manifest.carries_state and other == self._upgrade.version_info.after:
             raise ConfigError(
-                f"{other} runs on a release of onceflow that does not publish its table "
-                f"definitions, so {self._app_id} cannot carry its state over. No records were "
-                f"processed. First restart the workers of {other} on this release; a rolling "
-                "restart is enough. See 'onceflow docs blue-green'."
+                f"{other} has not published its table definitions, so {self._app_id} cannot carry "
+                f"its state over. No records were processed. First run the workers of {other} on "
+                "this release of onceflow. See 'onceflow docs blue-green'."
             )
         return infer_manifest(other, metadata.scan(kinds.TOPIC))
 
@@ -325,7 +323,7 @@ class StandbyPlanner:
         )
         self._match_topics(role.other, pairing)
         self._edge_observer.inherit(pairing.active.edges, upgrade.names)
-        flow = StandbyDataflow(
+        flow = ShadowDataflow(
             self._get_processors(), frozenset(shared), internal, added, timed, external
         )
         plan = plan_standby(pairing, flow, deactivation.period)

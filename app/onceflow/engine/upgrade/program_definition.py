@@ -29,7 +29,7 @@ from onceflow.serialization.tables.field_paths import map_value_classes
 from onceflow.serialization.topics.json_codec import get_faust_model_options
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
     from onceflow.engine.topology.dataflow_graph import DataflowGraph

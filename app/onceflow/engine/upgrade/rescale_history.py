@@ -27,7 +27,7 @@ from onceflow.kafka.partitioner import partition_for
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 _SAMPLE_OFFSETS: Final = 1_000
 """How many offsets of each partition are searched for records of an earlier count."""

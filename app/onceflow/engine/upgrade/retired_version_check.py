@@ -20,7 +20,7 @@ from onceflow.ids import POSITIONS_SUFFIX
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
 
 
 def strip_version_suffix(app_id: str) -> str:

@@ -25,15 +25,15 @@ from onceflow.decisions.upgrade.cutover import (
 )
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.metadata.store import NO_METADATA
-from onceflow.engine.metadata.upgrade_records import find_manifest, find_role, find_version_info
+from onceflow.engine.metadata.upgrade_records import find_role, find_version_info
 from onceflow.engine.metadata.values import AppVersionInfo
 from onceflow.engine.upgrade.dead_letter_reader import load_version_history
 from onceflow.engine.upgrade.manifest import expand_renames
 from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
-from onceflow.engine.upgrade.planner import StandbyPlanner
+from onceflow.engine.upgrade.planner import ShadowPlanner
 from onceflow.engine.upgrade.retired_version_check import (
     check_new_id_not_retired,
     check_not_retired,
@@ -54,10 +54,10 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.metadata.store import MetadataRecords
     from onceflow.engine.output.sender import OutputRecordSender
@@ -125,7 +125,7 @@ class UpgradeRoleWatcher:
     outbox_sinks: OutboxSinks
     wait_until_claimed: Callable[[], Awaitable[object]]
     has_in_doubt_txns: Callable[[], bool]
-    planner: StandbyPlanner
+    planner: ShadowPlanner
     peer: PeerVersionTracker
 
     def __post_init__(self) -> None:
@@ -440,14 +440,9 @@ class UpgradeRoleWatcher:
         returns to shadow mode.
         """
         own = str(self.context.app.conf.id)
-        config, manifest = (
-            self.clients.config,
-            find_manifest(self.offset_backup.store.snapshot),
-        )
+        config = self.clients.config
         try:
-            with await asyncio.to_thread(
-                acquire_role_writer, config, own, other, manifest
-            ) as writer:
+            with await asyncio.to_thread(acquire_role_writer, config, own, other) as writer:
                 role = find_role(await self.offset_backup.read_metadata())
                 if role.stage is UpgradeStage.DRAINING and role.other == other:
                     stages = {own: UpgradeStage.ACTIVE, other: UpgradeStage.SHADOW}

@@ -37,14 +37,14 @@ from onceflow.decisions.changelog_loss import (
     may_miss_tombstones,
 )
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.decisions.upgrade.table_manifest import ChangelogCopyPosition, StandbyTablePlan
+from onceflow.decisions.upgrade.table_manifest import ChangelogCopyPosition, ShadowTablePlan
 from onceflow.engine.clients.changelog_inspection import (
     DELETE_RETENTION_MS,
     ChangelogInspector,
     compute_trusted_for_ms,
 )
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
@@ -65,7 +65,7 @@ from onceflow.state.window_key_codec import to_changelog_keys
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -125,7 +125,7 @@ class _ChangelogPartitionCopy:
 
     task: Task
     table: str
-    plan: StandbyTablePlan
+    plan: ShadowTablePlan
     layout: StoreKeyLayout
     is_global: bool
     position: ChangelogCopyPosition | None = None

@@ -19,7 +19,7 @@ from onceflow.limits import ADMIN_S_MAX
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.metadata.store import MetadataRecords
     from onceflow.engine.stores.table_base import StoredTable
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.commit.replay_checkpointer import (
     COMPACTION_LAG_CONFIG,
     describe_compaction_lag_problem,
@@ -17,7 +16,6 @@ from onceflow.kafka.broker_features import (
     ACCEPT_NO_TOPIC_IDS,
     NO_TOPIC_IDS,
     BrokerFeature,
-    are_topic_ids_required,
 )
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, Finding
 from onceflow.operate.topology_export import AclResourceType
@@ -30,7 +28,6 @@ def check_optional_broker_features(
     versions: Mapping[int, int],
     settings: Settings,
     facts: AppKafkaState | None,
-    kept: Container[KeptBehavior] = (),
 ) -> Iterator[Finding]:
     """Report optional broker features that the application needs but cannot use.
 
@@ -43,7 +40,7 @@ def check_optional_broker_features(
         if (problem := _explain_missing_feature(feature, versions, facts))
     }
     for feature, problem in problems.items():
-        if feature is BrokerFeature.TOPIC_IDS and are_topic_ids_required(settings, kept):
+        if feature is BrokerFeature.TOPIC_IDS and settings.topic_ids == "required":
             message = f"{problem}, so workers will not start: {feature.consequence}"
             yield CheckFindingFactory("features", feature.name.lower()).failure(
                 message, ACCEPT_NO_TOPIC_IDS
@@ -128,4 +125,4 @@ async def check_history_retention(admin: KafkaAdmin, facts: AppKafkaState, keep_
             "Start or restart a worker, which raises the setting. If a tool such as Strimzi or "
             f"Terraform manages the topics, set {COMPACTION_LAG_CONFIG}={keep_ms} there.",
         )
-    return report.ok(f"keep_past can delay the compaction of the changelogs by {keep_ms} ms")
+    return report.ok(f"state_history can delay the compaction of the changelogs by {keep_ms} ms")

@@ -19,13 +19,13 @@ from onceflow.decisions.deployment.plan import (
 from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
 from onceflow.decisions.deployment.state_changes import compare_partition_count, compare_state
 from onceflow.decisions.upgrade.standby_planning import (
-    StandbyDataflow,
+    ShadowDataflow,
     UpgradeVersionPair,
     complete_rebuild,
 )
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan, TopicUse
+from onceflow.decisions.upgrade.table_manifest import ShadowPlan, TopicUse
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -227,7 +227,7 @@ def _plan_rebuild(
     review: DeploymentReview,
     changes: Sequence[Change],
     renamed: Mapping[str, str],
-) -> tuple[list[str], StandbyPlan]:
+) -> tuple[list[str], ShadowPlan]:
     """Return the value of ``rebuild=`` for these changes, and the standby's plan with it."""
     tables, topics = review.new.tables, review.program.topics
     names = {e.subject for e in changes if not e.is_plain_rename} & tables.keys()
@@ -238,12 +238,12 @@ def _plan_rebuild(
     shared = inputs.intersection(review.before.topics)
     processors = build_dataflow_processors(runtime.context, runtime.state_registry, runtime.graph)
     internal = frozenset(topics) - inputs
-    flow = StandbyDataflow(processors, shared, internal, inputs - shared, frozenset())
+    flow = ShadowDataflow(processors, shared, internal, inputs - shared, frozenset())
     rebuild, plan = complete_rebuild(pairing, flow)
     return sorted(rebuild), plan
 
 
-def _iter_unknown_of_rebuild(plan: StandbyPlan) -> Iterator[str]:
+def _iter_unknown_of_rebuild(plan: ShadowPlan) -> Iterator[str]:
     if computed := sorted({e.definition.owner or name for name, e in plan.computed.items()}):
         yield (
             f"Whether the input still has every record that {', '.join(computed)} depends on. The "
@@ -261,7 +261,7 @@ def _iter_unknown(review: DeploymentReview, changes: Sequence[Change]) -> Iterat
     if review.running.program is None:
         yield (
             "The keys of the running version's group_by() calls, its key types and classes, and "
-            "which inputs it still reads: release 0.5.0 and earlier do not store them. Deploy the "
+            "which inputs it still reads: its workers have not stored them. Deploy the "
             "unchanged code on this release first."
         )
     if not (review.known or review.left):

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from onceflow.engine.event_time.chained_stages import build_stage_graph, report_stage_advice
-from onceflow.engine.intake.disorder_warning import report_order_gaps
+from onceflow.engine.ordering.disorder_warning import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import (
     check_declarations,
@@ -14,6 +13,7 @@ from onceflow.engine.runtime.program_checks import (
 )
 from onceflow.engine.runtime.topic_advice import report_topic_advice
 from onceflow.engine.runtime.topology_description import predict_order
+from onceflow.engine.watermarks.chained_stages import build_stage_graph, report_stage_advice
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import closing
 
-from onceflow.engine.clients.partitioner_comparison import (
+from onceflow.engine.context.partitioner_comparison import (
     PARTITIONER_ADVICE,
     CopartitionedGroup,
     PartitionerComparison,

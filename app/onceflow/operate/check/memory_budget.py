@@ -18,7 +18,7 @@ from onceflow.settings import Settings
 def needs_full_fetches(runtime: EngineComponents | None) -> bool:
     """Return whether an application that has not started is known to need full fetches."""
     with suppress(OnceflowError):  # `check_program` reports invalid declarations.
-        return runtime is not None and runtime.graph.needs_full_fetches(inspects_code=True)
+        return runtime is not None and runtime.graph.depends_on_arrival_order(inspects_code=True)
     return False
 
 

@@ -287,7 +287,7 @@ def check_poll_interval(settings: Settings) -> Finding:
     """Check ``max.poll.interval.ms`` against the processing timeout and the session timeout."""
     interval_ms, processing_timeout_ms = (
         settings.max_poll_interval_ms,
-        round(settings.record_bound_s * 1000),
+        round(settings.record_timeout_s * 1000),
     )
     is_classic = settings.group_protocol is GroupProtocol.CLASSIC
     report = CheckFindingFactory("poll-interval")

@@ -25,7 +25,7 @@ from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.adapter.agent import Agent
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import (
@@ -56,9 +56,9 @@ from onceflow.operate.check.broker_features import (
     check_optional_broker_features,
 )
 from onceflow.operate.check.committed_offsets import check_committed_offsets
-from onceflow.operate.check.compatibility import check_compatibility
 from onceflow.operate.check.deployment import PlanRequest, build_deployment_plan, report_plan
 from onceflow.operate.check.diagnostics import check_program
+from onceflow.operate.check.first_start import predict_first_start
 from onceflow.operate.check.key_partitioning import check_input_keys
 from onceflow.operate.check.memory_budget import check_memory_budget
 from onceflow.operate.check.outbox_history import check_outbox_history
@@ -405,11 +405,10 @@ class _PreflightCheckRunner:
             if runtime is not None and facts is not None:
                 late, options = runtime.context.topology.late_topics, self.target.config.options
                 self.findings += check_size_limits(facts, late, options, cluster.settings or {})
-            kept = () if runtime is None else runtime.context.compatibility.kept
-            self.findings += check_optional_broker_features(versions, settings, facts, kept)
-            if facts is not None and settings.keep_past_ms:
+            self.findings += check_optional_broker_features(versions, settings, facts)
+            if facts is not None and settings.state_history_ms:
                 self.findings.append(
-                    await check_history_retention(admin, facts, settings.keep_past_ms)
+                    await check_history_retention(admin, facts, settings.state_history_ms)
                 )
         except OnceflowError as error:
             self.findings.append(CheckFindingFactory("brokers").from_error(error))
@@ -469,7 +468,8 @@ class _PreflightCheckRunner:
             self.findings += await check_input_keys(runtime, admin, sources)
         dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
-        self.findings += await check_compatibility(runtime, facts, self.timeout_s)
+        first_start = await predict_first_start(runtime, facts, self.timeout_s)
+        self.findings += first_start
         self.findings += await check_program(runtime, self.timeout_s)
         if any(each.level is not FindingLevel.SKIPPED for each in growth):
             is_stopped = growth[0].level is FindingLevel.FAILURE
@@ -478,6 +478,9 @@ class _PreflightCheckRunner:
             self.plan_error = "the partition count of an input has changed"
             return facts
         self.findings += growth
+        if any(each.level is FindingLevel.FAILURE for each in first_start):
+            self.plan_error = "the stored data needs an upgrade step first"
+            return facts
         try:
             self.plan = await build_deployment_plan(runtime, self.request, self.timeout_s)
         except InputBeforeRescaleError as error:

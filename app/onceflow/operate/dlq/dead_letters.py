@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
-from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.failures import dead_letters as named
 from onceflow.engine.failures.dead_letter_receipts import (
     encode_receipt_key,
@@ -78,7 +78,7 @@ class DeadLetter:
         is_whole: False if the failed record was too large to copy, so that only its origin is
             known.
         readers: a header value that names the agents that failed on the record. Only these agents
-            receive the replayed record. It is None in dead letters from old releases.
+            receive the replayed record. It is None if the dead letter lacks that header.
     """
 
     place: DeadLetterId

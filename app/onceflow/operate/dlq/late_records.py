@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
+from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import (
@@ -24,7 +25,6 @@ from onceflow.engine.runtime.topology_description import (
     describe_topology,
     find_reachable_nodes,
 )
-from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable

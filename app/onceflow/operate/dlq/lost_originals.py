@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
-from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.failures.dead_letters import NO_OFFSET
 from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.metadata import kinds

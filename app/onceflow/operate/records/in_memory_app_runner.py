@@ -13,11 +13,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-from onceflow.engine.clients.run_mode import RunMode, build_try_mode
+from onceflow.engine.context.run_mode import RunMode, build_try_mode
+from onceflow.engine.event_time.ttl_cutoff import compute_ttl_cutoff_ms
 from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC, split_dead_letter_headers
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
-from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
 from onceflow.observe.diagnostics import Diagnostic

@@ -14,7 +14,7 @@ from typing import Any
 
 from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.clients.topic_creation import get_retention_ms
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition

@@ -22,7 +22,7 @@ from onceflow.decisions.changelog_loss import (
 from onceflow.engine.clients.changelog_inspection import (
     ChangelogInspector,
 )
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.runtime import get_runtime
@@ -59,7 +59,7 @@ class ChangelogSurvey:
                 yield partition, path
 
     def list_possible_losses(self) -> dict[Partition, ChangelogLoss]:
-        """Return the losses, and the heads that were deleted under Faust or an earlier release."""
+        """Return the losses, and the heads that were deleted before any worker recorded them."""
         cut = (partition for partition, at in self.statuses.items() if at.may_have_lost_head)
         return dict.fromkeys(cut, ChangelogLoss.HEAD) | self.losses
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogLoss, RecordFingerprint
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.topic_id_check import unpin_topics

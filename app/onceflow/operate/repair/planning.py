@@ -24,7 +24,7 @@ from onceflow.decisions.changelog_loss import (
     may_miss_tombstones,
 )
 from onceflow.engine.clients.changelog_inspection import compute_trusted_for_ms
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.errors import DataAtRisk, TaskCorrupted
 from onceflow.ids import Incarnation, Partition

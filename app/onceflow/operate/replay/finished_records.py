@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import chain
 from typing import Any
 
+from onceflow.engine.calls.earlier_offsets import is_earlier_offset
 from onceflow.engine.execution.batch_slicing import slice_record_run
-from onceflow.engine.pending.earlier_offsets import is_earlier_offset
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.ids import Partition

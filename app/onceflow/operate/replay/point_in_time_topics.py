@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.errors import ConfigError
 from onceflow.ids import CommitEpoch, Partition, new_worker_instance_id

@@ -10,7 +10,7 @@ from operator import attrgetter
 
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.engine.execution.batch_slicing import slice_record_run
-from onceflow.engine.intake.sort_buffer import Row, has_sort_keys, to_rows, to_run
+from onceflow.engine.ordering.sort_buffer import Row, has_sort_keys, to_rows, to_run
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 

@@ -34,22 +34,22 @@ from onceflow.decisions.replay_checkpoints import (
     plan_replay_steps,
 )
 from onceflow.engine.clients.record_id_prefixes import set_record_id_prefixes
-from onceflow.engine.clients.run_mode import (
+from onceflow.engine.context.run_mode import (
     DEBUGGER_TIMEOUT_S,
     RecordedWatermarks,
     RunMode,
     build_replay_mode,
 )
+from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.failures.dead_letters import NO_OFFSET, iter_agent_dead_letters
-from onceflow.engine.intake.initial_loads import read_initial_load
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
 from onceflow.engine.metadata.values import Fingerprint
+from onceflow.engine.ordering.initial_loads import read_initial_load
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
-from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_decoders import decode_for_display, iter_key_encodings
 from onceflow.errors import ConfigError, OnceflowError
@@ -193,7 +193,7 @@ class _ReplayTopologyDriver(TopologyDriver):
         runtime = self._runtime
         return (
             runtime.context.health.count_tasks_by_state().keys() == {TaskState.RUNNING}
-            and not runtime.intake.calls.is_busy
+            and not runtime.calls.is_busy
             and not any(cursor.collected for cursor in runtime.gate.cursors)
             and (
                 not runtime.inbox.is_open or bool(self._compute_lag(self._get_processed_offsets()))
@@ -293,7 +293,7 @@ class ReplayRunner:
             self._find_intermediate_topics() if self._request.is_whole else frozenset[str]()
         )
         await self._create_in_memory_topics(recomputed_topics)
-        stall_s = runtime.context.settings.record_bound_s
+        stall_s = runtime.context.settings.record_timeout_s
         runtime.context.upgrade.left_out = await asyncio.to_thread(self._find_dead_lettered_records)
         self.log.clock.ahead_ms = self._request.from_ms
         recorded = {
@@ -316,7 +316,7 @@ class ReplayRunner:
             await self._exit_stack.aclose()
             raise
         for each in recorded.keys() & runtime.intake.inputs.keys():
-            if (load := read_initial_load(runtime.compatibility.loaded_metadata, each)).end > 0:
+            if (load := read_initial_load(runtime.history.loaded_metadata, each)).end > 0:
                 runtime.intake.inputs[each].progress.load = load
         return self
 
@@ -360,7 +360,7 @@ class ReplayRunner:
         runtime = get_runtime(self._app)
         set_record_id_prefixes(
             runtime.context,
-            find_first_topic_ids(runtime.compatibility.loaded_metadata),
+            find_first_topic_ids(runtime.history.loaded_metadata),
             {name: topic.topic_id for name, topic in found.items()},
         )
         self.log.set_replay_start(self.start, {**ends, **self.start.tables}, recomputed_topics)
@@ -451,8 +451,9 @@ class ReplayRunner:
         if gap := find_checkpoint_gap_range(checkpoints, request.from_ms, request.until_ms):
             yield (
                 f"The state history lacks commits between {format_timestamp(gap[0] / 1000)} and "
-                f"{format_timestamp(gap[1] / 1000)} UTC, because a worker crashed or keep_past was "
-                "off. Their input is replayed as one commit at the end of that gap."
+                f"{format_timestamp(gap[1] / 1000)} UTC, because a worker crashed or "
+                "state_history was off. Their input is replayed as one commit at the end of that "
+                "gap."
             )
         yield from self._iter_callback_row_warnings()
         if request.until_ms > checkpoints[-1].at_ms:

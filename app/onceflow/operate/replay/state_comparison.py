@@ -7,9 +7,8 @@ from itertools import chain
 from typing import Any, NamedTuple, cast
 
 from onceflow.decisions.rescale_plan import KeyPartitioningChecker
-from onceflow.engine.event_time.window_timing_settings import get_window_timing
+from onceflow.engine.event_time.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl_ms
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
-from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl_ms
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.row_decoders import (
@@ -19,6 +18,7 @@ from onceflow.engine.tables.row_decoders import (
     hide_expired_entries,
 )
 from onceflow.engine.tables.timers import Timers
+from onceflow.engine.watermarks.window_timing_settings import get_window_timing
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig

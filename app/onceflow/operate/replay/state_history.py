@@ -28,14 +28,14 @@ from onceflow.decisions.replay_checkpoints import (
     latest_checkpoints_of_table,
     latest_compatible_checkpoints,
 )
-from onceflow.engine.clients.worker_context import replay_checkpoint_topic, wall_ms
 from onceflow.engine.commit.replay_checkpointer import (
     COMPACTION_LAG_CONFIG,
     describe_compaction_lag_problem,
     get_compaction_lags_ms,
 )
+from onceflow.engine.context.worker_context import replay_checkpoint_topic, wall_ms
+from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.tables.row_decoders import SET_LAYOUTS, RowFilter
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, is_same_topic
@@ -232,7 +232,7 @@ def _load_history(app: Any, until_offset: int | None, changelog: str = "") -> St
     if not checkpoints:
         advice = _ENABLE_HISTORY_ADVICE
         if problem := describe_compaction_lag_problem(
-            configs, runtime.context.settings.keep_past_ms
+            configs, runtime.context.settings.state_history_ms
         ):
             advice = (
                 f"It cannot be retained, because {problem}. Workers that have state_history raise "
@@ -332,7 +332,7 @@ def _find_compacted_up_to_offsets(
         ConfigError: retention has deleted the beginning of a changelog.
     """
     runtime = get_runtime(app)
-    if runtime.context.settings.verify_past == "off":
+    if runtime.context.settings.verify_state_history == "off":
         return {}
     starts = asyncio.run(_fetch_log_starts(app, partitions))
     for partition, start in starts.items():

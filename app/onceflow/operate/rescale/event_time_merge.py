@@ -21,7 +21,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.event_time.old_partition_times import OldInput, OldPartitionTimes
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.decisions.rescale_plan import RescaleState
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.engine.runtime.runtime import EngineRuntime

@@ -18,7 +18,7 @@ from onceflow.decisions.rescale_plan import (
     used_partition_counts,
 )
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_topic_name
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.errors import ConfigError

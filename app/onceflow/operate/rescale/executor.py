@@ -42,7 +42,7 @@ from onceflow.engine.clients.rescale_state_storage import (
     RESCALE_PARTITION,
     encode_rescale_state,
 )
-from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.context.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.metadata.fates import build_rescale_tombstones
 from onceflow.engine.metadata.upgrade_records import iter_rescaled_manifest_records
 from onceflow.engine.runtime.runtime import get_runtime

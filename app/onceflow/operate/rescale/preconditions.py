@@ -20,8 +20,8 @@ from math import inf
 from typing import Any, cast
 
 from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic, RescaleStage
+from onceflow.engine.calls.earlier_offsets import is_earlier_offset
 from onceflow.engine.intake.misrouted_records import route_shuffled_record
-from onceflow.engine.pending.earlier_offsets import is_earlier_offset
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.key_mismatch_warnings import iter_misplaced_records
 from onceflow.engine.stores.table_base import StoredTable

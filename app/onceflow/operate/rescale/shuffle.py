@@ -23,9 +23,9 @@ from onceflow.decisions.rescale_plan import (
     RescaleState,
 )
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG
-from onceflow.engine.clients.worker_context import wall_ms
-from onceflow.engine.intake.initial_loads import read_initial_load
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
+from onceflow.engine.ordering.initial_loads import read_initial_load
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord

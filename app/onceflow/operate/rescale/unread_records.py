@@ -20,9 +20,9 @@ import msgspec
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.rescale_plan import Backlog, RescaledTopic
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.intake.misrouted_records import route_shuffled_record
-from onceflow.engine.intake.sort_buffer import to_rows
+from onceflow.engine.ordering.sort_buffer import to_rows
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Offset, Partition

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from onceflow.engine.metadata.compatibility_records import find_release_history
 from onceflow.engine.metadata.first_topic_ids import UNKNOWN_FIRST_IDS, iter_first_id_records
+from onceflow.engine.metadata.stored_facts import find_history
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -25,7 +25,7 @@ def _may_be_unrecorded_move(request: ResetRequest, state: StoppedAppState) -> bo
         request.tables is TableResetMode.KEPT
         and request.start_at is ResetStartPosition.LATEST
         and not request.offsets
-        and find_release_history(state.metadata) is None
+        and find_history(state.metadata) is None
     )
 
 
@@ -59,7 +59,7 @@ def iter_key_warnings(
             "will include the topic id. If the workers cannot use an offset backup topic, set "
             "idempotency_keys=topic_id for that."
         )
-    elif has_run and find_release_history(state.metadata) is None:
+    elif has_run and find_history(state.metadata) is None:
         yield (
             "No offset backup shows which topics the application has read. If they were recreated "
             "or mirrored, set idempotency_keys=topic_id, or new records get the idempotency keys "

@@ -14,16 +14,16 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from onceflow.decisions.compatibility import CURRENT_RELEASE
 from onceflow.decisions.rescale_plan import RescaleStage
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
+from onceflow.engine.calls.earlier_offsets import is_earlier_offset
+from onceflow.engine.calls.pending_record import compute_mark
 from onceflow.engine.clients.changelog_inspection import DELETE_RETENTION_MS
 from onceflow.engine.clients.rescale_state_storage import encode_rescale_state
 from onceflow.engine.execution.batch_slicing import filter_record_run
-from onceflow.engine.intake.sort_buffer import to_rows
 from onceflow.engine.metadata.fates import select_saved_records
-from onceflow.engine.pending.earlier_offsets import is_earlier_offset
-from onceflow.engine.pending.pending_record import compute_mark
+from onceflow.engine.metadata.stored_facts import CURRENT_RELEASE
+from onceflow.engine.ordering.sort_buffer import to_rows
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError

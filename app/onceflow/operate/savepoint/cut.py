@@ -11,7 +11,7 @@ which shows it. So other producers may keep writing to the user's topics. The se
 covers commands, which write state without committing offsets.
 
 Safety rests on step 3 alone. A *hold* (`engine.commit.savepoint_hold`) only makes it succeed, so a
-zombie, a wrong clock or an earlier release can delay a savepoint, but cannot make it wrong.
+zombie or a wrong clock can delay a savepoint, but cannot make it wrong.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.commit.savepoint_hold import HOLD_NOTICE_S
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import Hold
 from onceflow.environment import env
@@ -120,8 +120,7 @@ class CutFinder:
         raise OnceflowError(
             f"No cut was found with pauses of up to {max_pause_s:g} s: {self._obstacle}. "
             "No savepoint was created, and the workers continue. Run the command again, with a "
-            "higher --max-pause if records are slow. Workers before release 0.4.0 do not pause: "
-            "stop them first. See 'onceflow docs savepoints'."
+            "higher --max-pause if records are slow. See 'onceflow docs savepoints'."
         )
 
     async def _catch_up(self) -> None:

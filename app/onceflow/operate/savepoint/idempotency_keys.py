@@ -1,4 +1,4 @@
-"""Preserves the idempotency keys of agents in key order; see `engine.pending.earlier_offsets`."""
+"""Preserves the idempotency keys of agents in key order; see `engine.calls.earlier_offsets`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
-from onceflow.engine.clients.record_id_prefixes import set_record_id_prefixes
-from onceflow.engine.clients.worker_context import wall_ms
-from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
-from onceflow.engine.pending.earlier_offsets import (
+from onceflow.engine.calls.earlier_offsets import (
     add_kept_offset,
     hash_record,
     iter_entries,
     parse_entries,
 )
+from onceflow.engine.clients.record_id_prefixes import set_record_id_prefixes
+from onceflow.engine.context.worker_context import wall_ms
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import ReaderPool, read_to_end

@@ -28,10 +28,10 @@ from onceflow.engine.clients.rescale_state_storage import (
     RESCALE_PARTITION,
     encode_rescale_state,
 )
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.agent_behaviors import build_choice_records
 from onceflow.engine.metadata.upgrade_records import find_role
+from onceflow.engine.runtime.first_start import refuse_restore_of_dataclasses
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
@@ -97,6 +97,8 @@ async def plan_restore(
     plan.state = await _collect_state(runtime, plan, in_doubt)
     family = await read_version_family(runtime)
     plan.refusals += _iter_unfinished_changes(runtime, plan, family)
+    saved = savepoint.manifest.metadata
+    plan.refusals += refuse_restore_of_dataclasses(runtime, saved, plan.state.metadata)
     with open_reader_pool(runtime.clients.config) as pool:
         starts = await StartOffsetChooser(runtime, plan, pool, report).choose()
         plan.reset = plan_reset(plan.app_id, starts, plan.state, RESTORE_GUARD)
@@ -245,13 +247,12 @@ def _write_state(runtime: EngineRuntime, plan: RestorePlan, report: PrintLine) -
             writer.write(records)
         reset, starts = plan.reset, {p: at.offset for p, at in plan.inputs.items()}
         stays = {p: build_offset_metadata(plan, at) for p, at in plan.inputs.items()}
-        choices = build_choice_records(runtime.compatibility.get_choices_for_restore())
         tables = kinds.STORED_TABLES.encode(None, describe_restored_tables(runtime, plan))
         writer.plan = plan.reset = replace(
             reset,
             moves=[e._replace(after=starts.get(e.partition, e.after)) for e in reset.moves],
             stays={**reset.stays, **stays},
-            notes=[*reset.notes, *iter_metadata_records(plan, load_ends), *choices, tables],
+            notes=[*reset.notes, *iter_metadata_records(plan, load_ends), tables],
             rescale=None if rescale else reset.rescale,
         )
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.rescale_plan import RescaledTopic
 from onceflow.engine.clients.rescale_state_storage import decode_rescale_state
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
-from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.failures.dead_letters import is_for_other_app
 from onceflow.engine.intake.misrouted_records import compute_correct_partition
 from onceflow.engine.metadata import kinds

@@ -162,7 +162,7 @@ class SimulatedAppFactory:
         app = import_app(self._app_path)
         runtime = prepare_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
-            update={"keep_past": "off", "after": None}
+            update={"state_history": "off", "after": None}
         )
         replacements: dict[int, Any] = {}
         for agent in app.agents.values():

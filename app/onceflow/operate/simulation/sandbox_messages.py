@@ -187,7 +187,6 @@ class SandboxTaskOutcome(Struct):
     failed_topics: list[str] = field(default_factory=list[str])
     diagnostics: list[Diagnostic] = field(default_factory=list[Diagnostic])
     is_strict: bool = False
-    only_warns: bool = False
     unanswered: list[str] = field(default_factory=list[str])
     faults: dict[str, int] = field(default_factory=dict[str, int])
     modules: list[str] = field(default_factory=list[str])

@@ -289,7 +289,7 @@ class _SeedOutcomeCollector:
             if self._reference.is_order_independent:
                 findings.append(finding)
             else:  # The cause may be a timing that the runs without faults did not have.
-                self._add_suspicion(finding, findings, notes)
+                findings.append(finding)
         if names := sorted(expected):
             seeds = {seed for each in names for seed in self._differences[each]}
             notes.append(
@@ -333,7 +333,7 @@ class _SeedOutcomeCollector:
                 LogEvent.VALUE_NOT_ASSIGNED,
             )
             if each.is_error_if_strict and (reference.is_strict or not is_often_right):
-                self._add_suspicion(finding, findings, notes)
+                findings.append(finding)
             else:
                 notes.append(str(finding))
         if topics := reference.failed_topics:
@@ -343,14 +343,7 @@ class _SeedOutcomeCollector:
                 "Fix the error or the input, so that the simulation reaches your code. "
                 "'onceflow try' shows what happens to each record.",
             )
-            self._add_suspicion(finding, findings, notes)
-
-    def _add_suspicion(self, finding: Finding, findings: list[Finding], notes: list[str]) -> None:
-        """Add a probable mistake, for which release 0.2.0 did not fail."""
-        if self._reference.is_strict or not self._reference.only_warns:
             findings.append(finding)
-        else:
-            notes.append(f"{finding}\n  This warning is a finding with ONCEFLOW_STRICT=1.")
 
     def _attach_first_seed_to_finding(self, explanation: FindingWithAffectedOutputs) -> Finding:
         seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]

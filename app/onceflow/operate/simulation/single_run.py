@@ -19,9 +19,8 @@ from functools import partial
 from typing import Any, Final, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
-from onceflow.engine.clients.run_mode import SIMULATE_COMMAND, SIMULATE_COMMAND_ORDER
+from onceflow.engine.context.run_mode import SIMULATE_COMMAND, SIMULATE_COMMAND_ORDER
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import OnceflowError
@@ -187,7 +186,6 @@ class SimulationScenario:
         self._runtime, kafka = get_runtime(app), self._simulation.kafka
         context = self._runtime.context
         self._outcome.is_strict = context.settings.strict
-        self._outcome.only_warns = KeptBehavior.SIMULATE_ONLY_WARNS in context.compatibility.kept
         self._runtime.failures.dead_letters.on_given_up = self._results.record_failure
         if not kafka.topics():
             topics = {each.name: each for each in describe_topology(self._runtime).topics}

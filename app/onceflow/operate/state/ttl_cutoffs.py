@@ -13,7 +13,7 @@ from typing import cast
 
 from onceflow.decisions.replay_checkpoints import ReplayCheckpoint, find_replay_start
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.stores.table_base import StoredTable

@@ -11,7 +11,7 @@ from types import GenericAlias, NoneType
 from typing import Any, NamedTuple, cast, get_args
 
 from onceflow.columns.timestamp_parsing import parse_timestamp_ms
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.errors import ConfigError
 from onceflow.operate.state_import.cells import Row, find_column, normalize_name

@@ -14,12 +14,10 @@ from typing import Any, Final
 
 from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.compatibility_records import (
-    find_release_history,
-)
 from onceflow.engine.metadata.records import MetadataRecord
+from onceflow.engine.metadata.stored_facts import build_history_records, find_history
 from onceflow.engine.metadata.upgrade_records import describe_stored_tables, find_role
 from onceflow.engine.metadata.values import StateCorrection
 from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
@@ -181,10 +179,8 @@ class TableImport:
                 "changed. Import into the active version, or after the cutover."
             )
         (await survey_changelogs(app, topic)).require_complete(app.conf.id)
-        compatibility, creator = runtime.compatibility, runtime.topic_creator
-        await compatibility.predict(self._read, runtime.state_registry.list_changelog_topics())
-        if compatibility.source.is_assumption:
-            self.warnings.append(f"{compatibility.describe().capitalize()}.")
+        creator = runtime.topic_creator
+        await runtime.history.predict(self._read)
         if state.kept and (caveat := await describe_upgrade_caveat(app, self._table.name)):
             self.warnings.append(caveat)
         creator.cache_topic_limits({topic: creator.plans[topic].config})
@@ -282,7 +278,7 @@ class TableImport:
             )
         self.plan = self._plan_offsets(state)
         self.check_allowed()
-        self._store_compatibility(state)
+        self._store_facts(state)
         notes = [*self.plan.notes, *self._iter_corrections(state), *self._iter_definition(state)]
         plan = replace(self.plan, notes=notes, table_records=())
         with lock_out_workers(self._app, plan, self._report) as guarded:
@@ -309,11 +305,11 @@ class TableImport:
     def _count_writes(self, state: StoppedAppState) -> int:
         return sum(each.offsets for each in state.changelogs if each.topic == self._rows.topic)
 
-    def _store_compatibility(self, state: StoppedAppState) -> None:
-        """Record the behaviour that encoded the entries, which would otherwise pass for Faust's."""
-        runtime, chosen = self._runtime, self._runtime.compatibility
-        if runtime.offset_backup.is_enabled and find_release_history(state.metadata) is None:
-            records = chosen.build_records()
+    def _store_facts(self, state: StoppedAppState) -> None:
+        """Record the facts under which the entries are encoded, unless a worker has done so."""
+        runtime = self._runtime
+        if runtime.offset_backup.is_enabled and find_history(state.metadata) is None:
+            records = build_history_records(runtime.history.found)
             name = transactional_id(self._app.conf.id, RESET_WRITER_NAME)
             with CliTransactionWriter(runtime.clients.config, name) as writer:
                 writer.take_over()

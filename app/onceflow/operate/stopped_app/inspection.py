@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from onceflow.engine.clients.worker_context import offset_backup_topic_name, replay_checkpoint_topic
+from onceflow.engine.context.worker_context import offset_backup_topic_name, replay_checkpoint_topic
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import OnceflowError

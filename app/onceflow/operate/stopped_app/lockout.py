@@ -37,7 +37,7 @@ from onceflow.engine.clients.rescale_state_storage import (
     RESCALE_PARTITION,
     encode_rescale_state,
 )
-from onceflow.engine.clients.worker_context import (
+from onceflow.engine.context.worker_context import (
     offset_backup_topic_name,
     replay_checkpoint_topic,
     wall_ms,

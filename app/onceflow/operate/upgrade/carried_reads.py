@@ -15,7 +15,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.decisions.upgrade.table_manifest import ShadowPlan
 from onceflow.engine.topology.agent_inspection import unwrap_table
 from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.ids import Partition
@@ -40,7 +40,7 @@ async def find_carried_reads(
     runtime: EngineRuntime, active: VersionSnapshot, standby: VersionSnapshot, table: str
 ) -> list[CarriedRead]:
     """Return the carried tables that may influence the standby's computed ``table``."""
-    plan, manifest = standby.plan or StandbyPlan(), standby.manifest
+    plan, manifest = standby.plan or ShadowPlan(), standby.manifest
     edges = {each.edge for each in manifest.edges} if manifest else set[Edge]()
     if is_own_code := runtime.app.conf.id == standby.name:
         edges |= runtime.graph.map_edges_to_origins().keys()
@@ -154,7 +154,7 @@ def _iter_used_names(node: ast.AST, carried: Collection[str], *, is_sender: bool
                 yield from _iter_used_names(child, carried, is_sender=is_sender)
 
 
-async def _may_have_changed(runtime: EngineRuntime, plan: StandbyPlan, name: str) -> bool:
+async def _may_have_changed(runtime: EngineRuntime, plan: ShadowPlan, name: str) -> bool:
     table = plan.tables[name]
     for number in range(table.definition.partitions):
         partition = Partition(table.source_changelog, number)

@@ -24,10 +24,10 @@ from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage, Window
 from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,
-    StandbyPlan,
+    ShadowPlan,
 )
-from onceflow.engine.clients.upgrade_role_enforcement import merge_closed_windows
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
+from onceflow.engine.context.upgrade_role_enforcement import merge_closed_windows
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.fates import iter_cutover_records
 from onceflow.engine.metadata.records import MetadataRecord
@@ -294,9 +294,7 @@ class CutoverExecutor:
             )  # Do not fence another pair's cutover.
             self._release_transactional_id()
             config, names = versions.runtime.clients.config, (active.name, standby.name)
-            self._writer = await asyncio.to_thread(
-                acquire_role_writer, config, *names, active.manifest
-            )
+            self._writer = await asyncio.to_thread(acquire_role_writer, config, *names)
             active, standby = await versions.read_both_versions()
         if _has_standby_become_active(standby, active):
             return None
@@ -526,7 +524,7 @@ class CutoverExecutor:
         - For the standby, the list holds the history of manual edits to the carried tables.
         """
         admin, period = self._versions.runtime.clients.admin, self._role_number + 1
-        plan = progress.standby.plan or StandbyPlan()
+        plan = progress.standby.plan or ShadowPlan()
         topics = await admin.describe_topics(
             each.definition.changelog for each in plan.carried.values()
         )

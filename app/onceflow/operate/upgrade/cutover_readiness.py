@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from onceflow.decisions.topic_patterns import matches_any
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.decisions.upgrade.table_manifest import ShadowPlan
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_copy_position
 from onceflow.environment import env
@@ -43,7 +43,7 @@ def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set
     After a cutover, ``standby`` reads these topics from the offsets at which ``active`` stopped.
     No other topic's offsets are carried over.
     """
-    plan = standby.plan or StandbyPlan()
+    plan = standby.plan or ShadowPlan()
     planned = plan.skipped.union(*(table.inputs for table in plan.tables.values()))
     read = {partition.topic for partition in active.committed} | active.topics
     unshared = active.internal_topics | standby.internal_topics | plan.deferred | plan.consumed
@@ -247,7 +247,7 @@ class CutoverBacklogReader:
 def _iter_input_backlog_ranges(
     active: VersionSnapshot, standby: VersionSnapshot
 ) -> Iterator[BacklogRange]:
-    skipped = (standby.plan or StandbyPlan()).skipped
+    skipped = (standby.plan or ShadowPlan()).skipped
     for partition, cutover, reached in pair_input_offsets(active, standby):
         if reached > cutover:
             yield BacklogRange(BacklogKind.OVERTAKE, "", partition, cutover, reached)
@@ -316,7 +316,7 @@ def describe_missing_workers(active: VersionSnapshot, standby: VersionSnapshot) 
                 f"{_format_truncated_list([*map(_format_partition, unowned)])}; a worker first "
                 "restores its tables"
             )
-    if standby.manifest is not None and standby.plan is None:
+    if standby.plan is None:
         problems.append(f"{standby.name} has not yet published how it fills its tables")
     return problems
 

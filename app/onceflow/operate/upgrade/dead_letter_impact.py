@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec import structs
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.decisions.upgrade.table_manifest import ShadowPlan
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.delivery.sink_baselines import build_baseline_requests
 from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks
@@ -134,7 +134,7 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> ShadowF
         return ShadowFailures()
     family = await read_version_family(runtime, standby)
     metadata, obsolete = family.notes[standby], ObsoleteDeadLetters(family.inherited_metadata)
-    skipped = (find_standby_plan(metadata) or StandbyPlan()).skipped
+    skipped = (find_standby_plan(metadata) or ShadowPlan()).skipped
     # Release 0.1.3 does not record the mode in which a record failed.
     has_modes = find_manifest(metadata) is not None and family.was_active(standby)
     lacking = [

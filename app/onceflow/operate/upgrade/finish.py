@@ -32,7 +32,7 @@ from onceflow.engine.clients.topic_creation import (
     outbox_topic_name,
 )
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer
-from onceflow.engine.clients.worker_context import (
+from onceflow.engine.context.worker_context import (
     dead_letter_topic_name,
     offset_backup_topic_name,
     replay_checkpoint_topic,
@@ -163,7 +163,12 @@ async def _build_finish_plan(
     versions = _select_versions_to_remove(runtime, family, options, existing)
     in_use = _list_topics_in_use(runtime, family, versions)
     removals: list[VersionRemovalPlan] = []
-    blockers = await _find_active_version_blockers(runtime, family) if versions else []
+    blockers: list[str] = []
+    if versions and family.is_cutting_over:
+        blockers.append(
+            f"a cutover from {family.active} is in progress: run the command again when it has "
+            "ended"
+        )
     for version in versions:
         topics = (
             _list_internal_topics(runtime, version, family.notes[version]) & existing
@@ -269,7 +274,8 @@ def _list_internal_topics(
         changelogs |= {table.changelog for table in manifest.tables.values()}
         found |= {*manifest.repartition_topics, *manifest.outbox_topics}
     else:
-        # Release 0.1.3 lists its repartition topics among those that it writes and reads.
+        # Release 0.1.3 stored no manifest. Its reports list the repartition topics among those
+        # that it writes and reads.
         between = {
             topic for report in find_worker_reports(metadata).values() for topic in report.between
         }
@@ -355,22 +361,6 @@ async def _count_unreplayed_dead_letters(
     return await asyncio.to_thread(count_unreplayed)
 
 
-async def _find_active_version_blockers(
-    runtime: EngineRuntime, family: AppVersionFamily
-) -> list[str]:
-    clients, active = runtime.clients, family.active
-    if family.is_cutting_over:
-        return [f"a cutover from {active} is in progress: run the command again when it has ended"]
-    is_old = find_manifest(family.notes[active]) is None and bool(family.get_role(active).other)
-    if is_old and (await clients.factories.describe_group(clients.admin, active)).members:
-        reason = (
-            f"the workers of {active} run an onceflow release that stops when the other version's "
-            "topics are deleted: first restart them with this release"
-        )
-        return [reason]
-    return []
-
-
 async def _find_removal_blockers(
     runtime: EngineRuntime, removal: VersionRemovalPlan, options: UpgradeFinishOptions
 ) -> list[str]:
@@ -449,13 +439,8 @@ async def _retire_versions(
     """
     config, versions = runtime.clients.config, [each.version for each in plan.removals]
     seen = await read_version_family(runtime, *versions)
-    other_version, manifest = (
-        seen.get_role(plan.active).other,
-        find_manifest(seen.notes[plan.active]),
-    )
-    taking = partial(
-        acquire_role_writer, config, plan.active, other_version or versions[0], manifest
-    )
+    other_version = seen.get_role(plan.active).other
+    taking = partial(acquire_role_writer, config, plan.active, other_version or versions[0])
     # Holding the role writer locks out cutovers while the plan is checked again.
     with await asyncio.to_thread(taking) as writer:
         for version in versions:

@@ -19,7 +19,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.metadata.values import StateCorrection

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.event_time.window_grid import FixedGrid
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
-from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan, is_listed_for_rebuild
+from onceflow.decisions.upgrade.table_manifest import ShadowTablePlan, is_listed_for_rebuild
 from onceflow.engine.event_time.grid_windows import load_grid
 from onceflow.engine.metadata import kinds
 from onceflow.ids import Partition
@@ -44,7 +44,7 @@ _UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "v
 """The kinds of tables that have no time limit: any past input record can affect an entry."""
 
 
-def has_windows(table: StandbyTablePlan) -> bool:
+def has_windows(table: ShadowTablePlan) -> bool:
     """Return whether a table is windowed.
 
     In a windowed table, an input record affects the entries only for a limited time. In
@@ -121,7 +121,7 @@ class RebuildInputChecker:
                     return True
         return False
 
-    def describe_deleted_input(self, table: StandbyTablePlan) -> str:
+    def describe_deleted_input(self, table: ShadowTablePlan) -> str:
         """Describe the input records that Kafka deleted before the standby could read them.
 
         The standby is the inactive version in a blue/green upgrade. To rebuild ``table``, the
@@ -139,7 +139,7 @@ class RebuildInputChecker:
 
     async def describe_missing_input(
         self,
-        table: StandbyTablePlan,
+        table: ShadowTablePlan,
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
         *,
@@ -184,7 +184,7 @@ class RebuildInputChecker:
             causes.append(f"compaction may have removed records from {', '.join(compacted)}")
         return ", and ".join(causes)
 
-    def _find_unread_ranges(self, table: StandbyTablePlan) -> dict[Partition, range]:
+    def _find_unread_ranges(self, table: ShadowTablePlan) -> dict[Partition, range]:
         """Return the offsets of a table's input that the standby version has never read.
 
         Only offsets that contributed to the active version's table are included. Each partition's
@@ -213,7 +213,7 @@ class RebuildInputChecker:
 
     def _are_open_windows_complete(
         self,
-        table: StandbyTablePlan,
+        table: ShadowTablePlan,
         ranges: Mapping[Partition, range],
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,

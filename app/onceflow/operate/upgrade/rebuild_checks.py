@@ -30,9 +30,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan, StandbyTablePlan, TtlDefinition
-from onceflow.engine.clients.upgrade_role_enforcement import merge_closed_windows
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.decisions.upgrade.table_manifest import ShadowPlan, ShadowTablePlan, TtlDefinition
+from onceflow.engine.context.upgrade_role_enforcement import merge_closed_windows
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_corrections
 from onceflow.engine.metadata.values import StateCorrection
@@ -127,13 +127,12 @@ class _RebuiltTableCheckState:
             read, or "".
         corrections: The store keys of the entries that were edited manually in the active
             version, but not in the standby.
-        unrecorded: The manual edits that were made with earlier onceflow releases, which
-            kept no record of such edits.
+        unrecorded: The manual edits that no metadata record mentions.
         carried_reads: The carried tables whose current contents may have made the table wrong.
     """
 
     name: str
-    plan: StandbyTablePlan
+    plan: ShadowTablePlan
     comparison: RebuiltTableComparator | None
     outcome: RebuildComparisonResult | None = None
     examples: list[str] = field(default_factory=list[str])
@@ -195,7 +194,7 @@ class RebuiltTableChecker:
         self._active: VersionSnapshot = active
         self._standby: VersionSnapshot = standby
         self._versions: VersionPairReader | None = None
-        self._plan: StandbyPlan | None = None
+        self._plan: ShadowPlan | None = None
         self._tables: list[_RebuiltTableCheckState] = []
         self._readers: dict[str, ChangelogReader] = {}
         self._downtimes: list[AppDowntime] = []
@@ -261,7 +260,7 @@ class RebuiltTableChecker:
         was_deactivated = self._plan is not None and self._plan.period > 0
         return was_deactivated or self._active.descends_from(self._standby.name)
 
-    async def _start_table_comparisons(self, plan: StandbyPlan) -> None:
+    async def _start_table_comparisons(self, plan: ShadowPlan) -> None:
         self.close()
         clients, computed = self._runtime.clients, sorted(plan.computed.items())
         names = [(table.source_changelog, table.definition.changelog) for _, table in computed]
@@ -281,7 +280,7 @@ class RebuiltTableChecker:
             self._downtimes = await asyncio.to_thread(find_downtimes, clients, self._active.name)
 
     def _create_comparison(
-        self, name: str, table: StandbyTablePlan, counts: Mapping[str, int]
+        self, name: str, table: ShadowTablePlan, counts: Mapping[str, int]
     ) -> RebuiltTableComparator | None:
         changelogs = table.source_changelog, table.definition.changelog
         if not counts.keys() >= {*changelogs}:
@@ -485,12 +484,9 @@ class RebuiltTableChecker:
         The result is False if the table's definition has changed, because differences are then
         expected. It is also False for tables that onceflow itself maintains, such as join buffers.
         """
-        plan, closed = table.plan, self._get_reported_watermarks(table)
-        # An earlier release publishes no definitions, but its reports show the window step.
-        steps_ms = {each.windows.step_ms for each in closed if each is not None}
-        is_same_form = not plan.difference and len(steps_ms) <= 1
+        plan = table.plan
         is_declared = not plan.definition.owner and get_join_interval(plan) is None
-        return len(plan.inputs) > 1 and is_same_form and is_declared
+        return len(plan.inputs) > 1 and not plan.difference and is_declared
 
     def _build_report(
         self, table: _RebuiltTableCheckState, *, is_paused: bool
@@ -671,7 +667,7 @@ def _list_unmatched(differences: list[VersionEntryDifference]) -> list[VersionEn
     return [each for each in differences if each.active is None or each.standby is None]
 
 
-def _describe_remedy(table: StandbyTablePlan) -> str:
+def _describe_remedy(table: ShadowTablePlan) -> str:
     if table.difference:
         return f"To carry it over with upgrade_from=, undo this change: {table.difference}."
     return f"Carry {_CARRY_ADVICE}"
@@ -714,7 +710,7 @@ def _compute_ttl_cutoffs_ms(
 
 
 def _compute_due_times_ms(
-    table: StandbyTablePlan,
+    table: ShadowTablePlan,
     active: WindowClosingProgress | None,
     standby: WindowClosingProgress | None,
     least_ms: int | None,

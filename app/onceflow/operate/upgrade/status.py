@@ -24,17 +24,17 @@ from onceflow.decisions.deployment.state_changes import (
     list_table_versions,
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
-from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan, TableTreatment
-from onceflow.engine.clients.upgrade_role_enforcement import (
+from onceflow.decisions.upgrade.table_manifest import Manifest, ShadowPlan, TableTreatment
+from onceflow.engine.context.upgrade_role_enforcement import (
     map_renamed_tables_and_agents,
     merge_closed_windows,
 )
-from onceflow.engine.clients.worker_context import dead_letter_topic_name
+from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.event_time.grid_windows import load_grid
-from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.deployment_review import map_pending_topics
 from onceflow.engine.runtime.program_checks import describe_standby_copy
+from onceflow.engine.watermarks.window_timing_settings import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import PATTERN_SUFFIX, Partition
 from onceflow.operate.lag import fetch_last_rescale
@@ -101,7 +101,7 @@ def compute_upgrade_progress(
     ``runtime`` may belong to either version.
     """
     names = map_renamed_tables_and_agents(active.begun, standby.name, standby.begun)
-    carried = (standby.plan or StandbyPlan()).carried
+    carried = (standby.plan or ShadowPlan()).carried
 
     def get_windowed_tables(
         version: VersionSnapshot, renamed: Mapping[str, str]
@@ -179,7 +179,7 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
     active, standby = progress.active.name, progress.standby.name
     if not progress.is_rollback:  # The old version has always lacked the new version's tables.
         yield from _describe_possible_renames(progress)
-    plan = progress.standby.plan or StandbyPlan()
+    plan = progress.standby.plan or ShadowPlan()
     if plan.unfed:
         yield (
             f"{standby} sends to {', '.join(sorted(plan.unfed))}, but that was unknown at its "
@@ -216,7 +216,7 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
 
 
 def _list_lost_writers(
-    plan: StandbyPlan, manifest: Manifest | None
+    plan: ShadowPlan, manifest: Manifest | None
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield the plan's lost writers by table, except those that have written since it was made."""
     written: set[Edge] = set()
@@ -331,7 +331,7 @@ class CutoverRiskChecker:
             )
         if count:
             # Failures from before the old version's own cutover look the same as new ones.
-            may_be_old = progress.is_rollback and bool(standby.begun.after or not standby.manifest)
+            may_be_old = progress.is_rollback and bool(standby.begun.after)
             (risks.warnings if may_be_old else risks.blockers).append(
                 f"{standby.name} has dead-lettered (given up on) {count:,} "
                 f"{'record' if count == 1 else 'records'} that its state lacks. Inspect the "
@@ -437,7 +437,7 @@ async def read_upgrade_status(versions: VersionPairReader) -> UpgradeStatus:
     )
     active, standby = progress.active, progress.standby
     backlog = await reader.drop_empty_ranges(await reader.find_unprocessed_ranges(active, standby))
-    plan, reports = standby.plan or StandbyPlan(), {each.name: each for each in risks.tables}
+    plan, reports = standby.plan or ShadowPlan(), {each.name: each for each in risks.tables}
     copying = {BacklogKind.COPY, BacklogKind.BEGIN_COPY, BacklogKind.UNASSIGNED_COPY}
     copies = [each for each in backlog if each.work in copying]
     tables = [

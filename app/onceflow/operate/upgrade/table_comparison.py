@@ -13,7 +13,7 @@ from operator import eq
 from typing import Any, Final, NamedTuple
 
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan
+from onceflow.decisions.upgrade.table_manifest import ShadowTablePlan
 from onceflow.engine.serde.value_codec import canonicalize_row
 from onceflow.engine.tables.row_decoders import (
     AggregateRowDecoder,
@@ -86,9 +86,7 @@ _DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeEr
 """The errors that a decoder raises when it is given rows of the wrong kind of table."""
 
 
-def select_row_decoder(
-    table: StandbyTablePlan, declared: Iterable[RowDecoder]
-) -> RowDecoder | None:
+def select_row_decoder(table: ShadowTablePlan, declared: Iterable[RowDecoder]) -> RowDecoder | None:
     """Return a row decoder for comparing a table in the two versions of a blue/green upgrade.
 
     Most kinds of table can be decoded from their definition in the upgrade plan. The other
@@ -114,12 +112,12 @@ def select_row_decoder(
     return None if table.difference else next(fitting, None)
 
 
-def is_user_timer_table(table: StandbyTablePlan) -> bool:
+def is_user_timer_table(table: ShadowTablePlan) -> bool:
     """Return whether a table holds timers that the user has declared."""
     return table.definition.traits.get("kind") == "timers" and not table.definition.owner
 
 
-def get_window_lookback_ms(table: StandbyTablePlan) -> int:
+def get_window_lookback_ms(table: ShadowTablePlan) -> int:
     """Return how far back in time a read of this table looks, in milliseconds.
 
     The result is the window size for sliding windows, and 0 for other tables. It equals
@@ -130,7 +128,7 @@ def get_window_lookback_ms(table: StandbyTablePlan) -> int:
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
 
 
-def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
+def get_table_duration_ms(table: ShadowTablePlan, trait: str) -> int:
     """Return a duration, such as the window size, from a table's definition.
 
     Each version of a blue/green upgrade publishes its table definitions as named *traits*.
@@ -140,7 +138,7 @@ def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
     return int(table.definition.traits.get(trait, "0").removesuffix(" ms"))
 
 
-def get_join_interval(table: StandbyTablePlan) -> JoinInterval | None:
+def get_join_interval(table: ShadowTablePlan) -> JoinInterval | None:
     """If ``table`` is the buffer of a stream-stream join, return the join's time interval.
 
     Return None for any other table.

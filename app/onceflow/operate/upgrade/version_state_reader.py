@@ -18,8 +18,8 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     parse_marker,
 )
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
-from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan
-from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.decisions.upgrade.table_manifest import Manifest, ShadowPlan
+from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.metadata.upgrade_records import (
@@ -79,7 +79,7 @@ class VersionSnapshot(NamedTuple):
         return find_manifest(self.notes)
 
     @property
-    def plan(self) -> StandbyPlan | None:
+    def plan(self) -> ShadowPlan | None:
         return find_standby_plan(self.notes)
 
     @property
@@ -396,13 +396,9 @@ def _have_version_workers_started(metadata: MetadataRecords) -> bool:
     """Return whether an application version's workers have started and own partitions.
 
     The standby version of a blue/green upgrade counts as started only once it has also
-    published its `StandbyPlan`, which says how it fills its tables.
+    published its `ShadowPlan`, which says how it fills its tables.
     """
-    is_planning = (
-        find_role(metadata).stage in SHADOW_STAGES
-        and find_manifest(metadata)
-        and not find_standby_plan(metadata)
-    )
+    is_planning = find_role(metadata).stage in SHADOW_STAGES and not find_standby_plan(metadata)
     return not _has_never_run(metadata) and not is_planning
 
 

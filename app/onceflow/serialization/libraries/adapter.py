@@ -5,7 +5,7 @@ An object is written in up to four forms, because their readers have different n
 - The *external form* goes to topics. It follows the rules of the class's library.
 - The *columns* go to the row of a sink. They keep Python values, such as ``Decimal``.
 - The *stored JSON* is that of table keys and entries. It never changes, because keys are found by
-  their bytes and because earlier releases read it.
+  their bytes.
 - The *state* is all attributes, from which a table restores the object. See `instance_state`.
 """
 

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from typing import Any, Protocol
 
-from onceflow.decisions.compatibility import KeptBehavior
-
 
 class SerializedFieldSet(StrEnum):
     """Selects whether all fields of an object are serialized, or only its public fields."""
@@ -45,9 +43,6 @@ class ExternalFormConverter(Protocol):
 
     @property
     def syntax(self) -> OutputValueFormat: ...
-
-    @property
-    def kept(self) -> frozenset[KeptBehavior]: ...
 
     def __call__(self, value: Any) -> Any:
         """Return the external form of any value."""

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from functools import cached_property, lru_cache
 from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.serialization.libraries.adapter import ModelAdapter
 from onceflow.serialization.libraries.dataclass_adapter import DataclassAdapter
 from onceflow.serialization.libraries.external_form import ExternalFormConverter, OutputValueFormat
@@ -56,8 +55,6 @@ class PydanticAdapter(ModelAdapter):
         if form.syntax is OutputValueFormat.NATIVE:
             return self._writer.dump_native_form(value)
         dumped = self._writer.dump_json_form(value, form.convert_unknown)
-        if KeptBehavior.NAN_AS_NULL in form.kept:
-            return dumped
         return self._writer.restore_non_finite_floats(dumped, value)
 
     def to_columns(self, value: Any) -> Any:
@@ -227,8 +224,6 @@ class PydanticDataclassAdapter(PydanticAdapter, DataclassAdapter):
                 yield name, field._replace(default=default, aliases=aliases)
 
     def to_external(self, form: ExternalFormConverter, value: Any) -> Any:
-        if KeptBehavior.PLAIN_PYDANTIC_DATACLASSES in form.kept:
-            return DataclassAdapter.to_external(self, form, value)
         found = super().to_external(form, value)
         return self._select_fields(form, found) if found.__class__ is dict else found
 

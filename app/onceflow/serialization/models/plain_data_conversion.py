@@ -22,7 +22,6 @@ from uuid import UUID
 
 import orjson
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.serialization.builtin_scalar_conversion import (
     format_array_hint,
     may_convert_to_builtin_scalar,
@@ -50,13 +49,11 @@ class PlainDataConverter(NamedTuple):
     Fields:
         dropped: an optional set that collects the names of omitted private fields, such as
             ``Order._cache``.
-        kept: the behaviour of earlier releases that the application keeps.
     """
 
     fields: SerializedFieldSet = SerializedFieldSet.PUBLIC
     syntax: OutputValueFormat = OutputValueFormat.JSON
     dropped: set[str] | None = None
-    kept: frozenset[KeptBehavior] = frozenset()
 
     def __call__(self, value: Any) -> Any:
         cls = value.__class__

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -74,13 +73,3 @@ class AmbiguousKeyWarnings:
                 meaning=meaning,
                 action=f"{action}. See 'onceflow docs keys'",
             )
-
-
-def should_store_private_fields(
-    key: Any, compatibility: Compatibility, warnings: AmbiguousKeyWarnings
-) -> bool:
-    """Return whether state includes the private fields of ``key``, and warn if it does not."""
-    is_ignored = KeptBehavior.PRIVATE_KEY_FIELDS_IGNORED in compatibility.kept
-    if is_ignored:
-        warnings.warn_private_fields(key)
-    return not is_ignored

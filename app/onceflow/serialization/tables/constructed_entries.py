@@ -1,4 +1,4 @@
-"""Reads a table entry as releases up to 0.1.3 did: by constructing its class from its JSON.
+"""Corrects an entry without a state hint, whose class has been constructed from its JSON.
 
 Construction runs validators and ``__post_init__``, on which programs rely to derive, trim and
 convert fields. It can also damage an entry. These parts therefore keep their stored value:
@@ -17,25 +17,13 @@ from datetime import datetime, time
 from decimal import Decimal
 from typing import Any
 
-from faust.exceptions import FaustError
-
-from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.libraries.instance_state import EXTRA
-from onceflow.serialization.stored_value import (
-    BY_ROW,
-    read_state_hint,
-    strip_write_time,
-)
 from onceflow.serialization.tables.object_attribute_access import (
     declares_fields,
     get_instance_state_accessor,
 )
 from onceflow.serialization.tables.public_json import UNREAD, VALIDATION_ERRORS
 from onceflow.serialization.tables.scalar_serialization import is_secret_class
-from onceflow.serialization.tables.type_preserving_json import (
-    restore_json_types,
-    write_with_type_hint,
-)
 
 _ARE_PLAIN = frozenset({str, int, float, bool, Decimal, type(None)}).issuperset
 
@@ -159,23 +147,3 @@ def rebuild_collection(original: Any, items: Iterable[Any]) -> Any:
     """Return a list, tuple, set or deque like ``original``, with other items."""
     cls = original.__class__
     return deque(items, original.maxlen) if cls is deque else cls(items)
-
-
-def construct_faust_models(row: bytes, stored: Any, given: type[Any] | None) -> Any:
-    """Return the value ``stored``, with its Faust models constructed from the JSON in ``row``.
-
-    ``given`` is the model that the table declares, or None.
-    """
-    row = strip_write_time(row)
-    if read_state_hint(row, BY_ROW) is None:
-        return stored  # Without a state hint, they have been constructed already.
-
-    def construct(text: bytes) -> Any:
-        try:
-            return restore_json_types(read_json(text), text, given)
-        except (*VALIDATION_ERRORS, FaustError):
-            return UNREAD
-
-    return correct_constructed_value(
-        stored, construct(row), lambda value: construct(write_with_type_hint(value, given))
-    )

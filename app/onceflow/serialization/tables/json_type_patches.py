@@ -2,7 +2,7 @@
 
 A table value has two representations:
 
-- Its plain JSON, which other programs and earlier releases read.
+- Its plain JSON, which other programs read.
 - Its *state*, from which the exact Python value is restored (see `object_serialization`).
 
 The two are usually equal, so only their differences are stored. A patch turns the JSON

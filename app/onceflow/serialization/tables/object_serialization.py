@@ -8,7 +8,7 @@ so its class can be renamed or moved. Any other value is stored as a `TypeTagged
 class name. That name is looked up among the loaded classes, and nothing is imported.
 
 Data that does not fit the declared type is returned unchanged. This leniency is needed because
-classes change, and because earlier releases did not check types.
+classes change, and because not every writer checks types.
 """
 
 from __future__ import annotations
@@ -379,7 +379,7 @@ class SequenceCodec(StateCodec):
         if data.__class__ not in _SEQUENCES:
             return super().read(data)
         items = self._convert_items(restore_from_state, data)
-        # The type hint of an earlier release may have restored the container already.
+        # The type hint may have restored the container already.
         cls = self.cls if data.__class__ is list else data.__class__
         if cls is deque:
             return deque(items, data.maxlen if data.__class__ is deque else detail)

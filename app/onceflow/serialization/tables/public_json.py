@@ -63,7 +63,7 @@ class PublicJsonCodec:
     def encode(self, value: Any) -> bytes:
         """Encode a value as ordinary JSON, without the object's internal state.
 
-        Earlier releases stored values in this format.
+        An entry without a state hint has only this JSON.
         """
         if self.is_class and not isinstance(value, tuple | ModelT):
             return write_json(to_table_storage_form(value))

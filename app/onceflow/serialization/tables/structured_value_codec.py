@@ -2,26 +2,25 @@
 
 A value is stored in two parts:
 
-- Its ordinary, public JSON. Queries show this JSON, and stock Faust and earlier releases
-  can read it.
+- Its ordinary, public JSON. Queries show this JSON, and stock Faust can read it.
 - A hint with the internal state that the JSON leaves out (see `type_preserving_json` and
   `object_serialization`).
 
 With both parts, the value is restored without running any code of its class.
 
-A value that Faust or a release before 0.2.0 wrote has no such hint; see `unhinted_entries`.
+`unhinted_entries` reads the values that have no such hint.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Final, cast
 
 from faust.types import ModelT
 
-from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.errors import ConfigError
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.libraries.instance_state import ATTRIBUTE, EXTRA
@@ -36,9 +35,6 @@ from onceflow.serialization.stored_value import (
     NO_PATCH,
     is_json_scalar,
     strip_write_time,
-)
-from onceflow.serialization.tables.constructed_entries import (
-    correct_constructed_value,
 )
 from onceflow.serialization.tables.json_type_patches import compute_json_patch
 from onceflow.serialization.tables.object_attribute_access import (
@@ -55,7 +51,7 @@ from onceflow.serialization.tables.object_serialization import (
     is_json_type,
     restore_from_state,
 )
-from onceflow.serialization.tables.public_json import UNREAD, VALIDATION_ERRORS, PublicJsonCodec
+from onceflow.serialization.tables.public_json import VALIDATION_ERRORS, PublicJsonCodec
 from onceflow.serialization.tables.type_preserving_json import (
     add_state_hint,
     apply_stored_state_hint,
@@ -77,17 +73,12 @@ class TypedValueCodec:
     """Encodes and decodes table values of a type that Faust cannot decode, like a dataclass."""
 
     def __init__(
-        self, table: str, kind: Any, form: StateCodec, compatibility: Compatibility
+        self, table: str, kind: Any, form: StateCodec, has_unconverted_entries: Callable[[], bool]
     ) -> None:
-        self._compatibility = compatibility
         self._table, self._kind, self.form = table, kind, form
         self._public = PublicJsonCodec(kind, form)
-        self._unhinted = UnhintedEntryReader(self._public, form, compatibility)
+        self._unhinted = UnhintedEntryReader(self._public, form, has_unconverted_entries)
         self.convert_json = self._unhinted.convert
-
-    @property
-    def _constructs_entries(self) -> bool:
-        return KeptBehavior.ENTRIES_CONSTRUCTED in self._compatibility.kept
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, None]:
         """Encode a value, and return ``(encoded value, None)``.
@@ -106,9 +97,7 @@ class TypedValueCodec:
         try:
             state = capture_state(value, self.form)
         except (UnstorableError, RecursionError) as error:
-            return self._encode_via_library(
-                original if self._constructs_entries else value, error
-            ), None
+            return self._encode_via_library(value, error), None
         try:
             row = self._public.encode(original)
         except VALIDATION_ERRORS:
@@ -125,12 +114,11 @@ class TypedValueCodec:
         attributes. This method is the fallback if the internal state cannot be stored. ``error``
         gives the reason. Decoding must then rely on the value's own library, such as pydantic.
 
-        Raise `TypeError` if the value does not survive the round trip unchanged, unless the
-        application expects its entries to be constructed anew.
+        Raise `TypeError` if the value does not survive the round trip unchanged.
         """
         try:
             row = self._public.encode(value)
-            if self._constructs_entries or _is_deep_equal(self.decode_value(row), value):
+            if _is_deep_equal(self.decode_value(row), value):
                 return row
         except VALIDATION_ERRORS:
             pass  # The first error names the cause.
@@ -148,17 +136,7 @@ class TypedValueCodec:
         if found is None:
             # This reader tries several classes, and keeps unknown fields as attributes.
             return call_with_keeper(None, self._unhinted.decode, row)
-        if not self._constructs_entries:
-            return restore_from_state(found[0], self.form)
-        constructed = self._public.construct(row)
-        try:
-            stored = restore_from_state(found[0], self.form)
-        except ConfigError:  # The state names a class that is gone; construction needs no names.
-            if constructed is UNREAD:
-                raise
-            return constructed
-        value = correct_constructed_value(stored, constructed, self._public.reconstruct)
-        return attach_unknown_json_fields(value, {**stored}) if isinstance(stored, dict) else value
+        return restore_from_state(found[0], self.form)
 
     def convert_to_declared_type(self, data: Any) -> Any:
         """Convert plain data to the declared type, or return it unchanged if it does not fit."""
@@ -208,17 +186,20 @@ class TypedValueCodec:
 
 
 def create_typed_codec(
-    table: str, kind: Any, compatibility: Compatibility
+    table: str, kind: Any, has_unconverted_entries: Callable[[], bool]
 ) -> TypedValueCodec | None:
     """Return a codec that restores a table's values as their declared type, ``kind``.
 
     Return None if no such codec is needed. That is the case if no type is declared, and for
-    Faust models, `Decimal`, `bytes` and plain JSON types.
+    Faust models, `Decimal`, `bytes` and plain JSON types. ``has_unconverted_entries`` is passed to
+    `UnhintedEntryReader`.
     """
     if kind in (None, Decimal, bytes) or (isinstance(kind, type) and issubclass(kind, ModelT)):
         return None
     form = get_state_codec(kind)
-    return None if is_json_type(form) else TypedValueCodec(table, kind, form, compatibility)
+    return (
+        None if is_json_type(form) else TypedValueCodec(table, kind, form, has_unconverted_entries)
+    )
 
 
 def convert_keys_to_declared_types(kind: Any, value: Any) -> Any:

@@ -15,8 +15,8 @@ preserved only if this module lists it, or if the table declares a type. Otherwi
 value is restored as plain JSON: an enum member becomes its value, and a dataclass becomes
 a dict.
 
-Earlier onceflow releases fail on a type name that they do not know. To stay compatible
-with them, never add a new name to type hints.
+A reader fails on a type name that it does not know. So that a rollback can read all entries,
+never add a new name to type hints.
 
 **State hint.** This hint holds further details, such as a time zone or a private
 attribute. It is a patch that turns the JSON into the value's full state; see
@@ -251,7 +251,7 @@ def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
     """Decode a stored table value, and restore its original Python types.
 
     ``given`` is the Faust model that the table declares, as for `encode_typed_value`. Bytes that
-    are not JSON are returned unchanged, because earlier versions and stock Faust stored raw bytes.
+    are not JSON are returned unchanged, because stock Faust stores raw bytes.
 
     Raises:
         NestedTooDeepError: the JSON is nested too deeply to read.

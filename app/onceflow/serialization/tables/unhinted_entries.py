@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, cast
 
-from onceflow.decisions.compatibility import Compatibility
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.libraries.registry import get_adapter
 from onceflow.serialization.tables.constructed_entries import (
@@ -41,12 +40,19 @@ _COLLECTIONS: Final = (*_ORDERED, set, frozenset)
 
 
 class UnhintedEntryReader:
-    """Decodes the entries of a declared type from their public JSON and their type hint."""
+    """Decodes the entries of a declared type from their public JSON and their type hint.
+
+    Args:
+        has_unconverted_entries: tells whether an entry may be a dict that was stored as it was
+            assigned. All changes that its construction makes are then its one conversion.
+    """
 
     def __init__(
-        self, public: PublicJsonCodec, form: StateCodec, compatibility: Compatibility
+        self, public: PublicJsonCodec, form: StateCodec, has_unconverted_entries: Callable[[], bool]
     ) -> None:
-        self._public, self._form, self._compatibility = public, form, compatibility
+        self._public = public
+        self._form = form
+        self._has_unconverted_entries = has_unconverted_entries
 
     def decode(self, row: bytes) -> Any:
         """Decode a stored entry."""
@@ -55,8 +61,7 @@ class UnhintedEntryReader:
             value = restore_from_state(data, self._form)
         else:
             constructed = public.construct(row)
-            # 0.1.3 stored an assigned dict as it was, and left its one conversion to each read.
-            reconstruct = None if self._compatibility.release == "0.1.3" else public.reconstruct
+            reconstruct = None if self._has_unconverted_entries() else public.reconstruct
             stored = self.choose_closest_value(constructed, data, row)
             value = correct_constructed_value(stored, constructed, reconstruct)
             attach_unknown_json_fields(value, data)

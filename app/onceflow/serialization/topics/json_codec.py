@@ -23,7 +23,6 @@ from faust.types.models import ModelOptions
 from faust.utils import iso8601
 from faust.utils.json import on_default
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.serialization.builtin_scalar_conversion import format_array_hint, to_builtin_scalar
 from onceflow.serialization.json_parsing import (
     FloatWithSourceDigits,
@@ -45,8 +44,6 @@ from onceflow.serialization.topics.record_shapes import is_generated
 JSON_OPTIONS = orjson.OPT_NON_STR_KEYS | orjson.OPT_UTC_Z
 """The orjson options that Faust uses, so that onceflow writes the same bytes as Faust."""
 
-NOT_FINITE = float("nan")
-"""Stands for NaN and infinity when `write_json` asks its converter how to write them."""
 
 _EXTERNAL_OPTIONS = JSON_OPTIONS | orjson.OPT_PASSTHROUGH_DATACLASS
 """The orjson options for JSON that other programs read, such as topic values.
@@ -106,8 +103,6 @@ def _is_model_class(cls: type[Any]) -> bool:
 
 
 def _convert_like_faust(value: Any) -> Any:
-    if value is NOT_FINITE:
-        return value
     try:
         return value.total_seconds() if isinstance(value, timedelta) else on_default(value)
     except TypeError as error:
@@ -134,8 +129,6 @@ def convert_unsupported_json_value(form: PlainDataConverter, value: Any) -> Any:
     """
     if value.__class__ is Decimal:
         return str(value)
-    if value is NOT_FINITE and KeptBehavior.NAN_AS_NULL_IN_ALL_VALUES in form.kept:
-        return None
     found = form(value)
     return _convert_like_faust(value) if found is value else found
 
@@ -146,7 +139,6 @@ def write_json(value: Any, convert: Callable[[Any], Any] = to_external_json) -> 
     Integers may have any size. NaN and infinity are written as Python's `json` module writes
     them. ``convert`` is called for objects that JSON does not support. The default converts
     them to plain data, such as dicts and lists, so that other programs can read the JSON.
-    If it converts `NOT_FINITE` to None, NaN and infinity are written as null.
 
     Raises:
         TypeError: a part of the value cannot be represented in JSON.
@@ -159,8 +151,6 @@ def write_json(value: Any, convert: Callable[[Any], Any] = to_external_json) -> 
     nulls = text.count(b"null")
     # If None values account for all nulls, the search for NaN can be skipped.
     if not nulls or nulls == _count_none_members(value) or _has_only_finite_floats(value, convert):
-        return text
-    if convert(NOT_FINITE) is None:
         return text
     return encode_stdlib_json(_to_json_types(value, convert, _EXTERNAL_OPTIONS))
 

@@ -44,15 +44,13 @@ from onceflow.sinks.files.transaction_files import (
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
 from onceflow.sinks.row_conversion import (
-    RowConvertingSink,
-    apply_kept_row_form,
     build_sink_not_open_error,
 )
 
 _FORMATS: Final = ("json", "parquet")
 
 
-class Files(Participant, RowConvertingSink):
+class Files(Participant):
     """A sink that appends rows to JSON Lines or Parquet files exactly once.
 
     Committed rows are buffered durably until one of the three `roll_` limits is reached. The sink
@@ -147,7 +145,7 @@ class Files(Participant, RowConvertingSink):
         Args:
             value: A dict, a record, a list of these, or an Arrow table.
         """
-        parts = self._format.encode_by_directory(apply_kept_row_form(value, self._compatibility))
+        parts = self._format.encode_by_directory(value)
         return EncodedRows(
             sum(part.rows for part in parts.values()),
             sum(part.size_bytes for part in parts.values()),

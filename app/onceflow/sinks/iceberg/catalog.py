@@ -154,13 +154,11 @@ class LoadedTable:
     Attributes:
         call: Runs a function that does I/O, with a timeout.
         on_committed: Receives the table's metadata after a commit, and the commit's properties.
-        summarizes_properties: Whether a snapshot's summary repeats the properties of its commit.
     """
 
     table: Table
     call: Callable[[Callable[[], Any]], Any]
     on_committed: Callable[[TableMetadata, Mapping[str, str | None]], None]
-    summarizes_properties: bool
 
     @property
     def properties(self) -> Mapping[str, str]:
@@ -216,8 +214,7 @@ class LoadedTable:
         )
         transaction = view.transaction()
         changed = {key: value for key, value in properties.items() if value is not None}
-        summary = changed if self.summarizes_properties else {}
-        with transaction._append_snapshot_producer(summary) as append:  # noqa: SLF001
+        with transaction._append_snapshot_producer({}) as append:  # noqa: SLF001
             for file in files:
                 append.append_data_file(file)
         if changed:

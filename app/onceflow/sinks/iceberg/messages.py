@@ -2,7 +2,7 @@
 
 A message is the msgpack array ``[1, schema id, rows]``. The rows are a list of maps from column
 names to values, or the bytes of an Arrow IPC stream. They fit the table's schema with that id.
-A message with the rows of several yields has ``true`` as a fourth element, which 0.3.0 ignores.
+A message with the rows of several yields has ``true`` as a fourth element.
 """
 
 from __future__ import annotations

@@ -16,7 +16,6 @@ import msgspec
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import is_columnar, pa, preload_arrow
 from onceflow.columns.time_reading import TimeOptions
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -321,8 +320,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
             )
         if is_delivery:  # The load of another thread may be older than the last commit.
             self.advice = self._losses.check_load(table.metadata) or self.advice
-        is_kept = KeptBehavior.OFFSETS_IN_SUMMARIES in self._compatibility.kept
-        loaded = LoadedTable(table, connection.call, self._check_snapshots, is_kept)
+        loaded = LoadedTable(table, connection.call, self._check_snapshots)
         schema = self._read_columns(loaded)
         with self._schema_lock:
             if started_s >= self._schema_read_s:  # Another thread may have read a newer one.

@@ -51,7 +51,6 @@ from onceflow.sinks.participant import (
     Standing,
 )
 from onceflow.sinks.row_conversion import (
-    apply_kept_row_form,
     build_sink_not_open_error,
     resolve_key_columns,
 )
@@ -126,7 +125,6 @@ class MySQL(Participant, SqlTableSink):
         self._opened: tuple[Scope, MySQLTable, str] | None = None
 
     def encode(self, value: object) -> EncodedRows:
-        value = apply_kept_row_form(value, self._compatibility)
         encoder = self._require_open()[1].encoder
         if self._is_unchecked:
             return encoder.pack_unchecked(value).to_encoded_rows()

@@ -42,7 +42,6 @@ from onceflow.sinks.postgresql.type_encoding import PostgreSQLColumn
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, attributing_errors_to_rows
 from onceflow.sinks.row_conversion import (
     RowsWithOptionalFields,
-    apply_kept_row_form,
     build_sink_not_open_error,
 )
 from onceflow.sinks.sql_outbox import (
@@ -116,7 +115,6 @@ class PostgreSQLOutbox(SqlOutbox):
 
     def encode(self, value: object) -> EncodedRows:
         encoder = self._require_open().encoder
-        value = apply_kept_row_form(value, self._compatibility)
         if self._is_unchecked:
             return encode_unchecked_messages(encoder.pack_unchecked(value))
         payload = encoder.encode(value).payload

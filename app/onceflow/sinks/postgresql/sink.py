@@ -44,7 +44,6 @@ from onceflow.sinks.postgresql.startup_checks import (
 from onceflow.sinks.postgresql.table import PostgreSQLTable, find_rejected_rows
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, attributing_errors_to_rows
 from onceflow.sinks.row_conversion import (
-    apply_kept_row_form,
     build_sink_not_open_error,
     resolve_key_columns,
 )
@@ -178,7 +177,6 @@ class PostgreSQL(Participant, SqlTableSink):
 
     def encode(self, value: object) -> EncodedRows:
         encoder = self._require_open()[1].encoder
-        value = apply_kept_row_form(value, self._compatibility)
         if self._is_unchecked:
             return encoder.pack_unchecked(value).to_encoded_rows()
         return encoder.encode(value)

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime, time
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 from onceflow.columns.time_reading import (
@@ -25,11 +25,7 @@ from onceflow.columns.time_reading import (
     find_digits_below_microseconds,
 )
 from onceflow.errors import SerializationError
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
-
-log = EventLogger(__name__)
 
 _DAY: Final = r"\d{4}-\d\d-\d\d"
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
@@ -58,9 +54,7 @@ _WORDS_WITHOUT_SUFFIX: Final = _WORDS_WITHOUT_ZONE | {"now", "allballs"}
 
 def create_time_formatter(reader: TimeReader) -> Callable[[Any], str]:
     """Return a function that formats a value of any type, or raises `SerializationError`."""
-    warn = _warn_of_dropped_date if reader.kind is TimeKind.TIME else _warn_of_short_year
-    warn_once = cache(partial(warn, reader.path))
-    read = partial(_read_and_format, replace(reader, assumes_utc=True), warn_once)
+    read = partial(_read_and_format, replace(reader, assumes_utc=True))
     if reader.zone or reader.pattern:
         return read
     is_plain = re.compile(PLAIN_TEXT[reader.kind], re.ASCII).fullmatch
@@ -75,41 +69,23 @@ def create_time_formatter(reader: TimeReader) -> Callable[[Any], str]:
     return format_value
 
 
-def _warn_of_dropped_date(column: str) -> None:
-    log.warning(
-        LogEvent.SINK_TIME_SUSPICIOUS,
-        column=column,
-        meaning="a text has a date, which a time column does not store",
-        action="yield only the time of day, or use a timestamp column",
-    )
-
-
-def _warn_of_short_year(column: str) -> None:
-    log.warning(
-        LogEvent.SINK_TIME_SUSPICIOUS,
-        column=column,
-        meaning="a date has a two-digit year, and PostgreSQL takes the first number for the year: "
-        "01/02/26 is stored as 2001-02-26",
-        action="set the sink's time_format= for this column, such as '%d/%m/%y', '%m/%d/%y' or "
-        "'%y/%m/%d'",
-    )
-
-
-def _read_and_format(reader: TimeReader, warn: Callable[[], None], value: Any) -> str:
+def _read_and_format(reader: TimeReader, value: Any) -> str:
     value = to_builtin_scalar(value)
     try:
         found = reader.read(value)
     except ValueError as error:
         text = value if isinstance(value, str) and reader.kind is TimeKind.LOCAL else ""
         if whole := _WHOLE_MINUTE.fullmatch(text):
-            return _read_and_format(reader, warn, whole[1] + whole[2])
+            return _read_and_format(reader, whole[1] + whole[2])
         if isinstance(value, str) and _is_left_to_server(reader, value.strip().lower(), error):
             if reader.kind is TimeKind.TIME:
                 format_zoned_time_string(value)
-            if isinstance(error, DateLostError) or (
-                reader.kind is not TimeKind.TIME and _SHORT_YEAR.match(value)
-            ):
-                warn()
+            elif _SHORT_YEAR.match(value):
+                raise SerializationError(
+                    f"column {reader.path!r} does not accept the str {value[:40]!r}: its year has "
+                    "two digits, so the order of day, month and year is unknown; set the sink's "
+                    "time_format= for this column, such as '%d/%m/%y', '%m/%d/%y' or '%y/%m/%d'"
+                ) from error
             is_word = value.strip().lower() in _WORDS_WITHOUT_SUFFIX
             return value if is_word else value + _SUFFIXES.get(reader.kind, "")
         raise SerializationError(
@@ -127,8 +103,10 @@ def _read_and_format(reader: TimeReader, warn: Callable[[], None], value: Any) -
 def _is_left_to_server(reader: TimeReader, text: str, error: ValueError) -> bool:
     if reader.zone or reader.pattern:  # The server would ignore them.
         return text in _WORDS_WITHOUT_ZONE or text == "24:00:00"
+    if isinstance(error, DateLostError):
+        return False
     digits = _TIME_DIGITS if reader.kind is TimeKind.TIME else _DATE_DIGITS
-    if digits.fullmatch(text) or (isinstance(error, DateLostError) and not _DATED.match(text)):
+    if digits.fullmatch(text):
         return reader.unit is None
     # The server has the years before 1 and after 9999, which an offset can lead to.
     is_beyond = reader.kind is TimeKind.INSTANT and isinstance(error.__context__, OverflowError)

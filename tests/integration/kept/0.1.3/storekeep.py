@@ -45,7 +45,7 @@ app = onceflow.App(
     datadir=os.environ["DATA"],
     topic_partitions=2,
     consumer_auto_offset_reset="earliest",
-    keep_past="9999d",
+    state_history="9999d",
 )
 
 

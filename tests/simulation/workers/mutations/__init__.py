@@ -54,7 +54,7 @@ MUTATIONS = {
     for each in module.MUTATIONS
 }
 
-VARIABLE = "ONCEFLOW_MUTATION"
+VARIABLE = "SIMULATION_MUTATION"
 """The environment variable that names the mutation of a subprocess."""
 
 HUNT_SEEDS = 250

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit
 
-GATE = "engine.execution.record_delivery_pausing"
+GATE = "engine.execution.gate"
+CURSOR = "engine.execution.cursor"
 DRIVER = "engine.commit.epoch_driver"
 AGENT = "engine.adapter.agent"
 STREAM = "engine.adapter.stream"
@@ -92,10 +93,7 @@ _FORWARD = """\
 
 _RUN_ACTOR = "(with_undo_log(coro, runtime.gate, undo_until_s) if undo_until_s else coro)"
 _RUNTIME_IMPORT = "from onceflow.engine.runtime.runtime import "
-_IMPORT = (
-    "from onceflow.engine.execution.record_delivery_pausing import suspended_if_carried\n"
-    f"{_RUNTIME_IMPORT}"
-)
+_IMPORT = f"from onceflow.engine.execution.gate import suspended_if_carried\n{_RUNTIME_IMPORT}"
 
 CARRY_OVER = (
     # The closing gate treats a carried record as unread.
@@ -106,7 +104,7 @@ CARRY_OVER = (
         "self.closed, self.carried, self.is_torn = True, {}, False\n        self.awaited_topics",
     ),
     Edit(
-        GATE,
+        CURSOR,
         "        if self.collected and (",
         "        record = self.gate.carried.get(self)\n"
         "        if record is not None and record.batch.partition == partition:\n"
@@ -123,7 +121,7 @@ CARRY_OVER = (
         "        self.closed_cursor_offsets, self.carried = {}, {}\n",
     ),
     Edit(
-        GATE,
+        CURSOR,
         "        self.in_progress = 0\n",
         "        self.in_progress, self.gate.carried, self.gate.is_torn = 0, {}, False\n",
     ),

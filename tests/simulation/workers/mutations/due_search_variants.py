@@ -11,7 +11,7 @@ MUTATIONS = (
         "written-task-not-searched",
         "A window that is due in the epoch that creates it never closes.",
         Edit(
-            "engine.event_time.window_closing",
+            "engine.punctuation.window_closing",
             _SEARCH_CONDITION,
             "if part.has_due_rows(watermark_ms):",
         ),
@@ -25,7 +25,7 @@ MUTATIONS = (
         "quiet-task-never-swept",
         "No sweep visits a task without news, so its last windows never close.",
         Edit(
-            "engine.event_time.commit_scope",
+            "engine.watermarks.commit_scope",
             "is_due = now_s >= self._sweep_s or flow is not self._flow or not busy",
             "is_due = flow is not self._flow",
         ),

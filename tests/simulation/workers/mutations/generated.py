@@ -21,7 +21,7 @@ from simulation.workers.import_hook import rewrite_on_import
 from simulation.workers.line_coverage import CORE, LineCoverage
 from simulation.workers.sweep import run_requests
 
-VARIABLE = "ONCEFLOW_MUTANT"
+VARIABLE = "SIMULATION_MUTANT"
 """The environment variable that has the `Mutant` of a subprocess, as JSON."""
 
 _PAIRS = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit, Mutation
 
-_APPLIER = "engine.pending.effect_applier"
+_APPLIER = "engine.calls.effect_applier"
 
 MUTATIONS = (
     Mutation(

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from simulation.workers.mutations import carry_over
-from simulation.workers.mutations.carry_over import CARRY_OVER, DRIVER, GATE
+from simulation.workers.mutations.carry_over import CARRY_OVER, CURSOR, DRIVER
 from simulation.workers.mutations.source import Edit, Mutation
 
-PUNCTUATION = "engine.event_time.punctuation"
+PUNCTUATION = "engine.punctuation.punctuation"
 
 _RETRIES_COUNT_AS_CRASHES = Edit(
     "decisions.error_policy",
@@ -108,7 +108,7 @@ _FAILING_RECORDS = (
         "dead-letter-ahead-of-take",
         "A dead letter is committed before the records that take() has collected, and so without "
         "its offset.",
-        Edit(GATE, "        self.taken[batch.partition] = batch.next_offset\n", ""),
+        Edit(CURSOR, "        self.taken[batch.partition] = batch.next_offset\n", ""),
     ),
 )
 
@@ -144,7 +144,7 @@ _EVENT_TIME = (
         "watermark-without-repartition",
         "Windows close by the input's watermark until the repartition topic has joined the task.",
         Edit(
-            "engine.event_time.task_watermarks",
+            "engine.watermarks.task_watermarks",
             "self._graph.awaits_repartition(table, topics)",
             "False",
         ),
@@ -218,7 +218,7 @@ _EVENT_TIME = (
     Mutation(
         "empty-expiring-table",
         "After an abort has emptied a table with expires=, the worker commits endlessly.",
-        Edit("engine.event_time.window_closing", "part.expiry.backlog = False", "pass"),
+        Edit("engine.punctuation.window_closing", "part.expiry.backlog = False", "pass"),
     ),
 )
 
@@ -228,10 +228,7 @@ _STRONG_READ = Mutation(
     Edit("kafka.committed_offsets", "None, marker.encode()", "None, token_hex(8)"),
     Edit("kafka.committed_offsets", " if p.topic != group + POSITIONS_SUFFIX", ""),
     Edit(
-        "engine.runtime.strong_read_probe_partition", "if self._is_internal_allowed:", "if False:"
-    ),
-    Edit(
-        "engine.runtime.strong_read_probe_partition", "if witness is not None and", "if False and"
+        "engine.queries.strong_read_probe_partition", "if self._is_internal_allowed:", "if False:"
     ),
 )
 

@@ -94,7 +94,7 @@ _TRANSACTIONS = (
     Mutation(
         "commit-with-records-in-flight",
         "A commit includes the offsets of records that are not finished.",
-        Edit("engine.execution.record_delivery_pausing", "if cursor.in_progress:", "if False:"),
+        Edit("engine.execution.gate", "if cursor.in_progress:", "if False:"),
         Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
     ),
     Mutation(

@@ -23,7 +23,7 @@ MUTATIONS = (
             " or self.manager.static_member_id.has_other_holders()",
             "",
         ),
-        scenario="shared_directory_with_earlier_release",
+        scenario="stores_close_for_a_second_worker",
     ),
     Mutation(
         "no-wait-for-kept-store",

@@ -33,7 +33,7 @@ MUTATIONS = (
         "ready-reads-on",
         "A worker that has not seen the cutover processes what an active one has repartitioned.",
         Edit(
-            "engine.clients.upgrade_role_enforcement",
+            "engine.context.upgrade_role_enforcement",
             "return self.ready_limits.get(partition, 0)",
             "pass",
         ),

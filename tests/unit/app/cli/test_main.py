@@ -53,7 +53,8 @@ def test_help_lists_the_current_commands_and_the_exit_codes(run: Run):
     code, out, _ = run("--help")
     assert code == 0
     for name, noun in cli.COMMANDS.items():
-        assert (name in out) == (noun.summary in out) == (name != "succession")
+        assert name in out
+        assert noun.summary in out
     assert "4 fenced or data at risk" in out.replace("\n  ", " ")
 
 
@@ -105,7 +106,8 @@ def test_an_unknown_command_is_a_usage_error_that_names_a_similar_one(
 ):
     code, _, err = run(typed, "shop:app")
     assert code == 2
-    assert f"No such command {typed!r}. Did you mean {meant!r}" in err
+    assert f"No such command {typed!r}. Did you mean {meant}?" in err
+    assert "onceflow docs upgrading" in err
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from onceflow.columns.time_reading import TimeKind, TimeOptions, TimeReader
+from onceflow.errors import SerializationError
 from onceflow.sinks.postgresql.time_encoding import create_time_formatter
 
 AT = "2026-09-21 14:13:20+00:00"
@@ -36,22 +37,29 @@ def test_suggested_settings_give_the_times_shown(kind, value, expected):
         assert str(options.create_reader("at", TimeKind[kind]).read(value)) == shown
 
 
-@pytest.mark.parametrize("text", ["01/02/26", "1.2.26 10:00", "01-Feb-26", "Feb 1, 26", "010226"])
-def test_postgresql_gets_a_two_digit_year_unchanged_with_one_warning(text, caplog):
-    encode = create_time_formatter(TimeReader("at", TimeKind.INSTANT))
-    assert [encode(text), encode(text)] == [text, text]
-    assert caplog.text.count("sink_time_suspicious") == 1
+@pytest.mark.parametrize(
+    ("text", "pattern"),
+    [
+        ("01/02/26", "%d/%m/%y"),
+        ("1.2.26 10:00", "%d.%m.%y %H:%M"),
+        ("01-Feb-26", "%d-%b-%y"),
+        ("Feb 1, 26", "%b %d, %y"),
+        ("010226", "%d%m%y"),
+    ],
+)
+def test_postgresql_rejects_a_two_digit_year_without_its_format(text, pattern):
+    with pytest.raises(SerializationError, match=r"two digits.*time_format="):
+        create_time_formatter(TimeReader("at", TimeKind.INSTANT))(text)
+    encode = create_time_formatter(TimeReader("at", TimeKind.INSTANT, pattern=pattern))
+    assert encode(text).startswith("2026-02-01 ")
 
 
-def test_postgresql_does_not_warn_of_an_unambiguous_date(caplog):
+def test_postgresql_gets_an_unambiguous_date_in_its_own_spelling():
     encode = create_time_formatter(TimeReader("at", TimeKind.INSTANT))
     for text in ("infinity", "20260131", "May 1 2024 10:00 CET", "Wed May 1 10:00:00 2024"):
-        encode(text)
-    encode = create_time_formatter(TimeReader("at", TimeKind.DATE, pattern="%d/%m/%y"))
-    assert encode("01/02/26") == "2026-02-01"
-    assert "sink_time_suspicious" not in caplog.text
+        assert encode(text) == text
 
 
-def test_postgresql_accepts_a_zero_fraction_of_a_minute_as_in_0_3_0():
+def test_postgresql_accepts_a_zero_fraction_of_a_minute():
     encode = create_time_formatter(TimeReader("at", TimeKind.LOCAL))
     assert encode("2024-07-01T10:00.000+02:00") == "2024-07-01 08:00:00"

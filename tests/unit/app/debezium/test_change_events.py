@@ -178,7 +178,7 @@ def test_a_value_is_not_mistaken_for_its_event():
 )
 def test_other_encodings_lose_nothing(name, value, expected):
     schema = {"type": "int64", "name": name, "parameters": {"scale": "1"}}
-    assert read_column(schema, value) == expected
+    assert read_column(schema, value, times="mixed") == expected
 
 
 @pytest.mark.parametrize(
@@ -204,17 +204,27 @@ def test_other_encodings_lose_nothing(name, value, expected):
 def test_a_time_has_the_requested_type_whatever_its_value(name, value, as_object, as_text):
     schema = {"type": "int64", "name": f"io.debezium.time.{name}"}
     assert read_column(schema, value, times="objects").isoformat() == as_object
+    assert read_column(schema, value).isoformat() == as_object
     assert read_column(schema, value, times="text") == as_text
     assert read_column({"type": "array", "items": schema}, [value], times="text") == [as_text]
 
 
-@pytest.mark.parametrize("times", ["mixed", "objects", "text"])
+@pytest.mark.parametrize("times", [None, "mixed", "objects", "text"])
 def test_only_mixed_times_give_a_recorded_column_several_types(times):
     types = defaultdict(set)
     for index in range(len(list_records("times"))):
         for name, value in (read("times", index, times=times).row or {}).items():
             types[name] |= {type(value)} - {type(None)}
     assert {len(each) for each in types.values()} == ({1, 2} if times == "mixed" else {1})
+
+
+def test_a_copy_keeps_the_times_that_objects_cannot_hold():
+    changes = [read("times", index) for index in range(len(list_records("times")))]
+    exact = [read("times", index, times="mixed") for index in range(len(changes))]
+    assert [each.to_upsert() for each in changes] == [each.to_upsert() for each in exact]
+    change = next(each for each in changes if each.row and each.row != each.to_upsert())
+    change.row.update(dict.fromkeys(change.row, "replaced"))
+    assert change.to_upsert() == change.row
 
 
 @pytest.mark.parametrize("hours", [-1, 24.0001, 838])

@@ -98,5 +98,5 @@ def test_time_while_the_process_was_suspended_does_not_count_as_a_stall(looks):
 
 
 def test_a_record_that_is_slow_at_each_try_is_waited_for():
-    assert compute_stall_timeout_s(record_bound_s=15, retries_max=3) == SLACK_S + 5 * 15
-    assert compute_stall_timeout_s(record_bound_s=15, retries_max=1000) == SLACK_S + 12 * 15
+    assert compute_stall_timeout_s(record_timeout_s=15, retries_max=3) == SLACK_S + 5 * 15
+    assert compute_stall_timeout_s(record_timeout_s=15, retries_max=1000) == SLACK_S + 12 * 15

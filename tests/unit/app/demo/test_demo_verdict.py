@@ -44,7 +44,7 @@ from onceflow.demo.topic_and_table_names import (
     WINDOWS,
     list_partitions,
 )
-from onceflow.engine.clients.upgrade_role_enforcement import ShadowProducer, UpgradeState
+from onceflow.engine.context.upgrade_role_enforcement import ShadowProducer, UpgradeState
 from onceflow.engine.upgrade import table_copier
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition

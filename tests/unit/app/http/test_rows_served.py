@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import http.client
-import random
+import json
 import socket
 import threading
 from typing import TYPE_CHECKING
-from unittest.mock import Mock
 
 import pytest
 
 from harness.programs.certificates import CertificateAuthority
 from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.errors import ConfigError, Unanswered
+from onceflow.http import query_thread_bridge
 from onceflow.http.access_control import HttpSecurity
-from onceflow.http.key_lookup_fast_path import FastLookupConnectionManager, LookupConnection
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
-from onceflow.http.query_thread_bridge import PendingQuery, WorkerQueryReceiver
+from onceflow.http.query_thread_bridge import PendingQuery, QueryBridge, WorkerQueryReceiver
 from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
@@ -40,8 +39,11 @@ class Questions:
 
     def __call__(self, asked: PendingQuery) -> None:
         self.questions.append(asked.query)
-        is_busy = asked.query.key == "busy"
-        asked.respond(Unanswered(503, "It moves.") if is_busy else {"value": 1, "partition": 0})
+        others = {
+            "busy": Unanswered(503, "It moves."),
+            "absent": {"value": None, "partition": None},
+        }
+        asked.respond(others.get(asked.query.key, {"value": 1, "partition": 0}))
 
 
 @pytest.fixture
@@ -51,7 +53,6 @@ def answering():
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     yield WorkerQueryReceiver(loop, Questions())
-    asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), loop).result(30)  # closes connections
     loop.call_soon_threadsafe(loop.stop)
     thread.join(30)
     loop.close()
@@ -198,163 +199,46 @@ def test_each_query_needs_the_token_and_a_body_is_not_parsed_as_a_query(plain):
     assert [each.key for each in asked.questions] == ["a", "c", "e"]
 
 
-class Clock:
-    """The event loop of a service, which calls what is due when it is told."""
-
-    def __init__(self) -> None:
-        self.due = []
-
-    def call_later(self, _, call) -> None:
-        self.due.append(call)
-
-    def call_soon(self, call) -> None:
-        self.due.append(call)
-
-    def pass_on(self) -> None:
-        due, self.due = self.due, []
-        for call in due:
-            call()
-
-
-class Client:
-    """A connection that counts its turns."""
-
-    turns = 0
-
-    def process_buffer(self) -> None:
-        self.turns += 1
-
-
-def test_queries_of_several_clients_are_batched_and_a_single_client_does_not_wait():
-    clock, ann, dan = Clock(), Client(), Client()
-    service = FastLookupConnectionManager(clock, None, None, None)
-    service.schedule_connection(ann)
-    service.schedule_connection(ann)
-    assert ann.turns == 1, "the next may be another's"
-    clock.pass_on()
-    for turns in (3, 4, 5):
-        service.schedule_connection(ann)
-        assert (ann.turns, clock.due) == (turns, [])
-    service.schedule_connection(dan)
-    service.schedule_connection(ann)
-    service.schedule_connection(dan)
-    assert (ann.turns, dan.turns) == (5, 1)
-    clock.pass_on()
-    assert (ann.turns, dan.turns) == (6, 2)
-
-
-def test_a_connection_that_fails_holds_up_no_other():
-    clock, broken, ann = Clock(), Client(), Client()
-    service = FastLookupConnectionManager(clock, None, None, None)
-    service.schedule_connection(ann)
-    broken.process_buffer = {}.popitem
-    service.schedule_connection(broken)
-    service.schedule_connection(ann)
-    with pytest.raises(KeyError):
-        clock.pass_on()
-    clock.pass_on()
-    assert ann.turns == 2
-
-
-class Reader:
-    """The transport of a client that has not read its last answer."""
-
-    def __init__(self) -> None:
-        self.seen = []
-        self.pause_reading = self.resume_reading = lambda: None
-
-    def write(self, data: bytes) -> None:
-        self.seen.append(data[:15])
-
-    def get_write_buffer_size(self) -> int:
-        return 1
-
-    def close(self) -> None:
-        self.seen.append("closed")
-
-
-async def test_a_response_is_sent_before_its_connection_is_handed_over():
-    loop, asked, reader = asyncio.get_running_loop(), [], Reader()
-    web_server = FastLookupConnectionManager(loop, None, None, None)
-    service = FastLookupConnectionManager(
-        loop, asked.append, PendingQuery.deliver, lambda _: True, other=web_server
-    )
-    connection = LookupConnection(service, request("/state/spent/ann"))
-    connection.connection_made(reader)
-    connection.data_received(request("/health/live"))
-    asked[0].respond({"value": 1})
-    assert reader.seen == [b"HTTP/1.1 200 OK", "closed"]
-    connection.connection_lost(None)
-
-
-async def test_a_request_that_is_cut_at_any_byte_goes_to_the_web_server():
-    whole = request("/state/spent/ann")
-    for start in [whole[:size] for size in range(1, len(whole))]:
-        asked, web_server = [], Mock()
-        service = FastLookupConnectionManager(
-            asyncio.get_running_loop(), asked.append, None, lambda _: True, web_server
-        )
-        connection = LookupConnection(service)
-        connection.connection_made(Mock())
-        connection.data_received(start)
-        web_server.return_value.data_received.assert_called_once_with(start)
-        assert asked == []
-
-
-ODD_LINES = """
-    Content-Length: 0|Content-Length: +0|Transfer-Encoding: identity|Expect: 100-continue
-    Connection: close|Connection: Keep-Alive|Upgrade: h2c|Host: other|host: localhost|X: \x00
-    authorization: Basic YTpi| folded: 1|X : 1|X:|:|X: ü|Accept-Encoding: gzip|X-Forwarded-For: ::1
-"""
-ODD_PATHS = """
-    spent/%41nn|spent/a%2Fb|spent/%ff|spent/%zz|spent/|/ann|spent/..|spent/ann?read=weak&read=strong
-    spent/a+b|spent/ann?read=|spent/ann?x=1|spent/ann?limit=%31|spent/ann#x|spent/ann?wait=nan
-    spent/ann?after=a%3A1%3A2,b:0:1|spent/ann%00|spent/two%0Alines|spent/ann?read=strong
-"""
-
-
-def pieces_of(text: str) -> list[str]:
-    return [piece for line in text.strip().splitlines() for piece in line.strip().split("|")]
-
-
-def odd_request(chance: random.Random) -> bytes:
-    """A question with something odd in it, as clients and proxies may write it."""
-    path = chance.choice(("spent/ann?read=weak", *pieces_of(ODD_PATHS)))
-    lines = ["Host: localhost", f"Authorization: Bearer {ROWS_TOKEN}"]
-    for _ in range(chance.choice((0, 1, 2))):
-        lines.insert(chance.randrange(3), chance.choice(pieces_of(ODD_LINES)))
-    whole = bytearray("\r\n".join([f"GET /state/{path} HTTP/1.1", *lines]).encode())
-    if chance.random() < 0.5:
-        whole[chance.randrange(len(whole))] = chance.choice(b" \t\r\n:%?&/;Az09\x00\x7f\xff")
-    return bytes(whole) + b"\r\n\r\n"
-
-
-def answer_to(port: int, asked: bytes, *, by_web_server: bool) -> tuple[str, bytes]:
-    """Return the status line and the body; both are empty if there is no answer."""
-    with socket.create_connection(("127.0.0.1", port), timeout=30) as connection:
-        if by_web_server:
-            connection.sendall(request("/health/live"))
-            assert statuses(connection, 1) == [200]
-        connection.sendall(asked)
-        connection.settimeout(0.3)  # for a body that never comes
-        try:
-            answer = http.client.HTTPResponse(connection)
-            answer.begin()
-            return f"{answer.status} {answer.reason}", answer.read()
-        except (TimeoutError, http.client.HTTPException, ConnectionError):
-            return "", b""
-
-
-def test_queries_are_parsed_as_the_web_server_parses_them(plain):
+@pytest.mark.parametrize(
+    ("path", "key"),
+    [("%41nn", "Ann"), ("a%2Fb", "a/b"), ("a+b", "a+b"), ("two%0Alines", "two\nlines"), ("", "")],
+)
+def test_a_key_is_percent_decoded(plain, path, key):
     connection, asked = plain
-    port, chance = connection.getpeername()[1], random.Random(1)
-    answered = 0
-    for _ in range(300):
-        odd = odd_request(chance)
-        asked.questions.clear()
-        found = answer_to(port, odd, by_web_server=False)
-        questions, asked.questions = asked.questions, []
-        assert found == answer_to(port, odd, by_web_server=True), odd
-        assert questions == asked.questions, odd
-        answered += found[0] == "200 OK"
-    assert answered > 50
+    connection.sendall(request(f"/state/spent/{path}"))
+    assert statuses(connection, 1) == [200]
+    assert asked.questions == [StateQuery("spent", key)]
+
+
+@pytest.mark.parametrize(
+    ("key", "status", "document", "retry_after"),
+    [
+        ("ann", 200, {"value": 1, "partition": 0}, None),
+        ("absent", 404, {"value": None, "partition": None}, None),
+        ("busy", 503, {"error": "It moves."}, "1"),
+    ],
+)
+def test_a_lookup_is_answered_with_json_that_is_not_cached(
+    plain, key, status, document, retry_after
+):
+    connection, _ = plain
+    connection.sendall(request(f"/state/spent/{key}"))
+    with http.client.HTTPResponse(connection) as response:
+        response.begin()
+        assert (response.status, json.load(response)) == (status, document)
+    assert response.headers["Content-Type"] == "application/json; charset=utf-8"
+    assert response.headers["Cache-Control"] == "no-store"
+    assert response.headers["Retry-After"] == retry_after
+
+
+async def test_a_query_times_out_and_its_late_response_holds_up_no_other(monkeypatch, caplog):
+    monkeypatch.setattr(query_thread_bridge, "STATE_RESPONSE_MARGIN_S", 0)
+    taken = asyncio.Queue()
+    bridge = QueryBridge(WorkerQueryReceiver(asyncio.get_running_loop(), taken.put_nowait))
+    outcome = await bridge.execute(StateQuery("spent", "ann", wait_s=0))
+    assert (outcome.status, "its event loop is busy" in str(outcome)) == (503, True)
+    second = asyncio.create_task(bridge.execute(StateQuery("spent", "dan", wait_s=600)))
+    for pending in [await taken.get(), await taken.get()]:
+        pending.respond({"value": pending.query.key})
+    assert await second == {"value": "dan"}
+    assert not caplog.records

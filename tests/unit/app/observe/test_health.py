@@ -7,7 +7,6 @@ import threading
 
 import pytest
 
-from onceflow.decisions.compatibility import Compatibility
 from onceflow.errors import Fenced
 from onceflow.ids import TaskId
 from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, WorkerState
@@ -168,18 +167,12 @@ def test_concurrent_updates_and_probes_are_thread_safe() -> None:
     assert health.check_liveness().ok
 
 
-@pytest.mark.parametrize(
-    ("release", "is_active", "is_ready"),
-    [("0.2.0", True, True), ("0.3.0", False, False), ("0.4.0", True, False)],
-)
-def test_an_outage_of_the_output_fails_the_checks_of_its_release(
-    clock, release, is_active, is_ready
-):
-    health = WorkerHealth(clock=clock, compatibility=Compatibility(release))
+def test_an_outage_of_the_output_fails_readiness_but_leaves_the_worker_active(clock):
+    health = WorkerHealth(clock=clock)
     health.set_assigned_tasks([])
     health.set_outbox_stall("db", "locked")
     health.set_failing_commits("aborted")
-    for verdict, is_ok in [(health.active(), is_active), (health.check_readiness(), is_ready)]:
+    for verdict, is_ok in [(health.active(), True), (health.check_readiness(), False)]:
         listed = [each["reason"] for each in verdict.document["warnings" if is_ok else "reasons"]]
         assert (verdict.ok, listed) == (is_ok, ["stands_still", "outbox_stalled"])
     health.set_outbox_stall("db", "")

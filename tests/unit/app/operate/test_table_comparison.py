@@ -9,7 +9,7 @@ import pytest
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.decisions.upgrade.table_manifest import (
-    StandbyTablePlan,
+    ShadowTablePlan,
     TableDefinition,
     TableTreatment,
 )
@@ -40,7 +40,7 @@ def run_of(topic, rows, times_ms=None):
 
 
 def comparison_of(kind, active, standby):
-    table = StandbyTablePlan(TableTreatment.REBUILT, TableDefinition("new", 1, {"kind": kind}))
+    table = ShadowTablePlan(TableTreatment.REBUILT, TableDefinition("new", 1, {"kind": kind}))
     comparison = RebuiltTableComparator(
         select_row_decoder(table, []),
         ("old", "new"),

@@ -167,7 +167,7 @@ def test_a_new_version_needs_acls_on_the_old_one(shop, topology):
 def test_state_history_needs_a_topic_and_an_acl_and_its_cost_may_be_unknown(
     shop, capsys, monkeypatch
 ):
-    settings = get_runtime(shop).context.settings.model_copy(update={"keep_past": "1d"})
+    settings = get_runtime(shop).context.settings.model_copy(update={"state_history": "1d"})
     monkeypatch.setattr(get_runtime(shop).context, "settings", settings)
     with pytest.raises(SystemExit):
         main(["topology", "harness.driver.shop_app:app", "--resources", "-o", "json"])
@@ -179,7 +179,7 @@ def test_state_history_needs_a_topic_and_an_acl_and_its_cost_may_be_unknown(
     changelogs = {f"shop-{name}-changelog" for name in ("totals", "hourly", "tags", "sums")}
     assert altered == {notes["name"], *changelogs}
     assert document["past"] is None
-    assert "Cannot estimate the cost of keep_past" in said
+    assert "Cannot estimate the cost of state_history" in said
 
 
 def test_dlq_replay_needs_acls_that_workers_do_not(shop, topology):

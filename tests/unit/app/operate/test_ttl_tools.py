@@ -11,8 +11,8 @@ import pytest
 import onceflow
 from harness.commands.in_memory import RestartableApp, topic
 from onceflow.cli.topology import print_topology
-from onceflow.engine.clients.worker_context import WorkerContext
-from onceflow.engine.event_time import window_closing
+from onceflow.engine.context.worker_context import WorkerContext
+from onceflow.engine.punctuation import window_closing
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.status_collector import _build_node_details
 from onceflow.engine.runtime.topology_description import describe_topology
@@ -168,7 +168,7 @@ async def test_dlq_replay_warns_of_a_record_that_is_older_than_the_ttl(
     def declare(app):
         carts = app.Table("carts", default=int, ttl=60)
 
-        @app.agent(topic(app, "orders"), on_error="dead_letter", retries=0)
+        @app.agent(topic(app, "orders"), on_error="dead_letter")
         async def add(stream):
             async for key, cents in stream.items():
                 carts[key] += cents

@@ -3,7 +3,7 @@
 import pytest
 
 from onceflow.decisions.dataflow import Access, Edge, EdgeOrigin
-from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan, StoredEdge
+from onceflow.decisions.upgrade.table_manifest import Manifest, ShadowPlan, StoredEdge
 from onceflow.operate.upgrade.status import _list_lost_writers
 
 
@@ -17,7 +17,7 @@ from onceflow.operate.upgrade.status import _list_lost_writers
     ],
 )
 def test_a_writer_is_lost_unless_it_exists_and_has_written(access, origin, agent, is_lost):
-    plan = StandbyPlan(lost_writers={"totals": ["agent:add"]})
+    plan = ShadowPlan(lost_writers={"totals": ["agent:add"]})
     edge = StoredEdge(Edge("agent:add", access, "totals"), origin, 0, None)
     manifest = Manifest({}, agents=(agent,), edges=(edge,))
     assert dict(_list_lost_writers(plan, manifest)) == (plan.lost_writers if is_lost else {})

@@ -19,12 +19,12 @@ from onceflow.decisions.upgrade.cutover import (
 )
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
-    StandbyPlan,
-    StandbyTablePlan,
+    ShadowPlan,
+    ShadowTablePlan,
     TableDefinition,
     TableTreatment,
 )
-from onceflow.engine.clients.upgrade_role_enforcement import map_renamed_tables_and_agents
+from onceflow.engine.context.upgrade_role_enforcement import map_renamed_tables_and_agents
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.metadata.upgrade_records import build_manifest_record
@@ -54,6 +54,7 @@ OLD, NEW = (
 )
 WORKER = "0123456789abcdef"
 ORDERS, REFUNDS = Partition("orders", 0), Partition("refunds", 0)
+EMPTY_PLAN = kinds.STANDBY_PLAN.encode(None, ShadowPlan())
 PLAIN = TableDefinition("changelog", 1, {"kind": "table"})
 
 
@@ -122,9 +123,9 @@ def test_windows_that_may_have_been_renamed_block_a_cutover_but_no_rollback():
 
 @pytest.mark.parametrize(("kind", "is_refused"), [("table", True), ("sets", False)])
 def test_a_dropped_and_a_new_table_of_one_definition_block_a_cutover(kind, is_refused):
-    table = StandbyTablePlan(TableTreatment.NEW, TableDefinition("other", 1, {"kind": kind}))
+    table = ShadowTablePlan(TableTreatment.NEW, TableDefinition("other", 1, {"kind": kind}))
     plan = kinds.STANDBY_PLAN.encode(
-        None, StandbyPlan(tables={"credit": table}, dropped=("balance",))
+        None, ShadowPlan(tables={"credit": table}, dropped=("balance",))
     )
     active = old(notes=[build_manifest_record(Manifest({"balance": PLAIN}))])
     standby = new(notes=[build_manifest_record(Manifest(carries_state=True)), plan])
@@ -151,7 +152,7 @@ def test_an_agent_that_is_paused_only_in_the_active_version_blocks_a_cutover():
 )
 def test_only_computed_windows_can_overlap(treatment, overlap_ms):
     plan = kinds.STANDBY_PLAN.encode(
-        None, StandbyPlan(tables={"hours": StandbyTablePlan(treatment, PLAIN)})
+        None, ShadowPlan(tables={"hours": ShadowTablePlan(treatment, PLAIN)})
     )
     standby = new(notes=[plan], closed=windows("hours", 2_000))
     assert compared(old(closed=windows("hours")), standby).overlap_ms == overlap_ms
@@ -159,7 +160,7 @@ def test_only_computed_windows_can_overlap(treatment, overlap_ms):
 
 def test_a_topic_that_the_standby_has_not_claimed_has_cutover_offsets():
     active = old({ORDERS: 9, REFUNDS: 4})
-    standby = new()._replace(assigned=frozenset({ORDERS, REFUNDS}))
+    standby = new(notes=[EMPTY_PLAN])._replace(assigned=frozenset({ORDERS, REFUNDS}))
     assert pair_input_offsets(active, standby) == [(ORDERS, 9, 9), (REFUNDS, 4, 0)]
     (cause,) = describe_missing_workers(active, standby)
     assert "no worker of shop-v2 has claimed refunds[0]" in cause
@@ -167,7 +168,7 @@ def test_a_topic_that_the_standby_has_not_claimed_has_cutover_offsets():
 
 def test_topics_of_one_version_have_no_cutover_offsets_and_are_named():
     active = old({ORDERS: 9, Partition("legacy", 0): 1})
-    plan = kinds.STANDBY_PLAN.encode(None, StandbyPlan(deferred=frozenset({"refunds"})))
+    plan = kinds.STANDBY_PLAN.encode(None, ShadowPlan(deferred=frozenset({"refunds"})))
     found = compared(active, new({ORDERS: 9, REFUNDS: 0}, notes=[plan]))
     assert found.inputs == [(ORDERS, 9, 9)]
     assert [*describe_unshared_topics(found).values()] == [["refunds"], [], ["legacy"]]
@@ -181,18 +182,16 @@ def test_repartition_topics_are_internal_before_a_worker_has_reported():
 
 
 def test_a_standby_needs_running_workers_and_a_plan():
-    assert not describe_missing_workers(old(), new())
-    assert describe_missing_workers(old(), new()._replace(members=0)) == [
+    planned = new(notes=[EMPTY_PLAN])
+    assert not describe_missing_workers(old(), planned)
+    assert describe_missing_workers(old(), planned._replace(members=0)) == [
         "no worker of shop-v2 is running"
     ]
     assert (
         "has claimed orders[0]"
         in describe_missing_workers(old(handover=PartitionReleaseState.RELEASED), new())[0]
     )
-    assert (
-        "not yet published"
-        in describe_missing_workers(old(), new(notes=[build_manifest_record(Manifest())]))[0]
-    )
+    assert "not yet published" in describe_missing_workers(old(), new())[0]
 
 
 def test_causes_name_workers_partitions_and_offsets():
@@ -223,7 +222,6 @@ def test_worker_options_set_only_what_was_given():
     assert BlueGreenWorkerOptions(after="shop").to_environment() == {"ONCEFLOW_AFTER": "shop"}
     assert BlueGreenWorkerOptions(with_calls=True).to_environment() == {
         "ONCEFLOW_SHADOW_CALLS": "allow",
-        "ONCEFLOW_SILENT_CALLS": "allow",
     }
     assert BlueGreenWorkerOptions("shop", ["a", "b"], renamed=["a=c"]).to_environment() == {
         "ONCEFLOW_UPGRADE_FROM": "shop",

@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka.schema_registry import RuleSet, Schema
 
 import onceflow
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.operate.check.rules import FindingLevel
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility

@@ -1,11 +1,15 @@
-"""An entry is read as by the release that wrote it, or that the application last ran."""
+"""The entries of every release are read whole.
+
+Up to 0.1.3, entries had no state hint. Where later releases ignored a table's value type, they
+wrote its entries like those of a table without a type.
+"""
 
 import dataclasses
 import enum
 from collections import deque
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -15,28 +19,31 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 import onceflow
-from onceflow.decisions.compatibility import list_behaviors
+from onceflow.engine.context.worker_context import get_context
+from onceflow.engine.metadata.stored_facts import StoredFacts
 from onceflow.engine.serde.value_codec import ValueCodec
 from onceflow.serialization.stored_value import encode_hint, encode_write_time
 from onceflow.serialization.tables.type_preserving_json import write_with_type_hint
 
 ID, DAY = str(UUID(int=7)), "2026-01-02"
 AUTUMN = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
-RELEASES = ("0.1.3", "0.2.0", "0.3.0")
 
 
-def codec_of(kind, release, serializer="json"):
-    app = onceflow.App("shop", compatibility=release)
+def codec_of(kind, serializer="json", **facts):
+    app = onceflow.App("shop")
     table = app.Table("table", value_type=kind)
     table.value_serializer = serializer
-    return ValueCodec(table)
+    codec = ValueCodec(table)
+    get_context(app).facts = StoredFacts(**facts)  # As in a worker, after the codec exists.
+    return codec
 
 
-def read_back(kind, value, release="0.1.3"):
-    codec = codec_of(kind, release)
-    return codec.decode_value(
-        encode_hint("uuid") + codec.encode_value(value) + encode_write_time(5)
-    )
+def read_stored(kind, row):
+    return codec_of(kind).decode_value(encode_hint("uuid") + row + encode_write_time(5))
+
+
+def read_back(kind, value):
+    return read_stored(kind, codec_of(kind).encode_value(value))
 
 
 def changed(entry, **fields):
@@ -63,6 +70,11 @@ class Sum:
 
     def __post_init__(self):
         self.euros, self._currency = self.cents // 100, "EUR"
+
+
+class Point(NamedTuple):
+    number: int
+    at: Any
 
 
 class Visit(TypedDict):
@@ -109,106 +121,93 @@ class Account(BaseModel, extra="allow"):
     ids=str,
 )
 def test_old_and_new_entries_have_the_types_that_were_assigned(kind, value):
-    for release in RELEASES:
-        old = codec_of(kind, release).decode_value(write_with_type_hint(value))
-        assert repr(old) == repr(read_back(kind, value, release)) == repr(value)
+    for row in (write_with_type_hint(value), codec_of(None).encode_value(value)):
+        assert repr(read_stored(kind, row)) == repr(read_back(kind, value)) == repr(value)
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "plain"),
+    ("kind", "value"),
     [
-        (Status, Status.PAID, "paid"),
-        (set[Status], {Status.PAID}, {"paid"}),
-        (dict[Status, date], {Status.PAID: DAY}, {"paid": DAY}),
-        (dict[date, Sum], {DAY: Sum()}, {DAY: {"cents": 0, "euros": 0}}),
-        (
-            Visit,
-            {"total": Sum(), "day": DAY, "n": 1},
-            {"total": {"cents": 0, "euros": 0}, "day": DAY, "n": 1},
-        ),
+        (Status, Status.PAID),
+        (set[Status], {Status.PAID}),
+        (dict[Status, date], {Status.PAID: DAY}),
+        (dict[date, Sum], {DAY: Sum()}),
+        (Visit, {"total": Sum(), "day": DAY, "n": 1}),
+        (Sum, Sum(300)),
+        (Point, Point(1, AUTUMN)),
+        (list[datetime], [AUTUMN]),
     ],
     ids=str,
 )
-def test_release_decides_about_classes_that_old_entries_do_not_record(kind, value, plain):
-    for release, expected in (("0.1.3", plain), ("0.2.0", value)):
-        old = codec_of(kind, release).decode_value(write_with_type_hint(value))
-        assert old == read_back(kind, value, release) == expected
+def test_entry_that_was_written_without_its_declared_type_gets_that_type(kind, value):
+    assert repr(read_stored(kind, codec_of(None).encode_value(value))) == repr(value)
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_old_entry_of_a_class_is_constructed(release):
-    found = codec_of(Sum, release).decode_value(b'{"cents":300,"euros":0}')
+@pytest.mark.parametrize("kind", [Sum, Point])
+def test_entry_of_an_ignored_class_is_read_through_any_serializer(kind):
+    value = Sum(300) if kind is Sum else Point(1, DAY)
+    row = codec_of(None, "json|binary").encode_value(value)
+    assert codec_of(kind, "json|binary").decode_value(row) == value
+
+
+@pytest.mark.parametrize("is_unconverted", [False, True])
+def test_old_entry_of_a_class_is_constructed(is_unconverted):
+    codec = codec_of(Sum, has_unconverted_entries=is_unconverted)
+    found = codec.decode_value(b'{"cents":300,"euros":0}')
     assert vars(found) == {"cents": 300, "euros": 3, "_currency": "EUR"}
 
 
-def test_assigned_dict_is_converted_once():
-    assert codec_of(Account, "0.1.3").decode_value(b'{"cents":5}').cents == 500
-    assert read_back(Account, {"cents": 5}).cents == 500
-    assert read_back(Sum, {"cents": 300, "note": "x"}) == Sum(300)
+@pytest.mark.parametrize(("is_unconverted", "cents"), [(False, 5), (True, 500)])
+def test_assigned_dict_is_converted_once(is_unconverted, cents):
+    codec = codec_of(Account, has_unconverted_entries=is_unconverted)
+    found = codec.decode_value(b'{"cents":5}')
+    assert found.cents == codec.decode_value(codec.encode_value(found)).cents == cents
+    assert codec.decode_value(codec.encode_value({"cents": 5})).cents == 500
 
 
-@pytest.mark.parametrize(("release", "is_derived"), [("0.1.3", True), ("0.2.0", False)])
-def test_release_decides_whether_a_read_derives_fields(release, is_derived):
+def test_entry_with_a_state_hint_is_read_as_assigned():
     limit = changed(Limit(), cents=6)
-    assert read_back(Sum, changed(Sum(), cents=100), release).euros == is_derived
-    assert read_back(Limit, limit, release).is_exceeded is is_derived
+    assert read_back(Sum, changed(Sum(), cents=100)).euros == 0
+    assert read_back(Limit, limit).is_exceeded is False
     for kind in (None, dict[str, list[Limit]]):
-        assert read_back(kind, {"a": [limit]}, release)["a"][0].is_exceeded is is_derived
+        assert read_back(kind, {"a": [limit]})["a"][0].is_exceeded is False
 
 
 def test_construction_derives_fields_without_damaging_others():
-    cards = [Card(rank=2, pin="two"), Card(rank=1, pin="one")]
-    account = changed(Account(), last=[1, 2, 3], cents=5, renamed=6, hidden=7, cards=cards)
-    found = read_back(Account, account)
+    found = read_stored(Account, b'{"last":[1,2,3],"cents":5,"renamed":6,"hidden":7}')
     assert (found.last, found.was_trimmed) == ([2, 3], True)
     assert (found.cents, found.renamed, found.hidden, found.model_extra) == (5, 6, 7, {})
-    assert repr(found.at) == repr(AUTUMN)
-    assert {each.rank: each.pin.get_secret_value() for each in found.cards} == {1: "one", 2: "two"}
-
-
-def test_construction_keeps_a_subclass():
-    @dataclasses.dataclass
-    class Refund(Sum):
-        reason: str = ""
-
-    assert read_back(Sum, changed(Refund(reason="late"), cents=300)) == Refund(300, reason="late")
 
 
 def test_entry_that_its_class_rejects_is_read_as_assigned():
-    assert read_back(Sum, changed(Sum(), cents="many")).cents == "many"
+    assert read_stored(Sum, b'{"cents":"many","euros":0}').cents == "many"
 
 
-def test_construction_needs_no_storable_state():
+def test_entry_whose_state_could_not_be_stored_is_constructed():
     class Rounded(faust.Record):
         cents: Any
 
         def __post_init__(self):
             self.cents, self.format = round(self.cents), lambda: "EUR"
 
-    assert read_back(Rounded, changed(Rounded(0), cents=1.6)).cents == 2
-    assert read_back(Sum, changed(Sum(), cents=300, format=lambda: "EUR")) == Sum(300)
+    found = read_stored(Rounded, write_with_type_hint(changed(Rounded(0), cents=1.6), Rounded))
+    assert (found.cents, found.format()) == (2, "EUR")
 
 
-@pytest.mark.parametrize("serializer", ["json", "json|binary"])
-def test_classes_were_ignored_before_0_1_3(serializer):
-    codec = codec_of(Sum, "0.1.2", serializer)
-    assert codec.decode_value(codec.encode_value(Sum(300))) == {"cents": 300, "euros": 3}
+def test_fraction_in_a_table_of_integers_is_kept():
+    assert read_stored(int, b"1.5") == 1.5
 
 
-def test_followed_type_depends_on_the_release_that_is_found_after_the_import():
+def test_table_has_the_type_of_the_topic_that_it_follows():
     app = onceflow.App("shop")
     codec = ValueCodec(app.Table("sums").follow(app.topic("changes", key_type=str, value_type=Sum)))
-    row = codec.encode_value(Sum(300))
-    assert codec.decode_value(row) == Sum(300)
-    codec.compatibility.kept = list_behaviors("0.1.3")
-    assert codec.decode_value(row) == {"cents": 300, "euros": 3}
+    assert codec.decode_value(codec_of(None).encode_value(Sum(300))) == Sum(300)
 
 
-@pytest.mark.parametrize(("release", "member"), [("0.1.3", ID), ("0.2.0", UUID(ID))])
-def test_release_decides_about_the_members_of_sets(release, member):
-    assert codec_of(UUID, release).decode_member(f'"{ID}"'.encode()) == member
+def test_member_of_a_set_gets_the_declared_type():
+    assert codec_of(UUID).decode_member(f'"{ID}"'.encode()) == UUID(ID)
 
 
 def test_json_that_an_operator_enters_gets_the_declared_type():
-    declared = codec_of(list[UUID], "0.3.0").declared
+    declared = codec_of(list[UUID]).declared
     assert declared.parse_user_entered_json(f'["{ID}"]'.encode()) == [UUID(ID)]

@@ -11,7 +11,6 @@ import pytest
 from confluent_kafka import KafkaError
 
 import onceflow
-from onceflow.decisions.compatibility import Compatibility
 from onceflow.engine.serde.kafka_sink_codecs import install_sink_codecs
 from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow, split_yielded_rows
 from onceflow.errors import ConfigError, SerializationError
@@ -64,7 +63,7 @@ async def test_callbacks_write_the_same_bytes_as_agents(key):
     at = datetime(2025, 1, 1, tzinfo=UTC)
     record = KafkaRecord(Payment(3), key=key, headers=[("a", b"\xff")], timestamp=at)
     for value in (record, [record, Delete(key), Payment(4)], Payment(5)):
-        rows = split_yielded_rows(value, Compatibility())
+        rows = split_yielded_rows(value)
         restored = [EncodedCallbackRow.from_row(each).decode() for each in rows]
         assert sink.encode(restored) == sink.encode(value)
 

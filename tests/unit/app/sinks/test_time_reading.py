@@ -1,4 +1,4 @@
-"""The sinks' time parser, with generated and damaged text, and Parquet's warning of a unit."""
+"""The sinks' time parser, with generated and damaged text, and Parquet's units."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ def test_the_end_of_a_day_is_not_read_as_its_start():
 
 @pytest.mark.parametrize("is_arrow", [False, True])
 @pytest.mark.parametrize(
-    ("number", "unit", "warnings"),
-    [(MILLIS, None, 1), (MILLIS, "us", 0), (MILLIS * 1000, None, 0), (0, None, 0)],
+    ("number", "unit"),
+    [(MILLIS, "us"), (MILLIS * 1000, None), (0, None)],
 )
-def test_parquet_warns_once_of_a_number_in_another_unit(caplog, is_arrow, number, unit, warnings):
+def test_parquet_stores_a_number_in_the_unit_of_its_column(is_arrow, number, unit):
     encoder = ParquetRowEncoder(pa.schema({"at": INSTANT}), None, TimeOptions(unit))
     parts = [
         encoder.split_by_partition(pa.table({"at": [number]}))[0][1]
@@ -65,7 +65,6 @@ def test_parquet_warns_once_of_a_number_in_another_unit(caplog, is_arrow, number
     ]
     stored = pa.ipc.open_stream(encoder.pack(parts)).read_all()["at"]
     assert [each.value for each in stored] == [number] * 2
-    assert caplog.text.count("time_unit={'at': 'ms'}") == len(caplog.records) == warnings
 
 
 def test_parquet_does_not_ignore_the_unit_in_other_containers():

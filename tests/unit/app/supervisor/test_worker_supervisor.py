@@ -25,7 +25,7 @@ import os, sys
 from onceflow.settings import Settings
 from onceflow.supervisor.worker_supervisor import WorkerPoolConfig
 from onceflow.supervisor.worker_supervisor import supervise
-timeouts = {"record_bound_s": float(sys.argv[2]), "drain_timeout_s": 0}
+timeouts = {"record_timeout_s": float(sys.argv[2]), "drain_timeout_s": 0}
 settings = Settings.load({**timeouts, "processes": 2}, {})
 program = (sys.executable, sys.argv[1])
 sys.exit(supervise(WorkerPoolConfig("shop:app", "info", settings, os.environ, program)))
@@ -60,11 +60,11 @@ note(here / f"drained-{part}", "yes")
 class Supervised:
     """A supervisor process over two workers that run ``script``."""
 
-    def __init__(self, folder: Path, script: str, record_bound_s: float = 300.0) -> None:
+    def __init__(self, folder: Path, script: str, record_timeout_s: float = 300.0) -> None:
         self.folder = folder
         (folder / "worker.py").write_text(textwrap.dedent(script))
         self.process = subprocess.Popen(
-            [sys.executable, "-c", SUPERVISOR, str(folder / "worker.py"), str(record_bound_s)],
+            [sys.executable, "-c", SUPERVISOR, str(folder / "worker.py"), str(record_timeout_s)],
             stderr=subprocess.PIPE,
             text=True,
         )
@@ -158,7 +158,7 @@ def test_a_worker_that_does_not_drain_is_killed_after_the_timeout(
         "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
         "note(starts, str(os.getpid()))\nthreading.Event().wait()\n"
     )
-    run = supervised(deaf, record_bound_s=0.25)
+    run = supervised(deaf, record_timeout_s=0.25)
     pids = run.wait_for_starts()
     run.process.terminate()
     code, told = run.end()
@@ -181,7 +181,7 @@ def test_a_stuck_worker_is_killed_when_its_supervisor_is_gone(
     supervised: Callable[..., Supervised],
 ):
     stuck = LIVES.replace("lambda *_: stopped.set()", "signal.SIG_IGN")
-    run = supervised(stuck, record_bound_s=0.25)
+    run = supervised(stuck, record_timeout_s=0.25)
     pids = run.wait_for_starts()
     run.process.kill()
     until(lambda: not any(is_alive(pid) for pid in pids))

@@ -10,7 +10,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.topic_patterns import is_internal_topic
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver, WorkerFailed
 

@@ -44,7 +44,9 @@ def test_a_thinned_history_covers_any_lost_tail(takeovers):
         pytest.param(
             CommitMarker("a", 9, 9, participants=("pg",)), 15, "s", "pg", range(2, 15), id="killed"
         ),
-        pytest.param(CommitMarker("old", 1), 10, "s", "pg", range(2, 10), id="idle older release"),
+        pytest.param(
+            CommitMarker("old", 1), 10, "s", "pg", range(2, 10), id="idle owner without a history"
+        ),
         pytest.param(CommitMarker("a", 9), 10, "s", "pg", range(2, 10), id="rescale"),
         pytest.param(
             CommitMarker("a", 9, 9, participants=("pg",)), 15, "s", "new", range(0), id="added sink"

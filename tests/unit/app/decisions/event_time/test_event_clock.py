@@ -170,15 +170,12 @@ def test_a_partition_keeps_what_is_known_of_its_data_across_a_restart():
 
 
 @pytest.mark.parametrize("has_sample", [False, True])
-@pytest.mark.parametrize(("is_kept", "delay_ms"), [(False, 0), (True, HOUR_MS)])
-def test_one_late_record_sets_the_delay_only_in_an_existing_application(
-    has_sample, is_kept, delay_ms
-):
-    clock, timeout = InputWatermark(), PartitionIdleTimeout(5_000, is_per_partition=is_kept)
+def test_one_late_record_does_not_set_the_delay(has_sample):
+    clock, timeout = InputWatermark(), PartitionIdleTimeout(5_000)
     epochs = [QUIET] * has_sample + [last(DAY_MS), last(DAY_MS - HOUR_MS, age_ms=HOUR_MS)]
     for minute, progress in enumerate(epochs):
         clock = clock.after_epoch(progress, minute * MINUTE_MS, timeout)
-    assert clock.delay_ms == delay_ms
+    assert clock.delay_ms == 0
 
 
 @pytest.mark.parametrize("outage_ms", [0, MINUTE_MS])
@@ -193,9 +190,8 @@ def test_an_idle_watermark_makes_up_for_an_outage_but_not_for_a_slow_producer(ou
     assert clock.watermark_ms == DAY_MS + outage_ms + 5_000
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
-def test_a_partition_is_idle_from_the_end_of_its_backlog_although_that_is_reported_later(is_kept):
-    timeout = PartitionIdleTimeout(5_000, is_per_partition=is_kept)
+def test_a_partition_is_idle_from_the_end_of_its_backlog_although_that_is_reported_later():
+    timeout = PartitionIdleTimeout(5_000)
     clock = InputWatermark().after_epoch(Progress(DAY_MS, latest_age_ms=0), 0, timeout)
     clock = clock.after_epoch(QUIET._replace(prior_age_ms=1_100), 1_100, timeout)
     assert clock.after_epoch(QUIET, 7_000, timeout).watermark_ms == DAY_MS + 7_000
@@ -208,10 +204,9 @@ def test_a_watermark_that_advances_far_behind_holds_an_idle_table_for_an_hour():
     assert task.epoch(QUIET, QUIET, after_ms=1) == DAY_MS + HOUR_MS
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
-def test_idle_time_from_before_a_takeover_counts_only_once(is_kept):
+def test_idle_time_from_before_a_takeover_counts_only_once():
     clock = InputWatermark.from_takeover(1, HOUR_MS, 0)
-    timeout = PartitionIdleTimeout(5_000, is_per_partition=is_kept)
+    timeout = PartitionIdleTimeout(5_000)
     for step, progress in enumerate([QUIET, QUIET, Progress(), QUIET, QUIET]):
         clock = clock.after_epoch(progress, step * 5_000, timeout)
     assert clock.watermark_ms == 1 + HOUR_MS + 10_000

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 import onceflow
 from onceflow.decisions.upgrade.standby_planning import (
-    StandbyDataflow,
+    ShadowDataflow,
     UpgradeVersionPair,
     find_invalidated_tables,
     plan_standby,
@@ -96,7 +96,7 @@ def plan(standby, active, rebuild=(), *, is_rollback=False, carries_state=True, 
         each.name for each in standby.state_registry.list_state_sources() if each.follows_clock
     )
     return plan_standby(
-        pairing, StandbyDataflow(processors, SHARED, frozenset(), added, timed, added), 0
+        pairing, ShadowDataflow(processors, SHARED, frozenset(), added, timed, added), 0
     )
 
 

@@ -12,7 +12,7 @@ import onceflow
 from onceflow.engine.adapter import app as module
 from onceflow.engine.adapter.transport import load_settings
 from onceflow.errors import ConfigError
-from onceflow.settings import PREFERRED_NAMES, Settings
+from onceflow.settings import Settings
 
 
 def test_a_non_kafka_broker_url_is_reported_without_its_password():
@@ -20,8 +20,8 @@ def test_a_non_kafka_broker_url_is_reported_without_its_password():
         onceflow.App("shop", broker="redis://me:hunter2@host")
 
 
-def test_arguments_unlike_any_onceflow_setting_pass_through_as_in_faust():
-    app = onceflow.App("x", commit_interval=5, region="north", topic_partitions=3)
+def test_deprecated_arguments_of_faust_are_accepted():
+    app = onceflow.App("x", commit_interval=5, topic_partitions=3)
     with pytest.warns(FutureWarning, match="broker_commit_interval"):
         assert app.conf.topic_partitions == 3
 
@@ -43,7 +43,7 @@ def test_editors_show_every_setting_with_its_default():
     }
     assert str(onceflow.App("x").conf.broker[0]) == shown.pop("broker")
     assert shown.pop("lifespan") is None, "it is code, and so not a setting"
-    assert shown.keys() == {PREFERRED_NAMES.get(name, name) for name in Settings.model_fields}
+    assert shown.keys() == set(Settings.model_fields)
     assert Settings.load(shown, {}).model_dump() == Settings.load({}, {}).model_dump()
 
 

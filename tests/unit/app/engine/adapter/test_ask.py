@@ -14,8 +14,9 @@ from faust.agents.replies import BarrierState, ReplyPromise
 import onceflow
 from onceflow.engine.adapter.reply_consumer import ReplyConsumer
 from onceflow.engine.adapter.view_router import Router
+from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.gate_hooks import NO_HOOKS
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import ConfigError, OutcomeUnknown, Unreachable
 from onceflow.ids import AttemptId, Partition

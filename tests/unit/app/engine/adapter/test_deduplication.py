@@ -10,17 +10,19 @@ from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID
 
+import attrs
 import faust
 import pytest
 
 import onceflow
 from harness.sampling import seeds
 from onceflow.decisions.upgrade.standby_planning import (
-    StandbyDataflow,
+    ShadowDataflow,
     UpgradeVersionPair,
     plan_standby,
 )
 from onceflow.decisions.upgrade.table_manifest import Manifest
+from onceflow.engine.metadata.stored_facts import StoredFacts
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.tables.deduplication_table import extract_record_keys
@@ -454,7 +456,7 @@ def test_a_table_cannot_be_rebuilt_through_carried_ids(mode):
     active, topics = Manifest(tables=build_table_definitions(*parts)), frozenset({"payments"})
     nothing = frozenset()
     processors = build_dataflow_processors(*parts, runtime.graph)
-    flow = StandbyDataflow(processors, topics, nothing, nothing, frozenset({TABLE}))
+    flow = ShadowDataflow(processors, topics, nothing, nothing, frozenset({TABLE}))
 
     def plan(*rebuild):
         standby = Manifest(tables=active.tables, carries_state=True, rebuild=rebuild)
@@ -607,21 +609,12 @@ async def test_a_tombstone_without_an_event_time_does_not_suppress_later_records
         assert booked(driver) == [0, 1.7e9, 1.71e9]
 
 
-@pytest.mark.parametrize(
-    ("release", "mode", "on_error", "expected"),
-    [
-        ("0.2.0", "record key", "retry", [1]),
-        ("0.2.0", "per key", "skip", [1]),
-        ("0.2.0", "all partitions", "skip", [1]),
-        ("0.2.0", "per key", "retry", [0, 0, 1]),
-        ("0.3.0", "record key", "skip", [0, 0, 1]),
-        ("0.3.0", "per key", "skip", [0, 0, 1]),
-    ],
-)
-async def test_tombstones_pass_as_the_release_intended(tmp_path, release, mode, on_error, expected):
-    app, (key, scope) = onceflow.App("shop", topic_partitions=1, compatibility=release), MODES[mode]
+@in_every_mode
+async def test_tombstones_pass_an_agent_that_skips_failures(tmp_path, mode):
+    app = onceflow.App("shop", topic_partitions=1)
+    key, scope = MODES[mode]
 
-    @app.agent(app.topic("payments"), sink=[app.topic("booked")], on_error=on_error)
+    @app.agent(app.topic("payments"), sink=[app.topic("booked")], on_error="skip")
     async def book(stream):
         async for payment in stream.deduplicate(key, within=60, scope=scope):
             yield payment["id"] if payment else 0
@@ -630,7 +623,48 @@ async def test_tombstones_pass_as_the_release_intended(tmp_path, release, mode, 
         for value in ({"id": 1}, None, None):
             await driver.feed("payments", value, key="a", timestamp=1000.0)
         await driver.settle()
-        assert booked(driver) == expected
+        assert booked(driver) == [0, 0, 1]
+
+
+@attrs.frozen
+class ShortTicket:
+    """Is stored as a `Ticket` was by 0.2.0, without the private field."""
+
+    desk: int
+
+
+@attrs.frozen
+class Ticket:
+    desk: int
+    _serial: int
+
+
+@pytest.mark.parametrize("scope", ["key", "topic"])
+@pytest.mark.parametrize("has_short_ids", [True, False])
+async def test_stored_ids_without_private_fields_are_found(tmp_path, scope, has_short_ids):
+    app, payments, output = make_shop()
+
+    def get_ticket(payment):
+        return Ticket(*payment) if len(payment) == 2 else ShortTicket(*payment)
+
+    @app.agent(payments, name="book")
+    async def book(stream):
+        async for payment in stream.deduplicate(get_ticket, within=60, scope=scope):
+            await output.send(value=payment)
+
+    stored = [[desk] for desk in range(8)]
+    repeated = [[desk, 1] for desk in range(8)]
+    new = [[9, 1], [9, 2]]
+    async with TopologyDriver(app, tmp_path) as driver:
+        get_runtime(app).context.facts = StoredFacts(has_ids_without_private_fields=has_short_ids)
+        for payment in stored + repeated + new + new:
+            await driver.feed("payments", payment, key="a", timestamp=1000.0)
+        await driver.settle()
+        assert booked(driver) == sorted(stored + new + ([] if has_short_ids else repeated))
+        if scope == "topic":
+            assert not any(
+                "onceflow-whole-id" in dict(e.headers or ()) for e in driver.outputs(UNIQUE)
+            )
 
 
 async def test_a_much_later_use_of_an_id_does_not_let_an_old_duplicate_pass(tmp_path):

@@ -187,13 +187,6 @@ async def test_a_producer_address_that_may_be_right_is_accepted(caplog, port, wa
     assert caplog.text.count("producer_cluster_unknown") == warnings
 
 
-async def test_another_cluster_is_a_warning_for_an_application_of_0_3_0(caplog, monkeypatch):
-    monkeypatch.setenv("ONCEFLOW_COMPATIBILITY", "0.3.0")
-    clients_of(app := app_with(broker_producer="onceflow://localhost:3"))
-    await app.topic("out").resolve_format()
-    assert caplog.text.count("producer_cluster_ignored") == 1
-
-
 async def test_an_overriding_broker_replaces_the_producers_too(monkeypatch):
     monkeypatch.setenv("ONCEFLOW_BROKER", "localhost:3")
     await clients_of(app_with(broker_producer="onceflow://localhost:2")).check_single_cluster()
@@ -212,7 +205,7 @@ def test_explicit_faust_settings_become_onceflow_settings():
     assert settings.commit_records == 123
     assert settings.session_timeout_ms == 30_000
     assert settings.run_records == 500
-    assert settings.record_bound_s == 40
+    assert settings.record_timeout_s == 40
     assert settings.worker_id == "w1"
 
 

@@ -14,7 +14,7 @@ import onceflow
 from onceflow.engine.adapter.faust_settings import resolve_replication_factor
 from onceflow.engine.clients.optional_broker_requests import OptionalBrokerFeatures
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN, TopicCreator
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError, TopologyError

@@ -8,7 +8,8 @@ import pytest
 from confluent_kafka import KafkaError
 
 import onceflow
-from onceflow.engine.clients import client_factories, worker_context
+from onceflow.engine.clients import client_factories
+from onceflow.engine.context import worker_context
 from onceflow.engine.delivery import outbox_applier
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.upgrade import role_watcher

@@ -122,16 +122,6 @@ async def test_brokers_without_topic_ids_are_rejected(world, monkeypatch):
         await driver_of(world)[0].__aenter__()
 
 
-async def test_an_application_of_0_1_3_needs_no_topic_ids(world, monkeypatch, warnings):
-    report_ids(monkeypatch, NO_TOPIC_ID)
-    driver, _ = driver_of(world, compatibility="0.1.3")
-    async with driver:
-        await count_to(1, driver, world)
-    assert warnings == [("broker_feature_missing", "topic_ids")]
-    with pytest.raises((ConfigError, WorkerFailed), match="topic_ids=optional"):
-        await driver_of(world, compatibility="0.1.3", topic_ids="required")[0].__aenter__()
-
-
 async def test_an_application_continues_when_its_brokers_gain_ids(world, monkeypatch, warnings):
     for number, topic_id in enumerate((NO_TOPIC_ID, "real"), 1):
         report_ids(monkeypatch, topic_id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from confluent_kafka import KafkaError as K
 
-from onceflow.engine.clients.worker_context import DENIAL_S_MAX, TransientErrorTracker
+from onceflow.engine.context.worker_context import DENIAL_S_MAX, TransientErrorTracker
 from onceflow.environment import env
 from onceflow.kafka.errors import classify_error
 

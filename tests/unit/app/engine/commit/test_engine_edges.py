@@ -101,7 +101,7 @@ async def test_the_end_of_the_commit_loop_completes_every_revoke():
 
 
 async def test_a_stop_waits_for_a_record_up_to_the_processing_timeout(tmp_path):
-    app = onceflow.App("stopping", topic_partitions=1, record_bound_s=21)
+    app = onceflow.App("stopping", topic_partitions=1, record_timeout_s=21)
     words = app.topic("words", key_type=str, value_type=str)
 
     @app.agent(words)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
-from functools import partial
 
 import pytest
 
@@ -85,13 +83,8 @@ async def test_a_rejected_row_is_dead_lettered_alone(tmp_path, path, names, bad,
     assert int(headers["onceflow-offset"]) > NO_OFFSET
 
 
-async def test_an_existing_application_keeps_the_order_of_a_shared_sink(tmp_path, path):
-    await run(build_app([SqliteParticipant(path)], "bc", compatibility="0.3.0"), tmp_path)
-    assert committed_rows(path) == rows_of("abcz")
-
-
-async def test_a_send_of_an_existing_application_overtakes_no_row(tmp_path):
-    app, words = new_app(compatibility="0.3.0")
+async def test_a_send_overtakes_no_row(tmp_path):
+    app, words = new_app()
     out = app.topic("out")
     timers = app.Timers("timers", on_due=lambda *_: rows_of("b"), sink=[out])
 
@@ -123,83 +116,10 @@ def declare_callback(app, kind, sinks, name="due"):
     return lambda event: table.__setitem__(event.key, 1)
 
 
-class Dashboard:
-    def __init__(self):
-        self.rows, self.is_down = [], False
-
-    def push(self, row):
-        if self.is_down:
-            raise ConnectionError("the dashboard is down")
-        self.rows.append(row)
-
-
-@pytest.mark.parametrize(
-    ("kind", "others"),
-    [(each, "") for each in ("window", "session", "timer", "expiry")]
-    + [("window", each) for each in ("topic", "database", "window")],
-)
-async def test_the_input_of_an_existing_application_outruns_a_function(
-    tmp_path, path, kind, others
-):
-    app, words = new_app(compatibility="0.3.0", on_error="wait", retry_backoff_ms=1)
-    dashboard, out = Dashboard(), app.topic("out")
-    further = {"topic": [app.topic("rows")], "database": [SqliteParticipant(path)]}
-    updates = [declare_callback(app, kind, [dashboard.push, *further.get(others, ())])]
-    if others == "window":
-        updates.append(declare_callback(app, "window", [dashboard.push], "second"))
-
-    @app.agent(words)
-    async def copy(stream):
-        async for event in stream.events():
-            for update in updates:
-                update(event)
-            await out.send(value=event.value)
-
-    dashboard.is_down = True
-    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        running = asyncio.create_task(driver.until(asyncio.Event().wait()))
-        for count in range(1, 5):
-            await driver.feed("words", "a", key="k", timestamp=NOON_S + 100 * count)
-            await until(lambda count=count: len(driver.outputs("out")) == count)
-        running.cancel()
-        await asyncio.wait([running])
-        dashboard.is_down = False
-        await driver.settle()
-    assert len(dashboard.rows) >= 3 * len(updates)
-
-
-@pytest.mark.parametrize("writer", ["sink", "call", "partial", "list", "send", "name"])
-async def test_no_other_writer_overtakes_the_rows_of_an_existing_application(tmp_path, writer):
-    app, words = new_app(compatibility="0.3.0")
-    dashboard, seen, out = Dashboard(), [], app.topic("out")
-    sinks = {"partial": [partial(dashboard.push)], "list": [seen.append]}
-    sinks |= dict.fromkeys(("send", "name"), (out, lambda _: None))
-    update = declare_callback(app, "timer", sinks.get(writer, [dashboard.push]))
-    write = {
-        "sink": lambda _: None,
-        "list": lambda row: seen.append(row),  # noqa: PLW0108
-        "send": lambda row: out.send(key="k", value=row),
-        "name": lambda row: app.send("out", key="k", value=row),
-    }.get(writer, dashboard.push)
-
-    @app.agent(words, sink=[dashboard.push] if writer == "sink" else [])
-    async def copy(stream):
-        async for event in stream.events():
-            if event.value == "a":
-                update(event)
-            if sent := write({"word": event.value}):
-                await sent
-            yield {"word": event.value}
-
-    sent = [json.loads(each.value) for each in await run(app, tmp_path, topic="out")]
-    assert sent + seen + dashboard.rows == rows_of("abz")
-
-
 @pytest.mark.parametrize("kind", ["window", "session", "timer", "expiry"])
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
-async def test_rows_for_a_topic_have_the_timestamp_of_their_release(tmp_path, kind, release):
-    app, words = new_app(compatibility=release)
-    update, begun_s = declare_callback(app, kind, [app.topic("out")]), time.time() - 1
+async def test_rows_for_a_topic_have_the_time_of_their_callback(tmp_path, kind):
+    app, words = new_app()
+    update = declare_callback(app, kind, [app.topic("out")])
 
     @app.agent(words)
     async def copy(stream):
@@ -207,7 +127,7 @@ async def test_rows_for_a_topic_have_the_timestamp_of_their_release(tmp_path, ki
             update(event)
 
     [record] = await run(app, tmp_path, topic="out")
-    assert record.timestamp > begun_s if release == "0.3.0" else record.timestamp <= NOON_S + 5
+    assert record.timestamp <= NOON_S + 5
 
 
 async def test_dead_lettered_rows_have_distinct_offsets(tmp_path, path):

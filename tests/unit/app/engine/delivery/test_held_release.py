@@ -51,7 +51,7 @@ async def test_paused_records_are_not_read_before_the_rewind(tmp_path, monkeypat
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
-            update={"revoke_bound_s": 60}
+            update={"revoke_timeout_s": 60}
         )
         epochs, poll = runtime.epochs, runtime.intake.poll
         await driver.feed("words", "a", partition=0)

@@ -44,7 +44,7 @@ async def test_a_worker_hands_over_cleanly_while_a_sink_hangs_and_then_continues
         runtime = get_runtime(app)
         epochs = runtime.epochs
         runtime.context.settings = runtime.context.settings.model_copy(
-            update={"revoke_bound_s": 60}
+            update={"revoke_timeout_s": 60}
         )
         await driver.feed("words", "a", partition=0)
         await driver.settle()

@@ -39,7 +39,7 @@ async def run(tmp_path, log, sinks, word=None, stop_s=600.0):
     copy_into(app, words, *sinks)
     runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(
-        update={"record_bound_s": stop_s, "retry_backoff_ms": 10}
+        update={"record_timeout_s": stop_s, "retry_backoff_ms": 10}
     )
     driver = TopologyDriver(app, tmp_path, sinks="real")
     driver._log = log or driver._log

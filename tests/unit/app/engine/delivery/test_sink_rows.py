@@ -14,7 +14,7 @@ from harness.sinks.small_apps import copy_into, feed, new_app, rows_of, sample
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.decisions import error_policy
 from onceflow.decisions.commit.epoch_states import EpochState
-from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
+from onceflow.engine.context.upgrade_role_enforcement import UpgradeState
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
 from onceflow.engine.delivery.two_phase_participants import EpochRowBuffer

@@ -12,7 +12,7 @@ from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.coordinator.findings import Finding
 from onceflow.decisions.commit import prepared_txn_recovery as bs
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
-from onceflow.engine.clients.run_mode import SINK_COMMAND
+from onceflow.engine.context.run_mode import SINK_COMMAND
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, ParticipantUnavailable

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import onceflow
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.testing import TopologyDriver
 
 UNDONE = ["expiry_undid_write:carts"]

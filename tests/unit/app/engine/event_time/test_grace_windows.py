@@ -15,7 +15,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -93,7 +93,7 @@ async def test_a_callback_finds_its_window_deleted(tmp_path):
 
 
 async def test_windows_wait_for_earlier_ones_that_an_epoch_did_not_read(tmp_path, monkeypatch):
-    for module in ("event_time.window_closing", "stores.window_expiry"):
+    for module in ("punctuation.window_closing", "stores.window_expiry"):
         monkeypatch.setattr(f"onceflow.engine.{module}.EXPIRED_ROWS_PER_EPOCH", 2)
     app = onceflow.App("waiting", topic_partitions=1)
     told = []

@@ -51,7 +51,7 @@ def declare_first(app, kind, delay, callback, results):
 
 
 def make_chain(kind, link, delay, totals_grace):
-    app = onceflow.App("chain", topic_partitions=1, ignore_diagnostics=["grace_shortened"])
+    app = onceflow.App("chain", topic_partitions=1)
     left, right, results = (
         app.topic(each, key_type=str, value_serializer="json")
         for each in ("left", "right", "results")

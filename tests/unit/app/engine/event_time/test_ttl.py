@@ -13,8 +13,8 @@ import pytest
 
 import onceflow
 from harness.sampling import seeds
-from onceflow.engine.clients.worker_context import get_context
-from onceflow.engine.event_time import window_closing
+from onceflow.engine.context.worker_context import get_context
+from onceflow.engine.punctuation import window_closing
 from onceflow.engine.stores import window_expiry
 from onceflow.errors import ConfigError
 from onceflow.state.ttl_codec import INDEX_END

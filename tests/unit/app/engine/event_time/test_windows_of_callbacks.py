@@ -10,7 +10,7 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.engine.event_time import punctuation
+from onceflow.engine.punctuation import punctuation
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 

@@ -190,7 +190,7 @@ async def test_no_timer_fires_between_a_read_and_the_write_that_follows_it(tmp_p
 
 
 async def test_an_agent_that_is_cancelled_for_taking_too_long_may_clean_up(tmp_path):
-    app, orders, out = new_app(record_bound_s=0.2, commit_interval_ms=100)
+    app, orders, out = new_app(record_timeout_s=0.2, commit_interval_ms=100)
     attempts = Counter()
 
     @app.agent(orders)
@@ -371,7 +371,7 @@ async def test_a_callback_may_ask_an_agent_of_another_application(tmp_path):
 
 
 async def test_a_record_that_hangs_in_one_of_two_tasks_of_a_stream_is_dead_lettered(tmp_path):
-    app, orders, out = new_app(record_bound_s=1, on_error="dead_letter")
+    app, orders, out = new_app(record_timeout_s=1, on_error="dead_letter")
 
     @app.agent(orders)
     async def forward(stream):
@@ -390,7 +390,7 @@ async def test_a_record_that_hangs_in_one_of_two_tasks_of_a_stream_is_dead_lette
 
 
 async def test_a_record_that_began_just_before_a_drain_timed_out_is_not_blamed(tmp_path):
-    app, orders, out = new_app(record_bound_s=2, on_error="skip")
+    app, orders, out = new_app(record_timeout_s=2, on_error="skip")
     released = asyncio.Event()
 
     @app.agent(orders)
@@ -411,7 +411,7 @@ async def test_a_record_that_began_just_before_a_drain_timed_out_is_not_blamed(t
 
 
 async def test_a_record_that_hangs_from_just_after_the_gate_closed_is_blamed(tmp_path):
-    app, orders, out = new_app(record_bound_s=8, on_error="skip")
+    app, orders, out = new_app(record_timeout_s=8, on_error="skip")
 
     @app.agent(orders)
     async def forward(stream):

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from onceflow.engine.execution.batch_queue import BatchQueue
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
+from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.ids import AttemptId, Partition
 
 PARTITIONS = [Partition("orders", number) for number in range(3)]

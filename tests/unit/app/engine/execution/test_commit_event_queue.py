@@ -8,7 +8,7 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.ids import AttemptId, Incarnation
 
 

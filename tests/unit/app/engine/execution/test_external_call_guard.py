@@ -30,8 +30,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.engine.queries.table_lookup import look_up_key
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.table_lookup import look_up_key
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent
@@ -225,7 +225,7 @@ async def test_all_code_that_works_for_a_record_is_guarded(place, service, tmp_p
         context = get_runtime(app).context
         context.mode = replace(context.mode, on_repeated_call=context.fail)
         get_runtime(app).call_guard.apply_role()
-        assert app.is_silent
+        assert app.is_shadow
         await expect_stop(driver, "A replay or an audit .* --with-calls")
     assert service.paths == []
 
@@ -282,7 +282,7 @@ async def test_lookups_and_the_schema_registry_are_not_blocked(service, tmp_path
 
 @pytest.mark.parametrize("permission", ["setting", "upgrade", "cutover"])
 async def test_calls_can_be_permitted(permission, service, tmp_path):
-    app, orders = shop(silent_calls="allow" if permission == "setting" else "refuse")
+    app, orders = shop(shadow_calls="allow" if permission == "setting" else "refuse")
 
     @app.agent(orders)
     async def charge(stream):
@@ -330,7 +330,7 @@ async def test_async_calls_are_made_only_for_records_that_this_version_processes
 
     async def rate(order):
         called.append(order)
-        return app.is_silent
+        return app.is_shadow
 
     @app.agent(orders, ahead=rate)
     async def charge(stream):

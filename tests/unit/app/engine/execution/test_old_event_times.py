@@ -12,7 +12,7 @@ import orjson
 import pytest
 
 import onceflow
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.execution.output_timestamp_policy import (
     EVENT_TIME,
     EventTimeHeader,

@@ -9,7 +9,7 @@ import json
 import pytest
 
 import onceflow
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 

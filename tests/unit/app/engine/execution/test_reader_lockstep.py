@@ -6,8 +6,9 @@ import pytest
 
 from onceflow.engine.execution import reader_lockstep as room
 from onceflow.engine.execution.batch_slicing import split_record_run
+from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.input_partition import InputPartition
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_FIRST, PIECE_RECORDS_MAX

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from harness.driver.stream_world import PARTITION, StreamWorld
-from onceflow.engine.execution.record_delivery_pausing import set_attempt_id
+from onceflow.engine.execution.gate import set_attempt_id
 from onceflow.ids import AttemptId
 
 

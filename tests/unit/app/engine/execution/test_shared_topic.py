@@ -18,7 +18,7 @@ async def test_a_slow_agent_beside_a_quick_one_blames_no_record_and_both_are_exa
     """The slow agent needs longer than the processing timeout for the records that the fast one
     read in one go.
     """
-    app = onceflow.App("shared", topic_partitions=1, record_bound_s=400)
+    app = onceflow.App("shared", topic_partitions=1, record_timeout_s=400)
     words = app.topic("words", value_type=str)
     quick_out, slow_out = app.topic("quick", value_type=str), app.topic("slow", value_type=str)
     turns, begun = asyncio.Semaphore(0), []

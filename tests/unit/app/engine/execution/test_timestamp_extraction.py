@@ -12,7 +12,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.error_policy import FailureOptions, without_retries
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition

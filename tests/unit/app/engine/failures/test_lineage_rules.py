@@ -8,7 +8,7 @@ from msgspec import structs
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
+from onceflow.engine.context.upgrade_role_enforcement import UpgradeState
 from onceflow.engine.failures.dead_letters import (
     NOBODY,
     READERS,

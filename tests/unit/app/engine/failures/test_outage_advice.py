@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 import onceflow
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.failures import outage_advice
 from onceflow.engine.failures.outage_advice import OUTAGE_RECORDS_MIN
 from onceflow.engine.failures.service_errors import find_failure_cause

@@ -9,8 +9,8 @@ import faust
 import pytest
 
 import onceflow
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.in_flight_records import list_in_flight_records
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 

@@ -24,17 +24,17 @@ from onceflow.decisions.upgrade.cutover import (
 )
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
-    StandbyPlan,
-    StandbyTablePlan,
+    ShadowPlan,
+    ShadowTablePlan,
     StoredEdge,
     TableDefinition,
     TableTreatment,
 )
 from onceflow.engine.metadata import fates, kinds, values
-from onceflow.engine.metadata.compatibility_records import find_release_history
 from onceflow.engine.metadata.records import Fate, Kind
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.store import NO_METADATA, MetadataStore
+from onceflow.engine.metadata.stored_facts import find_history
 from onceflow.ids import Partition
 
 LINES = [
@@ -65,6 +65,8 @@ EXAMPLES = {
     "PAUSED_AGENT": ("a", "ann"),
     "KEY_FORMAT": (None, values.KeyFormatRecord(is_quoted=True, is_inherited=False)),
     "RELEASE": (None, values.StoredRelease("0.2.0", is_assumption=True)),
+    "ENCODING": (None, values.EncodingRecord(has_unconverted_entries=True)),
+    "QUOTED_TOPIC": ("a", True),
     "AGENT_BEHAVIOR": ("key_order_ignored shop.book", True),
     "STORED_TABLES": (None, Manifest({"t": TableDefinition("c", 2)})),
     "SCATTERED_TABLE": ("my table", True),
@@ -208,8 +210,8 @@ def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
 
 
 def test_a_standby_inherits_only_the_corrections_of_copied_tables():
-    carried = StandbyTablePlan(TableTreatment.CARRIED, TableDefinition("log", 1), "my table")
-    [record] = fates.iter_cutover_records(EVERYTHING, StandbyPlan(tables={"new": carried}))
+    carried = ShadowTablePlan(TableTreatment.CARRIED, TableDefinition("log", 1), "my table")
+    [record] = fates.iter_cutover_records(EVERYTHING, ShadowPlan(tables={"new": carried}))
     assert record == kinds.CORRECTION.encode(("new", b"\xff"), EXAMPLES["CORRECTION"][1])
 
 
@@ -249,10 +251,10 @@ def test_a_restore_renames_topics_and_tables_and_drops_offsets_that_moved():
 
 
 @pytest.mark.parametrize("release", ["0.1.1", "0.1.2", "0.1.3", "0.2.0"])
-def test_restored_state_keeps_the_behaviour_of_the_release_that_built_it(release):
-    history = find_release_history(restore(written_by(release), written_by("0.3.0")))
+def test_restored_state_keeps_the_facts_of_the_release_that_built_it(release):
+    history = find_history(restore(written_by(release), written_by("0.3.0")))
     is_quoted = release in ("0.1.3", "0.2.0")  # The sample of 0.2.0 stores that format.
-    assert (history.release, history.key_format.is_quoted) == (release, is_quoted)
+    assert (history.release, history.facts.has_quoted_keys) == (release, is_quoted)
 
 
 @pytest.mark.parametrize(

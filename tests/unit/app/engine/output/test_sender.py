@@ -10,8 +10,9 @@ import pytest
 
 from harness.kafka.fake_clients import ScriptedProducer
 from onceflow.decisions.app_topology import AppTopology
+from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.gate_hooks import NO_HOOKS
-from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
     RecordEvent,

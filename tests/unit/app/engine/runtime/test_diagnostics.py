@@ -8,7 +8,7 @@ from textwrap import indent
 
 import pytest
 
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.stores.changed_copies import FIRST_READS, SAMPLING_INTERVAL
 from onceflow.errors import ConfigError
 from onceflow.http.status_page import render_status_page
@@ -212,11 +212,10 @@ async def test_a_diagnostic_is_silenced_by_name_or_for_one_table(tmp_path, ignor
         assert len(driver.diagnostics) == count
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "auto"])
 @pytest.mark.parametrize("ignored", [[], ["order_not_guaranteed"]])
-async def test_advice_fails_no_test_and_stops_no_strict_worker(tmp_path, caplog, release, ignored):
+async def test_advice_fails_no_test_and_stops_no_strict_worker(tmp_path, caplog, ignored):
     loop = "_, x in stream.group_by(lambda _: 'all', name='all').items()"
-    settings = {"strict": True, "compatibility": release, "ignore_diagnostics": ignored}
+    settings = {"strict": True, "ignore_diagnostics": ignored}
     app = create(tmp_path, COUNTS, "t['all'] += x", loop, **settings)
     table = app.tables["t"]
 
@@ -237,10 +236,11 @@ async def test_advice_fails_no_test_and_stops_no_strict_worker(tmp_path, caplog,
         assert ("order_not_guaranteed" in text) == (not ignored)
 
 
-async def test_a_misspelt_name_is_rejected(tmp_path):
+async def test_an_unknown_name_to_ignore_only_causes_a_warning(tmp_path):
     app = create(tmp_path, COUNTS, "pass", ignore_diagnostics="table_key_spilt")
-    with pytest.raises(ConfigError, match="Did you mean table_key_split"):
-        await TopologyDriver(app, tmp_path).__aenter__()
+    with pytest.warns(UserWarning, match="Did you mean table_key_split"):
+        async with TopologyDriver(app, tmp_path):
+            pass
 
 
 @pytest.mark.parametrize("late", [None, "late"])

@@ -24,7 +24,7 @@ from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import MemoryAdmin, MemoryConsumer, MemoryTransactionalProducer
 
 WORDS = Partition("words", 0)
-RED_S = compute_stall_timeout_s(record_bound_s=15, retries_max=3)
+RED_S = compute_stall_timeout_s(record_timeout_s=15, retries_max=3)
 LEAVES_S = RED_S * EXIT_FACTOR
 
 

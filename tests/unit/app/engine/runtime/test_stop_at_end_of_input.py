@@ -14,7 +14,7 @@ from harness.driver.rebalancing import RebalanceDriver
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime import stop_at_end_of_input
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import StandsStill

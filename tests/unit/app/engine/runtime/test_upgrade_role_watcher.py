@@ -17,7 +17,7 @@ from onceflow.decisions.upgrade.cutover import (
     WindowClosingProgress,
     Windows,
 )
-from onceflow.engine.clients.upgrade_role_enforcement import (
+from onceflow.engine.context.upgrade_role_enforcement import (
     UpgradeState,
     wrap_for_shadow_mode,
 )

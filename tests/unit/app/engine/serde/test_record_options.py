@@ -13,7 +13,7 @@ from faust.models import fields
 from faust.serializers.registry import Registry
 
 import onceflow
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.topic_codecs import build_topic_codecs
 from onceflow.schemas.registered_schema import encode_schema_prefix
 

@@ -12,6 +12,7 @@ import attrs
 import pytest
 
 import onceflow
+from onceflow.engine.metadata.stored_facts import StoredFacts
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.testing import TopologyDriver
@@ -77,15 +78,17 @@ def test_typed_key_is_written_as_text_and_read_back(kind, key, written):
     assert repr(codecs.decode_key(written)) == repr(key)
 
 
-def test_setting_selects_quotes_and_both_forms_are_read():
-    codecs = onceflow.App("shop", typed_keys="quoted").topic("orders", key_type=UUID).codecs
+def test_stored_fact_selects_quotes_and_both_forms_are_read():
+    app = onceflow.App("shop")
+    codecs = app.topic("orders", key_type=UUID).codecs
+    get_runtime(app).context.facts = StoredFacts(has_quoted_keys=True)
     assert codecs.encode_key(ID) == b'"%b"' % str(ID).encode()
     assert codecs.decode_key(codecs.encode_key(ID)) == codecs.decode_key(str(ID).encode()) == ID
 
 
 async def test_concurrent_first_sends_share_one_lookup_and_keep_their_order(tmp_path, monkeypatch):
     app = onceflow.App("shop", topic_partitions=1)
-    totals, asked = app.topic("totals", key_type=UUID), []
+    asked = []
 
     async def is_quoted_in(topic):
         asked.append(topic)
@@ -99,6 +102,8 @@ async def test_concurrent_first_sends_share_one_lookup_and_keep_their_order(tmp_
 
     monkeypatch.setattr(get_runtime(app).key_quoting, "_has_quoted_samples", is_quoted_in)
     async with TopologyDriver(app, tmp_path) as driver:
+        get_runtime(app).context.facts = StoredFacts(may_have_quoted_topics=True)
+        totals = app.topic("totals", key_type=UUID)
         await driver.feed("orders", 0)
         await driver.settle()
         assert [record.value for record in driver.outputs("totals")] == [b"0", b"1", b"2"]
@@ -107,7 +112,8 @@ async def test_concurrent_first_sends_share_one_lookup_and_keep_their_order(tmp_
 
 async def test_an_outage_at_the_first_send_is_not_blamed_on_the_record(tmp_path, monkeypatch):
     app = onceflow.App("shop", topic_partitions=1, on_error="dead_letter")
-    totals, calls, waits = app.topic("totals", key_type=UUID), [], []
+    calls = []
+    waits = []
 
     async def is_quoted_in(_topic):
         waits.append(get_runtime(app).waits_for_kafka())
@@ -123,6 +129,8 @@ async def test_an_outage_at_the_first_send_is_not_blamed_on_the_record(tmp_path,
 
     monkeypatch.setattr(get_runtime(app).key_quoting, "_has_quoted_samples", is_quoted_in)
     async with TopologyDriver(app, tmp_path) as driver:
+        get_runtime(app).context.facts = StoredFacts(may_have_quoted_topics=True)
+        totals = app.topic("totals", key_type=UUID)
         await driver.feed("orders", 7)
         await driver.settle()
         assert [record.value for record in driver.outputs("totals")] == [b"7"]

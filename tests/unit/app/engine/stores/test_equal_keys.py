@@ -17,7 +17,6 @@ import pydantic
 import pytest
 
 import onceflow
-from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.stores.equal_key_lookup import iter_equal_keys
 from onceflow.engine.stores.table_partition import create_rollback_point
 from onceflow.errors import SerializationError
@@ -37,6 +36,11 @@ KINDS = ["plain", "global", "tumbling", "session", "sliding", "timers", "set"]
 @attrs.frozen
 class Device:
     _serial: Any
+
+
+@attrs.frozen
+class BareDevice:
+    """Is stored as a `Device` was by 0.2.0, without the private field."""
 
 
 @attrs.frozen
@@ -397,18 +401,26 @@ async def test_private_fields_tell_ids_and_set_members_apart(tmp_path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_entry_without_private_fields_stays_reachable(kind, tmp_path, caplog):
-    app = onceflow.App("shop", topic_partitions=1, compatibility="0.2.0")
+async def test_entry_without_private_fields_stays_reachable(kind, tmp_path):
+    app = onceflow.App("shop", topic_partitions=1)
+    keys = [("old", BareDevice()), ("old", Device("a")), ("new", Device("a")), ("new", Device("b"))]
+    assert encode_key_json(keys[0]) == encode_key_json(keys[1])
     count = counter(app, kind)[1]
+    assert await results_of(app, count, keys, tmp_path, forgets=True) == [1, 2, 1, 1]
 
-    def step(key, index):
-        if index == 1:
-            get_compatibility(app).kept = frozenset()
-        return count(key, index)
 
-    keys = [("old", Device("a"))] * 2 + [("new", Device("a")), ("new", Device("b"))]
-    assert await results_of(app, step, keys, tmp_path, forgets=True) == [1, 2, 1, 1]
-    assert "omits private fields" in caplog.text
+async def test_set_member_without_private_fields_stays_reachable(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1)
+    table = app.SetTable("seen")
+
+    def step(member, index):
+        was_member = member in table["all"]
+        (table["all"].discard if index == 2 else table["all"].add)(member)
+        return was_member, len(table["all"])
+
+    members = [BareDevice(), Device("a"), Device("a")]
+    found = await results_of(app, step, members, tmp_path, forgets=True)
+    assert found == [(False, 1), (True, 1), (True, 0)]
 
 
 async def test_declared_key_type_makes_a_key_and_its_text_one_key(tmp_path):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import onceflow
-from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan, TableTreatment
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.decisions.upgrade.table_manifest import ShadowTablePlan, TableTreatment
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.tables.table import WINDOW_TYPES
@@ -59,7 +59,7 @@ def test_upgrades_and_dead_letter_replay_use_a_new_window_type(app):
     app.finalize()
     definition = build_table_definitions(get_context(app), get_runtime(app).state_registry)["spent"]
     assert definition.traits.items() >= {"kind": "trailing windows", "trail": "120000 ms"}.items()
-    plan = StandbyTablePlan(TableTreatment.REBUILT, definition)
+    plan = ShadowTablePlan(TableTreatment.REBUILT, definition)
     assert get_window_lookback_ms(plan) == 120_000
     assert select_row_decoder(plan, []) is not None
     assert compute_late_threshold_ms(app.tables["spent"], (T0 + 600) * 1000) == T0 * 1000

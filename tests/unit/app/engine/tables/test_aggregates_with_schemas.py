@@ -9,7 +9,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.context.worker_context import get_context
 from onceflow.testing import TopologyDriver
 
 YEAR_1970 = datetime(1970, 1, 1, tzinfo=UTC)

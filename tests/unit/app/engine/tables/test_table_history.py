@@ -229,12 +229,12 @@ async def test_a_list_of_records_has_no_time_of_its_own(tmp_path):
             await driver.settle()
 
 
-def test_a_sink_on_a_versioned_table_causes_a_warning_at_the_declaration(tmp_path):
+def test_a_sink_on_a_versioned_table_is_rejected_at_the_declaration(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     sink = SQLite(tmp_path / "prices.db", table="prices")
-    with pytest.warns(UserWarning, match="Table prices: sink= has no effect") as caught:
+    with pytest.raises(ConfigError, match="Table prices has sink="):
         app.Table("prices", history=60, sink=sink)
-    assert [each.filename for each in caught] == [__file__]
+    assert "prices" not in app.tables
 
 
 async def test_options_incompatible_with_history_are_rejected(tmp_path):

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.event_time import window_and_timer_callbacks
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.timers import Timer

@@ -50,8 +50,8 @@ async def finish(driver):
     return [json.loads(each.value) for each in driver.outputs("out")]
 
 
-async def run_refunds(directory, own_s, refund_s, uses=None, **settings):
-    shop = Shop(**settings)
+async def run_refunds(directory, own_s, refund_s, uses=None):
+    shop = Shop()
     shop.count("orders", sales := shop.windows())
     shop.count("refunds", sales, uses=uses)
     async with TopologyDriver(shop.app, directory) as driver:
@@ -72,7 +72,6 @@ async def test_an_edge_that_is_observed_too_late_stops_the_worker_and_names_uses
         pytest.param((0, 20), {"uses": ["sales"]}, [[0, 6], [120, 1]], id="declared"),
         pytest.param((0, 125), {}, [[0, 1], [120, 6]], id="still-open"),
         pytest.param((100, 20), {}, [[0, 1], [120, 1]], id="late-in-its-own-partition"),
-        pytest.param((0, 20), {"compatibility": "0.2.0"}, [[0, 1], [120, 1]], id="kept"),
     ],
 )
 async def test_a_rare_branch_does_not_stop_the_worker(tmp_path, seconds, options, expected):
@@ -108,27 +107,6 @@ async def test_a_new_edge_stops_the_worker_instead_of_splitting_a_closed_session
         await feed(driver, "orders", 5, 80)
         with pytest.raises(WorkerFailed, match="uses="):
             await feed(driver, "refunds", 30)
-
-
-async def test_a_retry_by_name_does_not_change_the_times_of_an_existing_application(tmp_path):
-    shop = Shop(compatibility="0.2.0")
-    rated = shop.topic("rated")
-    shop.count("rated", shop.windows())
-
-    @shop.app.agent(shop.topic("usage"))
-    async def rate(stream):
-        async for value in stream.filter(bool):
-            await rated.send(key="ann", value=value)
-
-    @shop.app.agent(rated)
-    async def retry(stream):
-        async for event in stream.events():
-            await shop.app.send("usage", value=0, timestamp=event.timestamp)
-
-    async with TopologyDriver(shop.app, tmp_path) as driver:
-        await feed(driver, "usage", 0)
-        await feed(driver, "usage", 60)
-        assert await finish(driver) == [[0, 1], [60, 1]]
 
 
 async def test_a_watermark_that_was_polled_before_a_new_sender_does_not_overtake_it(tmp_path):

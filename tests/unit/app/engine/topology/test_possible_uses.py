@@ -182,11 +182,10 @@ def test_unknown_code_is_named_in_the_topology_but_not_merged():
     assert not runtime.graph.order.merges
 
 
-@pytest.mark.parametrize("compatibility", ["0.2.0", "auto"])
 @pytest.mark.parametrize("way", ["made-by-a-task", "send-by-name"])
-async def test_a_window_gets_the_first_record_of_a_rare_branch(tmp_path, way, compatibility):
+async def test_a_window_gets_the_first_record_of_a_rare_branch(tmp_path, way):
     start_s = 1_700_000_040
-    app = declare(*RELATED[way], compatibility=compatibility)
+    app = declare(*RELATED[way])
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("returns", 0, key="north", timestamp=start_s)
         for second in (1, 121):

@@ -18,7 +18,7 @@ from onceflow.engine.clients.topic_creation import (
     OUTBOX_CONFIG,
     REPARTITION_CONFIG,
 )
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.topology_description import (
     AgentNode,
     EdgeKind,
@@ -396,7 +396,7 @@ def test_topics_of_kafka_itself_may_be_missing_or_hidden():
 @pytest.mark.parametrize(
     ("arguments", "broker", "check"),
     [
-        ({"record_bound_s": 450}, {"transaction.max.timeout.ms": "60000"}, "transaction-timeout"),
+        ({"record_timeout_s": 450}, {"transaction.max.timeout.ms": "60000"}, "transaction-timeout"),
         (
             {"session_timeout_ms": 10_000},
             {"group.min.session.timeout.ms": "20000"},
@@ -434,7 +434,7 @@ def test_settings_that_third_party_brokers_do_not_report_are_skipped():
 
 
 @pytest.mark.parametrize(
-    "arguments", [{}, {"session_timeout_ms": 900_000}, {"record_bound_s": 450}]
+    "arguments", [{}, {"session_timeout_ms": 900_000}, {"record_timeout_s": 450}]
 )
 def test_a_poll_interval_that_covers_the_other_timeouts_is_ok(arguments):
     assert check_poll_interval(settings(**arguments)).level is FindingLevel.OK
@@ -446,7 +446,7 @@ def test_the_poll_interval_must_not_be_shorter_than_the_session_timeout():
 
 
 def test_the_processing_timeout_must_not_exceed_the_poll_interval():
-    slow = settings(kafka={"max.poll.interval.ms": "9000"}, record_bound_s=10)
+    slow = settings(kafka={"max.poll.interval.ms": "9000"}, record_timeout_s=10)
     assert check_poll_interval(slow).level is FindingLevel.FAILURE
 
 

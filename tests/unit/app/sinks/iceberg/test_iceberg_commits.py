@@ -17,7 +17,6 @@ from pyiceberg.catalog import load_catalog
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.table.update import SetPropertiesUpdate
 
-from onceflow.decisions.compatibility import Compatibility
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import ParticipantUnavailable
 from onceflow.operate.check.rules import FindingLevel
@@ -77,14 +76,6 @@ def test_summary_does_not_grow_with_the_outbox_partitions(lake):
         sink.replace_many_progress(dict.fromkeys(numbers, (None, Progress("t", 0))))
     first, second = lake.table.snapshots()
     assert first.summary == second.summary
-
-
-def test_summary_repeats_the_offsets_for_an_application_of_0_3_0(lake):
-    sink = lake.create(COLUMNS)
-    sink.bind_compatibility(Compatibility("0.3.0"))
-    sink.replace_progress(0, None, Progress("t", 7))
-    [name] = [each for each in lake.table.properties if each.startswith("onceflow.")]
-    assert lake.table.current_snapshot().summary[name] == "t:7"
 
 
 @pytest.mark.parametrize("is_arrow", [False, True])

@@ -1,0 +1,284 @@
+"""Adds the buffered effects of pending records to the open transaction.
+
+This is optimistic concurrency control. One synchronous step checks that the entries that a record
+has read are unchanged, and applies its effects. The record is thus serialized at that step.
+
+Normally the step comes *early*, before the committed offset can pass the record, and also marks the
+record as finished. A record whose effects cause trouble is applied *in turn* instead, when its
+agent's ordinary subscription reaches it. The usual retries and the search for culprits then apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection, Iterator
+from contextvars import copy_context
+from dataclasses import dataclass
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+from onceflow.decisions.key_order import RecordStage
+from onceflow.engine.calls.pending_record import PendingRecord
+from onceflow.engine.calls.table_contention import BUSY_S, CONFLICTS_MAX, TableContention
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.detached_event import BufferedEffects, EntryId, TableEntry
+from onceflow.engine.execution.record_event import (
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+)
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.execution.stream_reader import (
+    DeliveredRecords,
+    FailureOffsetRange,
+    InFlightBatch,
+    StreamReader,
+)
+from onceflow.environment import env
+from onceflow.errors import StaleAttempt
+from onceflow.ids import Offset
+from onceflow.limits import RETRY_BACKOFF_S_MAX
+
+if TYPE_CHECKING:
+    from onceflow.engine.delivery.row_dispatch import RowDispatcher
+    from onceflow.engine.failures.failure_handler import FailureHandler
+
+_ABORTS_MAX: Final = 3
+"""After so many aborts of its effects, a record may be their cause, and stays out for a while."""
+
+
+@dataclass(eq=False)
+class EffectApplier(EpochListener):
+    """Applies the records of all key-ordered agents, in the order in which they have finished."""
+
+    failures: FailureHandler
+    dispatcher: RowDispatcher
+    contention: TableContention
+
+    def __post_init__(self) -> None:
+        self.buffered: dict[PendingRecord, None] = {}
+        self._applied: list[PendingRecord] = []
+        self._sequence = count()
+        self._gate = self.failures.gate
+        self._has_suspect = False
+        """Each epoch takes one suspect early, so that innocent ones wait for no slow call."""
+
+    def add(self, record: PendingRecord, effects: BufferedEffects) -> None:
+        """Take the effects of a finished run."""
+        record.work.effects, record.work.sequence = effects, next(self._sequence)
+        if table := self.contention.find_protected_table(record.work.run.number, effects):
+            self.contention.count_conflict(record.work, table)
+            self.set_stage(record, RecordStage.WAITING)
+            return
+        self.set_stage(record, RecordStage.BUFFERED)
+        self.apply_early()
+
+    def set_stage(self, record: PendingRecord, stage: RecordStage) -> None:
+        at = record.work.at
+        if stage is RecordStage.BUFFERED:
+            self.buffered[record] = None
+        else:
+            self.buffered.pop(record, None)
+            if record.work in self.contention.in_turn:
+                self.contention.in_turn.remove(record.work)
+        if stage is RecordStage.APPLIED:
+            self._applied.append(record)
+        at.queue.set_stage(record, stage)
+        at.agent.on_change(at)
+
+    # -- reads --
+
+    def find_buffered(self, number: int, entry_id: EntryId) -> TableEntry | None:
+        """Return the last write to an entry that only waits for the next transaction.
+
+        Otherwise all records that update a total during one commit would conflict.
+        """
+        found = None
+        for record in self._iter_early_records():
+            if record.work.run.number == number:
+                found = record.work.effects.writes.get(entry_id, found)
+        return found
+
+    def check_reads(self, record: PendingRecord) -> bool:
+        """Return whether a buffered record's reads still hold. If not, it runs again."""
+        work = record.work
+        for table, key, row in work.effects.reads.values():
+            if table.parts[work.run.number].read_row(key) != row:
+                self.contention.count_conflict(work, table.name)
+                self.set_stage(record, RecordStage.WAITING)
+                return False
+        return True
+
+    # -- early --
+
+    def must_wait_for_turn(self, record: PendingRecord) -> bool:
+        policy, partition = self.failures.policy, record.work.at.partition
+        failed = self._count_failed_attempts(record)
+        return (
+            self.failures.context.upgrade_policy.is_shadow  # It may not keep its marks.
+            or (record.work.in_turn_until_s > 0 and record.work.in_turn_until_s > env.monotonic())
+            or record.offset in policy.get_exhausted_records(partition)
+            or (failed is not None and (failed > 0 or self._has_suspect))
+        )
+
+    def _count_failed_attempts(self, record: PendingRecord) -> int | None:
+        """Return 0 for one of several suspects, and None for a record that is no suspect."""
+        partition = record.work.at.partition
+        return self.failures.policy.count_failed_attempts(partition, Offset(record.offset))
+
+    def _iter_early_records(self) -> Iterator[PendingRecord]:
+        inputs, passed = self.failures.isolation.inputs, set[PendingRecord]()
+        for record in [*self.buffered]:
+            at = record.work.at
+            if (
+                (record.is_next_of_key or record.predecessor in passed)
+                and at.owned.is_set()
+                and not (inputs[at.partition].is_held_by_sink or self.must_wait_for_turn(record))
+            ):
+                passed.add(record)
+                yield record
+
+    @property
+    def has_early_records(self) -> bool:
+        return any(self._iter_early_records())
+
+    def apply_early(self) -> None:
+        """Apply all buffered records that the open transaction can take now."""
+        gate, failures = self._gate, self.failures
+        self.contention.in_turn = [each.work for each in self.buffered if self._keeps_tables(each)]
+        if not (self.buffered and failures.inbox.is_open) or gate.only is not None:
+            return
+        blocked = set[str]()
+        with failures.stores.abandon_if_damaged():
+            for record in self._iter_early_records():
+                if failures.is_attempt_void:
+                    return
+                work, tables = record.work, record.work.effects.tables
+                if tables & blocked or self._is_blocked(record):
+                    blocked |= tables  # Later records may have read this one's writes.
+                elif work.is_marked:  # by another owner, or in a commit with an unknown outcome
+                    self.set_stage(record, RecordStage.DONE)
+                elif record.is_next_of_key and self.check_reads(record):
+                    copy_context().run(self._apply_and_mark, record)
+
+    def _keeps_tables(self, record: PendingRecord) -> bool:
+        """Return whether a record's reservation lasts until its turn, which is next."""
+        work = record.work
+        is_next = record.offset <= work.at.head and work.at.owned.is_set()
+        return work.conflicts >= CONFLICTS_MAX and is_next and self.must_wait_for_turn(record)
+
+    def _is_blocked(self, record: PendingRecord) -> bool:
+        work = record.work
+        return self.contention.is_in_use(work.effects.tables) or any(
+            each.run.number == work.run.number
+            and each.sequence < work.sequence
+            and not each.effects.reads.keys().isdisjoint(work.effects.writes)
+            for each in self.contention.in_turn
+        )
+
+    def awaits_early_records(self, record: PendingRecord) -> bool:
+        """Return whether a record may have read writes that have yet to be applied."""
+        work = record.work
+        return any(
+            each.work.run.number == work.run.number and each.work.sequence < work.sequence
+            for each in self._iter_early_records()
+        )
+
+    def _apply_and_mark(self, record: PendingRecord) -> None:
+        work, agent = record.work, record.work.at.agent
+        batch = InFlightBatch(work.run, self._gate.attempt_id, readers=0)
+        event = RecordEvent(agent.channel, batch, work.index, None)
+        current_event_ref.set(CurrentRecordWeakRef(event))
+        culprits = FailureOffsetRange.from_offset(batch.partition, record.offset)
+        in_flight = DeliveredRecords(batch, culprits, is_finished=False, record=event)
+        reader = StreamReader(lambda: in_flight, agent=agent.name)
+        try:
+            if any(self.dispatcher.try_add(agent.sinks, e, reader) for e in work.effects.rows):
+                self._defer(record, event, "a sink does not accept a row")
+                return
+            _apply_writes_and_sends(work.effects)
+            agent.finished.update([work.mark])
+        except Exception as error:  # noqa: BLE001 - it recurs in turn, where on_error applies
+            self._defer(record, event, str(error))
+            return
+        finally:
+            event.live = False
+        self.set_stage(record, RecordStage.APPLIED)
+        self._has_suspect |= self._count_failed_attempts(record) is not None
+        self._gate.progress.set()
+
+    def _defer(self, record: PendingRecord, event: RecordEvent, reason: str) -> None:
+        """Take back what was applied of a record, and leave the record for its turn."""
+        gate, work = self._gate, record.work
+        gate.excluded_records.add(event)
+        if not self.failures.is_attempt_void:
+            work.in_turn_until_s = math.inf
+            work.at.agent.on_change(work.at)
+        if not event.has_no_sends_or_writes:
+            mark_attempt_uncommittable(gate, StaleAttempt(f"{work.at.agent.name}: {reason}"))
+        if gate.rejected is not None:
+            self.failures.inbox.on_send_rejected(gate.rejected)
+
+    # -- in turn --
+
+    async def finish(self, record: PendingRecord, reader: StreamReader) -> None:
+        """Complete the record that ``reader`` has in flight, so that its offset can commit."""
+        work, agent = record.work, record.work.at.agent
+        while record.stage is RecordStage.BUFFERED and self.contention.is_in_use(  # noqa: ASYNC110
+            work.effects.tables
+        ):
+            await asyncio.sleep(BUSY_S)
+        if work.is_marked:
+            del agent.finished[work.mark[0]]
+            if record.stage < RecordStage.APPLIED:
+                self.set_stage(record, RecordStage.DONE)
+        if record.stage >= RecordStage.APPLIED:
+            return
+        if record.stage is not RecordStage.BUFFERED or not self.check_reads(record):
+            error = StaleAttempt(f"An entry that {agent.name} has read was changed meanwhile.")
+            mark_attempt_uncommittable(self._gate, error)
+            raise error
+        work.in_turn_until_s = math.inf
+        _apply_writes_and_sends(work.effects)
+        for row in work.effects.rows:
+            if left := self.dispatcher.try_add(agent.sinks, row, reader):
+                await self.dispatcher.add(left, row, reader)
+        self.set_stage(record, RecordStage.APPLIED)
+
+    # -- the end of an epoch --
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        del ended
+        self._has_suspect = False
+        applied, self._applied = self._applied, []
+        for record in applied:
+            record.stage = RecordStage.DONE
+            del record.work.effects
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        del ended
+        self._has_suspect = False
+        for work in [each.work for each in self._applied]:
+            work.aborts += 1
+            if work.aborts >= _ABORTS_MAX:
+                until_s = env.monotonic() + RETRY_BACKOFF_S_MAX * work.aborts
+                work.in_turn_until_s = max(work.in_turn_until_s, until_s)
+        self.take_back({each.work.at for each in self._applied})
+
+    def take_back(self, partitions: Collection[object]) -> None:
+        """Buffer the uncommitted records of some `PendingPartition` objects again."""
+        undone = [each for each in self._applied if each.work.at in partitions]
+        self._applied = [each for each in self._applied if each.work.at not in partitions]
+        for record in undone:
+            record.stage = RecordStage.BUFFERED
+        self.buffered = dict.fromkeys(undone) | self.buffered
+
+
+def _apply_writes_and_sends(effects: BufferedEffects) -> None:
+    for entry in effects.reads.values():
+        entry.table.part_for_read()  # The dataflow graph learns of the read.
+    for send in effects.sends:
+        send()
+    for table, key, row in effects.writes.values():
+        table.part_for_write().write_row(key, row)

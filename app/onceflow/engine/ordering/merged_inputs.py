@@ -1,0 +1,286 @@
+"""Sets up the merges of a worker's tasks, and gives them the head of each input.
+
+`ordering.input_merge` orders the records that have reached the agents. The head of an input
+without such records is its frontier; see `decisions.progress.tracker`.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Mapping
+from functools import partial
+from itertools import accumulate, repeat
+from typing import TYPE_CHECKING, Any, Final
+
+from onceflow.decisions.order.order_plan import AgentInput
+from onceflow.decisions.order.sort_state import LAST_KEY, NO_KEY, get_key_time_ms
+from onceflow.decisions.progress.initial_load import OPEN, InitialLoad
+from onceflow.decisions.progress.tracker import Scope
+from onceflow.engine.execution.agent_handoff import AgentHandoff
+from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
+from onceflow.engine.ordering.input_merge import (
+    AT_ONCE_MS,
+    REQUEST_MS,
+    UNKNOWN_HEAD_MS,
+    MergedInput,
+    MergeReader,
+)
+from onceflow.environment import env
+from onceflow.ids import MIN_OFFSET, Partition
+from onceflow.kafka.records import RecordRun
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.cursor import SubscriptionCursor
+    from onceflow.engine.execution.missed_lookups import EntryWaits
+    from onceflow.engine.ordering.initial_loads import InitialLoads
+    from onceflow.engine.ordering.intake_protocol import InputQueues
+    from onceflow.engine.ordering.sorted_inputs import SortedInputs
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
+
+_REQUEST_CLASS: Final = b"ReqRepRequest"
+_REQUEST_HEADER: Final = "Faust-Ag-ReplyTo"
+"""The two ways in which Faust marks a record as a request of ``ask()``."""
+
+
+class MergedInputs:
+    """The merged partitions of this worker."""
+
+    def __init__(
+        self, intake: InputQueues, sorts: SortedInputs, graph: DataflowGraph, loads: InitialLoads
+    ) -> None:
+        self._sorted = sorts
+        self._intake, self._graph, self.loads = intake, graph, loads
+        self._context = intake.context
+        self._merges: Mapping[str, frozenset[AgentInput]] = {}
+        self._inputs: dict[Partition, MergedInput | None] = {}
+        self._readers: dict[tuple[SubscriptionCursor, Partition], MergeReader] = {}
+        self._handoff = AgentHandoff()
+        self.entry_waits: EntryWaits = {}
+        self._late_agents: set[str] = set()
+
+    def continue_without(self, agent: str) -> None:
+        """Leave an agent out of its merges until it starts to read."""
+        self._late_agents.add(agent)
+        self.reset()
+        self._intake.deliver_waiting_records(DeliveryWaitReason.ORDER)
+
+    def reset(self) -> None:
+        """Set the merges up anew, because the graph or the subscriptions may have changed."""
+        for merged in filter(None, self._inputs.values()):
+            merged.wake_readers()
+        self._inputs.clear()
+        self._readers.clear()
+        if self._late_agents:
+            self._late_agents -= {each.owner for each in self._intake.gate.cursors if each.readers}
+        for partition, offset in [*self.entry_waits]:
+            if offset < self._intake.inbox.machine.committed_offsets.get(partition, math.inf):
+                del self.entry_waits[partition, offset]
+        self._merges = self._graph.order.merges
+        self._intake.gate.has_merges = bool(self._merges)
+
+    def find_reader(self, cursor: SubscriptionCursor, partition: Partition) -> MergeReader | None:
+        """Return a subscription's place in the merge of a partition, if that is merged."""
+        reader = self._readers.get((cursor, partition))
+        if reader is None and (merged := self.find_input(partition)) is not None:
+            reader = self._readers[cursor, partition] = MergeReader(cursor, merged, self._handoff)
+        return reader
+
+    def find_input(self, partition: Partition) -> MergedInput | None:
+        """Return a partition's place in a merge, or None if it is not merged."""
+        if partition.topic not in self._merges:
+            return None
+        if partition not in self._inputs:
+            self._build_merge(partition, self._merges[partition.topic])
+        return self._inputs.setdefault(partition, None)
+
+    def _build_merge(self, partition: Partition, members: frozenset[AgentInput]) -> None:
+        counts, followed = self._context.topology.partition_counts, self._graph.followed_topics
+        # At equal times, a table's change comes before the records that look it up.
+        topics = sorted(
+            {each.topic for each in members},
+            key=lambda e: (e not in followed, self._intake.waits.get_depth(e), e),
+        )
+        inputs = [
+            MergedInput(
+                each,
+                cursors,
+                self._get_times,
+                partial(self._find_undelivered_ms, each),
+                self.on_progress,
+                self._intake.inputs,
+                self.entry_waits,
+            )
+            for each in [Partition(topic, partition.number) for topic in topics]
+            if counts.get(each.topic) == counts.get(partition.topic)
+            and (cursors := self._list_merged_cursors(each, members))
+        ]
+        readers = [cursor for each in inputs for cursor in self._intake.get_cursors(each.partition)]
+        if sum([len(each.cursors) for each in inputs]) > 1:
+            for rank, each in enumerate(inputs):
+                each.peers = [(peer, n < rank) for n, peer in enumerate(inputs) if n != rank]
+                each.readers, self._inputs[each.partition] = readers, each
+
+    def _list_merged_cursors(
+        self, partition: Partition, members: frozenset[AgentInput]
+    ) -> list[SubscriptionCursor]:
+        idle, agents = self._context.upgrade_policy.idle_agents, [*self._context.app.agents]
+        cursors = self._intake.get_cursors(partition)
+        found = [
+            each
+            for each in cursors
+            if each.is_ordered and (partition.topic, each.owner) in members
+            if each.owner not in idle and each.owner not in self._late_agents
+        ]
+        # A stream that is created outside of any agent gets its owner at the first read.
+        unstarted = [each for each in cursors if not (each.owner or each.readers)]
+        return unstarted + sorted(found, key=lambda each: agents.index(each.owner))
+
+    # -- heads --
+
+    def _get_times(self, run: RecordRun) -> list[int]:
+        if run.merge_times is None:
+            at = self._intake.inputs[run.partition]
+            age_ms = round((env.monotonic() - run.arrived_s) * 1000)
+            cap_ms, plausible_ms = self._context.get_order_limits_ms()
+            run.merge_times = _compute_merge_times(
+                run, _date_tombstones(run, at), at.progress.load, cap_ms - age_ms, plausible_ms
+            )
+        return run.merge_times
+
+    def _find_undelivered_ms(self, partition: Partition, arrived_s: float) -> float:
+        intake = self._intake
+        at, committed = intake.inputs[partition], intake.inbox.machine.committed_offsets
+        if partition not in committed:
+            return UNKNOWN_HEAD_MS
+        done = [each.done.get(partition, MIN_OFFSET) for each in intake.get_cursors(partition)]
+        position = at.queue[0].run.offsets[0] if at.queue else max([committed[partition], *done])
+        if not self._context.upgrade.can_process(partition, position):
+            return math.inf
+        if at.queue:
+            return UNKNOWN_HEAD_MS if at.queue[0].lacking else self._get_times(at.queue[0].run)[0]
+        scope = intake.poller.get_scope(partition.topic)
+        key = self._sorted.find_frontier(partition, scope, position, arrived_s)
+        if key == LAST_KEY:
+            return math.inf
+        if intake.poll is not None:
+            intake.poll.request_room()
+        return UNKNOWN_HEAD_MS if key == NO_KEY else get_key_time_ms(key)
+
+    def on_progress(self, partition: Partition) -> None:
+        """Let the inputs that wait for ``partition`` check again."""
+        if (merged := self.find_input(partition)) is not None:
+            merged.wake_readers()
+            for peer, _ in merged.peers:
+                if (at := self._intake.inputs[peer.partition]).held_by is DeliveryWaitReason.ORDER:
+                    self._intake.deliver_queued(at)
+
+    def count_deliverable(self, at: InputPartition) -> int:
+        """Return how many queued records may go to the cursors, where they wait for their turn.
+
+        The search for a poison pill commits up to a suspect at once. During such a search, records
+        therefore wait for their turn in the queue.
+        """
+        run, merged, load = at.queue[0].run, self.find_input(at.partition), at.progress.load
+        if load.is_undecided and load.first_ms is None:
+            load.first_ms = self._get_times(run)[0]
+        if merged is None or run.topic in self._intake.gate.awaited_topics:
+            return len(run)
+        if run.topic not in self._graph.followed_topics and not all(
+            self.loads.try_decide(peer, self._get_times(run)[0], run.arrived_s)
+            for peer, _ in merged.peers
+        ):
+            return 0
+        return merged.find_stop(run, 0, len(run)) if self._intake.isolation.is_needed else len(run)
+
+    def count_records_before_table(self, run: RecordRun, partition: Partition, agent: str) -> int:
+        """Return how many records must not wait for a table, since it may be waiting for them.
+
+        ``agent`` fills the table from ``partition``. If that is merged with the run's topic, the
+        merge decides. If it waits through other topics, the records that are older than its next
+        change go first. Each wait is then for an older record, so the waits cannot form a cycle.
+        """
+        merged = self.find_input(partition)
+        if (
+            merged is not None
+            and any(each.owner == agent for each in merged.cursors)
+            and any(peer.partition.topic == run.topic for peer, _ in merged.peers)
+        ):
+            # Otherwise the merge would not wait for an open transaction.
+            is_awaited = self._intake.poller.get_scope(partition.topic) is Scope.UPSTREAM
+            has_records = merged.find_next() or self._intake.inputs[partition].queue
+            return len(run) if is_awaited or has_records else 0
+        if (run.topic, partition.topic) not in self._graph.order.mutual_waits:
+            return 0
+        next_ms = self._find_next_change_ms(partition, agent)
+        return bisect_left([*accumulate(self._get_times(run), max)], next_ms)
+
+    def _find_next_change_ms(self, partition: Partition, agent: str) -> float:
+        queue = self._intake.inputs[partition].queue
+        for cursor in [each for each in self._intake.get_cursors(partition) if each.owner == agent]:
+            position = cursor.get_reached_offset(partition)
+            runs = [e.run for e in cursor.iter_unfinished_batches(partition)]
+            runs += [queue[0].run] if queue and not queue[0].lacking else []
+            for run in sorted(runs, key=lambda each: each.offsets[0]):
+                if (index := bisect_left(run.offsets, position)) < len(run):
+                    return self._get_times(run)[index]
+        return -math.inf
+
+    def find_peer_time_ms(self, partition: Partition) -> int:
+        """Return an event time that another input of the merge has passed after its load, or 0."""
+        merged, times_ms = self.find_input(partition), [0]
+        for peer, _ in merged.peers if merged else ():
+            at = self._intake.inputs[peer.partition]
+            load = at.progress.load
+            if not (load.extends_to(at.progress.reached - 1) or load.is_undecided):
+                times_ms += [(at.unfinished.committed_ms if peer.find_next() else at.event_ms) or 0]
+        return max(times_ms)
+
+    def find_awaited_partition(self, at: InputPartition) -> Partition | None:
+        """Return the input that the next record of ``at`` waits for, if any."""
+        if (merged := self.find_input(at.partition)) is None:
+            return None
+        _, batch, index = merged.find_next() or (None, None, 0)
+        if batch is None and at.held_by is not DeliveryWaitReason.ORDER:
+            return None
+        for peer, _ in merged.peers if batch is None else ():
+            load = self._intake.inputs[peer.partition].progress.load
+            if load.end == OPEN or load.is_undecided:
+                return peer.partition
+        run = at.queue[0].run if batch is None else batch.run
+        limit_ms, peer = merged.find_limit(run.arrived_s)
+        return peer.partition if self._get_times(run)[index] > limit_ms else None
+
+
+def _date_tombstones(run: RecordRun, at: InputPartition) -> list[int]:
+    """Return a copy of the event times. If they come from the values, estimate those of tombstones.
+
+    A tombstone is taken to be as much older than its Kafka timestamp as the record before it.
+    """
+    times_ms, sent_ms = [*run.event_times], run.kafka_timestamps
+    if run.event_times is sent_ms:
+        return times_ms
+    for index in range(len(run)) if None in run.values else [-1]:
+        if run.values[index] is None:
+            is_known = at.delay_ms is not None
+            times_ms[index] = sent_ms[index] - (at.delay_ms or 0) if is_known else AT_ONCE_MS
+        elif times_ms[index] >= 0:
+            at.delay_ms = sent_ms[index] - times_ms[index]
+    return times_ms
+
+
+def _compute_merge_times(
+    run: RecordRun, times_ms: list[int], load: InitialLoad, cap_ms: int, plausible_ms: int
+) -> list[int]:
+    """Return the event times of a run, corrected so that no record blocks its partition."""
+    if max(times_ms) > min(cap_ms, plausible_ms) or min(times_ms) < 0:
+        times_ms = [min(ms, cap_ms) if 0 <= ms <= plausible_ms else AT_ONCE_MS for ms in times_ms]
+    if load.extends_to(run.offsets[0]):
+        is_loaded = map(load.includes, run.offsets, run.sort_keys or repeat(NO_KEY))
+        times_ms = [AT_ONCE_MS if e else ms for e, ms in zip(is_loaded, times_ms, strict=True)]
+    if run.headers is not None or _REQUEST_CLASS in b"".join(filter(None, run.values)):
+        headers: Any = run.headers or [None] * len(run)
+        for index, value in enumerate(run.values):
+            if _REQUEST_CLASS in (value or b"") or _REQUEST_HEADER in dict(headers[index] or ()):
+                times_ms[index] = REQUEST_MS
+    return times_ms

@@ -1,1 +1,0 @@
-"""Agents that run concurrently in key order, outside the transactions."""

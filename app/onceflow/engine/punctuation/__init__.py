@@ -1,0 +1,1 @@
+"""Closes windows and fires timers in event-time order, between records and at a commit."""

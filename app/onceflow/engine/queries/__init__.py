@@ -1,0 +1,1 @@
+"""Answers interactive queries and lookups from committed state."""

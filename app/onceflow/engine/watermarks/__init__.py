@@ -1,0 +1,1 @@
+"""Tracks the watermarks of a worker's partitions, tasks and tables."""

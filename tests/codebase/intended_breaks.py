@@ -1,0 +1,52 @@
+"""The entries of ``surface.json`` that this version removes or changes on purpose.
+
+Entries are patterns for `fnmatch`. Empty the collections when a release records its surface.
+"""
+
+from __future__ import annotations
+
+_EVENTS = (
+    "callback_rows_undelivered",
+    "compatibility_assumed",
+    "compatibility_differs",
+    "compatibility_kept",
+    "grace_shortened",
+    "key_order_ignored",
+    "local_time_guessed",
+    "producer_cluster_ignored",
+    "sink_time_suspicious",
+)
+
+ANNOUNCED: dict[str, tuple[str, ...]] = {
+    "onceflow succession": ("onceflow succession*",),
+    "record_bound_s": ("*record_bound_s*",),
+    "revoke_bound_s": ("*revoke_bound_s*",),
+    "call_bound_s": ("onceflow.App.agent(call_bound_s=None)",),
+    "keep_past": ("*keep_past*",),
+    "verify_past": ("*verify_past*",),
+    "silent_calls": (
+        "*silent_calls*",
+        "onceflow.settings.SilentCalls*",
+        "variable ONCEFLOW_SILENT_CALLS",
+    ),
+    "is_silent": ("onceflow.App.is_silent",),
+    "compatibility": ("setting compatibility *",),
+    "typed_keys": ("*typed_keys*",),
+    "read_change": ("onceflow.debezium.read_change(times='mixed')",),
+    **{event: (f"event {event}",) for event in _EVENTS},
+}
+"""The entries by the name under which users find them in the changelog or the upgrade steps."""
+
+INTERNAL: tuple[str, ...] = (
+    "onceflow.*.drop()",
+    "onceflow.*.settle()",
+    "onceflow.*.has_indirect_value_type",
+    "onceflow.*.is_faust_kind",
+    "onceflow.Agent.may_ignore_key_order",
+    "onceflow.Agent.settle_key_order_by_history()",
+    "onceflow.settings.KeptBehavior*",
+    "onceflow.settings.Settings.with_kept_defaults()",
+    "onceflow.settings.resolve_aliases*",
+    "onceflow.sinks.*.bind_compatibility()",
+)
+"""Members of public classes and modules that only the engine used, and no guide showed."""
