@@ -475,6 +475,11 @@ class Settings(BaseModel):
     """Input topics, separated by commas, that may gain partitions although state seems to depend on
     their partitioning. Use it only if no result needs a key's records to stay in one partition."""
 
+    order: Literal["auto", "arrival"] = "auto"
+    """The record order for agents without an order= of their own. "auto" restores the order of
+    event time wherever results can depend on it. With "arrival", such agents get their records as
+    they are fetched, and wait for no other input."""
+
     strict: bool = False
     """Whether diagnostics are errors instead of warnings. A worker then exits with code 2 before it
     commits the affected transaction. Advice remains a warning."""

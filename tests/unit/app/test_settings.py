@@ -78,6 +78,7 @@ def test_defaults_are_those_of_the_design():
         "accept_added_partitions": None,
         "warm_up_timeout_s": 600,
         "state_cleanup_delay_s": 600,
+        "order": "auto",
         "strict": False,
         "ignore_diagnostics": (),
         "group_protocol": GroupProtocol.CLASSIC,

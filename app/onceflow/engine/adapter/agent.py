@@ -247,9 +247,9 @@ class Agent(KeyOrderMixin):
         for sink in sinks:
             if isinstance(sink, _EXACTLY_ONCE_SINKS):
                 self.add_sink(sink)
-        self.order = _parse_order(order)
+        self.declared_order = _parse_order(order)
         topology = get_runtime(self.app).context.topology
-        if self.order is RecordOrder.TIME:  # Sorting needs the watermarks of the sources.
+        if self.declared_order is RecordOrder.TIME:  # Sorting needs the watermarks of the sources.
             topology.has_event_time = True
         self._opened: dict[object, OpenedSubscriptions] = {}
         self._subscriptions: dict[str, Any] = {}
@@ -258,6 +258,13 @@ class Agent(KeyOrderMixin):
         declare_state(self, find_deduplicate_call(fun))
         self._check_name_unused()
         topology.on_change()
+
+    @property
+    def order(self) -> RecordOrder | None:
+        """The agent's ``order=``, or else the application's. None stands for the default order."""
+        if self.declared_order is None and get_runtime(self.app).context.settings.order != "auto":
+            return RecordOrder.ARRIVAL
+        return self.declared_order
 
     def _check_name_unused(self) -> None:
         context, line = get_runtime(self.app).context, find_calling_line()

@@ -263,6 +263,7 @@ class App(faust.App):
         state_cleanup_delay_s: float = 600,
         accept_added_partitions: str | None = None,
         idempotency_keys: Literal["auto", "topic_id"] = "auto",
+        order: Literal["auto", "arrival"] = "auto",
         strict: bool = False,
         ignore_diagnostics: Iterable[str] = (),
         log_format: Literal["auto", "json", "console"] = "auto",

@@ -180,7 +180,9 @@ class KeyOrderMixin(faust.Agent):
         if is_keyed and (self.concurrency > 1 or self.rate_limit):
             self.key_order = declare_key_order(self)
             if self.key_order is not None:
-                self.channel, self.after, self.order = self.key_order.topic, (), RecordOrder.ARRIVAL
+                self.channel = self.key_order.topic
+                self.after = ()
+                self.declared_order = RecordOrder.ARRIVAL
                 self.referenced_objects.objects.append(self.key_order.finished)
 
     @property
