@@ -26,6 +26,7 @@ import onceflow
 from codebase.sources import ROOT, production
 from onceflow import cli, errors
 from onceflow.observe.coordinator_monitoring import NodeHealthReason
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.health import HealthReason
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metric_definitions import (
@@ -207,7 +208,7 @@ def operating() -> Iterator[str]:
     ):
         yield f"metric {spec.name} {spec.kind.value} {{{','.join(spec.labels)}}}"
         yield from (f"metric {spec.name} bucket {bound}" for bound in spec.buckets or ())
-    yield from (f"event {event.value}" for event in LogEvent)
+    yield from (f"event {event.value}" for event in (*LogEvent, *DiagnosticKind))
     yield from (f"health {reason.value}" for reason in (*HealthReason, *NodeHealthReason))
     for name, error in vars(errors).items():
         if isinstance(error, type) and issubclass(error, errors.OnceflowError):

@@ -8,6 +8,7 @@ import onceflow
 from codebase.sources import ROOT, expect_none, production
 from onceflow.cli.manual import read_manual
 from onceflow.engine.failures.dead_letters import HEADERS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metric_definitions import (
     AUDIT_CATALOGUE,
@@ -53,13 +54,19 @@ def test_log_events_in_documents_exist():
     expect_none(
         f"{place}: {name}"
         for place, name in found
-        if name not in set(LogEvent) and not place.endswith(("CHANGELOG.md", "upgrading.md"))
+        if name not in {*LogEvent, *DiagnosticKind}
+        and not place.endswith(("CHANGELOG.md", "upgrading.md"))
     )
 
 
 def test_every_log_event_is_logged_somewhere():
     logged = {name for m in production() for name in re.findall(r"LogEvent\.([A-Z_]+)", m.text)}
     expect_none({event.name for event in LogEvent} - logged)
+
+
+def test_every_diagnostic_is_reported_somewhere():
+    used = {name for m in production() for name in re.findall(r"DiagnosticKind\.(\w+)", m.text)}
+    expect_none({kind.name for kind in DiagnosticKind} - used)
 
 
 def test_headers_of_dead_letters_are_those_of_the_guide():

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ast
+import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from codebase.sources import Module, dotted, expect_none, nodes, parse, production
-from onceflow.observe.diagnostics import DIAGNOSTICS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
@@ -25,47 +26,23 @@ LEVELS_KEPT = {
     """,
     "warning, error": "participant_unavailable offsets_pending topic_missing",
     "warning": """
-        epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced
-        sink_table_changed sqlite_on_network_mount iceberg_snapshot_lost sink_topic_truncated
+        epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced sink_table_changed
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
-        sensor_failed table_read_ahead tls_not_used fetch_stalled
-        agent_starts_late
-        kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
-        table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
-        dead_letters_not_counted partitioners_differ partitioner_changed
-        partition_counts_differ lookup_saw_future global_lookup_stale
-        data_file_damaged ambiguous_key implausible_window_time
-        window_bounds_kept window_bounds_conflict
-        records_reordered retry_overtaken retry_blocks_table ttl_time_ahead
-        order_not_guaranteed partition_waiting
-        records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
-        changelog_truncated
-        value_changes_in_transit
+        sensor_failed table_read_ahead tls_not_used fetch_stalled agent_starts_late
+        kafka_unreachable producer_spent incarnation_replaced record_skipped record_passed_on
+        dead_letters_not_counted data_file_damaged ambiguous_key implausible_window_time
+        window_bounds_kept window_bounds_conflict records_reordered retry_overtaken
+        retry_blocks_table ttl_time_ahead partition_waiting partitions_lost partitions_settling
+        store_rebuilt open_files_few changelog_truncated value_changes_in_transit
         private_fields_omitted broker_feature_missing authentication_failed token_refresh_failed
-        rows_in_clear changelog_config table_wait_over table_keys_changed table_begins_late
-        edge_observed_late subscribed_late repartition_topic_shared
-        global_table_conflict late_after_silence positions_recalled positions_not_kept
-        watermark_behind markers_not_passed
-        rules_changed producer_cluster_unknown
-
-        memory_budget_shrinks_fetches memory_limit_unknown
-        past_not_kept memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced
+        rows_in_clear changelog_config table_wait_over table_begins_late late_after_silence
+        positions_recalled positions_not_kept watermark_behind markers_not_passed rules_changed
+        producer_cluster_unknown memory_budget_shrinks_fetches memory_limit_unknown past_not_kept
+        memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
-        django_connection_lost
-        size_limit_not_inherited warm_up_timed_out standby_unavailable standby_misplaced
-        join_postponed pattern_topic_deleted pattern_topic_rejected pattern_records_lost
-        agent_replaced callback_never_called web_server_exposed value_not_assigned
-        windows_never_close topic_misspelt outage_not_awaited idempotency_key_shared
-        response_before_commit history_skipped added_table_missing unsafe_deployment
-        update_lost entry_overwritten sink_key_split copy_is_standby
-        entry_used_as_value overlapping_windows_assigned closed_window_read window_written_for_batch
-        late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
-        event_time_cycle expired_window_chained
-        callback_before_record expiry_undid_write idle_timeout_missing
-        state_reinterpreted field_renamed field_removed field_dropped
-        calls_not_blocked cutover_cancelled deduplication_late
-        callback_rows_deferred callback_rows_rerouted
-        concurrency_ignored calls_conflict too_many_partitions commits_slow
+        django_connection_lost size_limit_not_inherited warm_up_timed_out standby_unavailable
+        standby_misplaced join_postponed pattern_topic_deleted calls_not_blocked cutover_cancelled
+        deduplication_late callback_rows_deferred callback_rows_rerouted
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """
@@ -154,7 +131,8 @@ def test_events_keep_their_levels():
 
 
 def test_diagnostics_are_reported_instead_of_logged():
-    expect_none(line.where for line in every_line() if line.event.lower() in DIAGNOSTICS)
+    assert set(LogEvent).isdisjoint(DiagnosticKind)
+    expect_none(m.path for m in production() if re.search(r"log\.\w+\(\s*DiagnosticKind", m.text))
 
 
 def test_warnings_say_the_cause_what_it_means_or_what_to_do():

@@ -13,7 +13,7 @@ from codebase.sources import ROOT, expect_none
 from codebase.test_log_events import every_line
 from harness.commands.command_line import walk_commands
 from onceflow import errors
-from onceflow.observe.diagnostics import DIAGNOSTICS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metric_definitions import (
     AUDIT_CATALOGUE,
@@ -109,7 +109,7 @@ def test_every_metric_is_listed_with_its_type_and_labels():
 
 def test_every_log_event_is_listed_and_every_warning_has_an_action():
     listed = entries("log-events.md")
-    assert listed.keys() == set(LogEvent)
+    assert listed.keys() == {*LogEvent, *DiagnosticKind}
     expect_none(
         event
         for event, text in listed.items()
@@ -118,7 +118,7 @@ def test_every_log_event_is_listed_and_every_warning_has_an_action():
 
 
 def test_log_events_are_listed_with_the_levels_at_which_they_are_logged():
-    logged = {LogEvent.LIBRARY_LOG: {"any"}} | {each: {"warning"} for each in DIAGNOSTICS}
+    logged = {LogEvent.LIBRARY_LOG: {"any"}}
     for line in every_line():
         logged.setdefault(LogEvent[line.event], set()).add(line.level)
     assert {event: set(it.levels) for event, it in described().items()} == logged

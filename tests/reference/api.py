@@ -206,7 +206,11 @@ PAGES = (
             ),
             Class("testing:Record"),
             Class("testing:WorkerFailed"),
-            Class("testing:Diagnostic", "selector is_advice is_error_if_strict", is_imported=False),
+            Class(
+                "testing:Diagnostic",
+                "selector severity is_advice is_error_if_strict",
+                is_imported=False,
+            ),
             Class(":simulate"),
             returned("operate.simulation.report:SimulationReport", "assert_no_findings"),
             returned("operate.simulation.report:Finding"),

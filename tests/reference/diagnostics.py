@@ -1,20 +1,19 @@
-"""``reference/diagnostics.md``, from the docstrings of the log events that are diagnostics."""
+"""``reference/diagnostics.md``, from the table of diagnostics."""
 
 from __future__ import annotations
 
-from onceflow.observe.diagnostics import ADVICE, DIAGNOSTICS, NEVER_ERRORS
-from onceflow.observe.log_events import LogEvent
-from reference.log_events import described
+from onceflow.observe.diagnostic_kinds import DiagnosticKind, Severity
 from reference.markdown import page, paragraphs, sections
+from reference.source import attribute_docs
 
 FIRSTS = {
-    LogEvent.AGENT_REPLACED: "Declarations and topology",
-    LogEvent.OUTAGE_NOT_AWAITED: "External services and web views",
-    LogEvent.TOO_MANY_PARTITIONS: "Capacity",
-    LogEvent.SQLITE_ON_NETWORK_MOUNT: "Targets of sinks",
-    LogEvent.VALUE_NOT_ASSIGNED: "Values, windows and lookups",
-    LogEvent.TABLE_KEY_SPLIT: "Keys and partitions",
-    LogEvent.STATE_ABANDONED: "Changes between deployments",
+    DiagnosticKind.AGENT_REPLACED: "Declarations and topology",
+    DiagnosticKind.OUTAGE_NOT_AWAITED: "External services and web views",
+    DiagnosticKind.TOO_MANY_PARTITIONS: "Capacity",
+    DiagnosticKind.SQLITE_ON_NETWORK_MOUNT: "Targets of sinks",
+    DiagnosticKind.ENTRY_USED_AS_VALUE: "Values, windows and lookups",
+    DiagnosticKind.TABLE_KEY_SPLIT: "Keys and partitions",
+    DiagnosticKind.STATE_ABANDONED: "Changes between deployments",
 }
 
 INTRODUCTION = """
@@ -23,25 +22,38 @@ INTRODUCTION = """
 This page lists the mistakes that onceflow detects in an application. Their names are stable.
 [Diagnostics and strict mode](../diagnostics.md) explains where they appear, and how to silence one.
 
-These diagnostics are [advice](../diagnostics.md#advice), which fails no test and stops no worker:
-
-{advice}
+| Severity | Effect | Diagnostics |
+| --- | --- | --- |
+{rows}
 """
 
+EFFECTS = {
+    Severity.ERROR: "Stops every worker before it commits",
+    Severity.SUSPICION: "Stops a strict worker before it commits",
+    Severity.WARNING: "Is in `driver.diagnostics`, but stops no worker",
+    Severity.ADVICE: "Fails no test, and stops no worker",
+}
 
-def _describe_effect(name: LogEvent) -> str:
-    if name in ADVICE:
-        return " It is [advice](../diagnostics.md#advice)."
-    return " It remains a warning in strict mode." if name in NEVER_ERRORS else ""
+
+def _format_row(severity: Severity) -> str:
+    links = (f"[`{kind}`](#{kind})" for kind in DiagnosticKind if kind.severity is severity)
+    return f"| {severity} | {EFFECTS[severity]} | {', '.join(links)} |"
+
+
+def _format_labelled(label: str, text: str) -> str:
+    return paragraphs(f"{label}: {text}").replace(f"{label}:", f"**{label}:**", 1)
 
 
 def pages() -> dict[str, str]:
-    advice = "\n".join(f"- [`{name}`](#{name})" for name in DIAGNOSTICS if name in ADVICE)
-    parts, events = [INTRODUCTION.format(advice=advice)], described()
-    for title, names in sections(DIAGNOSTICS, FIRSTS).items():
+    parts = [INTRODUCTION.format(rows="\n".join(map(_format_row, Severity)))]
+    descriptions = attribute_docs(DiagnosticKind)
+    for title, kinds in sections(DiagnosticKind, FIRSTS).items():
         parts.append(f"## {title}")
-        for name in names:
-            _, meaning, action = events[name]
-            fix = paragraphs(f"Fix: {action}").replace("Fix:", "**Fix:**", 1)
-            parts += [f"### `{name}`", paragraphs(meaning + _describe_effect(name)), fix]
+        for kind in kinds:
+            parts += [
+                f"### `{kind}`",
+                _format_labelled("Severity", kind.severity),
+                paragraphs(descriptions[kind.name]),
+                _format_labelled("Fix", kind.fix),
+            ]
     return {"reference/diagnostics.md": page(*parts)}

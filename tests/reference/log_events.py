@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from onceflow.observe.diagnostics import DIAGNOSTICS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind, Severity
 from onceflow.observe.log_events import LogEvent
 from reference.markdown import page, paragraphs, sections
 from reference.source import attribute_docs
@@ -19,7 +19,6 @@ FIRSTS = {
     LogEvent.PARTICIPANTS_OPENED: "Sinks",
     LogEvent.COORDINATOR_CONNECTED: "Coordinator",
     LogEvent.RECORD_FAILED: "Failed and unprocessed records",
-    LogEvent.AGENT_REPLACED: "Diagnostics",
 }
 """The titles of sections, by the event with which they begin."""
 
@@ -76,13 +75,11 @@ def pages() -> dict[str, str]:
         parts.append(f"## {title}")
         for name in names:
             levels, meaning, action = events[name]
-            if name in DIAGNOSTICS:
-                parts += [
-                    f"### `{name}`",
-                    f"A warning; see [its diagnostic](diagnostics.md#{name}).",
-                ]
-                continue
             parts += [f"### `{name}`", f"**Level:** {' or '.join(levels)}", paragraphs(meaning)]
             if action:
                 parts.append(paragraphs(f"Action: {action}").replace("Action:", "**Action:**", 1))
+    parts.append("## Diagnostics")
+    for kind in DiagnosticKind:
+        level = "An error" if kind.severity is Severity.ERROR else "A warning"
+        parts += [f"### `{kind}`", f"{level}; see [its diagnostic](diagnostics.md#{kind})."]
     return {"reference/log-events.md": page(*parts)}

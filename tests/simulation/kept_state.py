@@ -8,7 +8,7 @@ from operator import add
 
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.observe.diagnostics import DIAGNOSTICS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.check.deployment import PlanRequest, build_deployment_plan
 from onceflow.operate.reset.execute import collect_app_state, execute_reset
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, plan_reset
@@ -82,7 +82,7 @@ def _deploy(simulation, old, *steps):
     run.start()
     return (
         changes,
-        [e.value for e in DIAGNOSTICS if simulation.scheduler.paths[f"log.{e}"]],
+        [e.value for e in DiagnosticKind if simulation.scheduler.paths[f"log.{e}"]],
         2 in codes,
     )
 

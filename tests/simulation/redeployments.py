@@ -14,7 +14,7 @@ import msgspec
 import pydantic
 
 import onceflow
-from onceflow.observe.diagnostics import DIAGNOSTICS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.reset.execute import collect_app_state, execute_reset
 from onceflow.operate.reset.planning import ResetRequest, plan_reset
 from onceflow.simulation.runner import temporary_run_directory
@@ -141,7 +141,7 @@ def _deploy(simulation, steps):
         worker.shut_down()
         simulation.sleep(35)
     sent = upgrade.kafka.records("out") if "out" in upgrade.kafka.topics() else []
-    found = [each.value for each in DIAGNOSTICS if simulation.scheduler.paths[f"log.{each}"]]
+    found = [each.value for each in DiagnosticKind if simulation.scheduler.paths[f"log.{each}"]]
     return found, sorted(codes - {0}), [json.loads(each.value)[0] for each in sent]
 
 

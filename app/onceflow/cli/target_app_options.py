@@ -71,13 +71,13 @@ class KafkaConnectionOptions:
         """
         from onceflow.cli.console_output import print_message
         from onceflow.engine.adapter.worker import import_app
-        from onceflow.observe.log_events import LogEvent
+        from onceflow.observe.diagnostic_kinds import DiagnosticKind
         from onceflow.operate.target_app import build_app_target, build_broker_target
 
         if app_path is not None:
             target = build_app_target(import_app(app_path), self.broker, offline_after_s)
             for each in target.runtime.context.diagnostics.found if target.runtime else ():
-                if warns and each.name == LogEvent.PATTERN_TOPIC_REJECTED:
+                if warns and each.name == DiagnosticKind.PATTERN_TOPIC_REJECTED:
                     print_message(f"warning: {each}")
             return target
         broker = self.broker or os.environ.get("ONCEFLOW_BROKER")

@@ -136,7 +136,7 @@ def try_out(
             for each in inputs or [_STDIN]
         ]
         asyncio.run(_run_app_on_input_files(trial, topic_files, printer))
-    errors = [each for each in trial.diagnostics if trial.is_strict and each.is_error_if_strict]
+    errors = [each for each in trial.diagnostics if each.stops_worker(is_strict=trial.is_strict)]
     for each in trial.diagnostics:
         print_message(f"{'error' if each in errors else 'warning'}: {each}")
     raise typer.Exit(ConfigError.exit_code if errors else int(printer.has_failures))

@@ -40,16 +40,19 @@ from typing import Any, Final, NamedTuple, TextIO, cast
 
 from onceflow.environment import env
 from onceflow.ids import LogFormat
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.log_fields import read_message_and_fields
 from onceflow.observe.redaction import HIDDEN, is_secret_name, redact
 from onceflow.text_sanitizing import escape_controls, format_json, format_one_line
 
+EventName = LogEvent | DiagnosticKind
+
 
 class StructuredLogMessage(NamedTuple):
     """The structured message of a log record: an event and its keys."""
 
-    event: LogEvent
+    event: EventName
     keys: Mapping[str, object]
 
     def __str__(self) -> str:
@@ -270,25 +273,25 @@ class EventLogger:
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
 
-    def debug(self, event: LogEvent, /, **keys: object) -> None:
+    def debug(self, event: EventName, /, **keys: object) -> None:
         """Log an event at DEBUG level, for troubleshooting."""
         self._log(logging.DEBUG, event, keys)
 
-    def info(self, event: LogEvent, /, **keys: object) -> None:
+    def info(self, event: EventName, /, **keys: object) -> None:
         self._log(logging.INFO, event, keys)
 
-    def warning(self, event: LogEvent, /, **keys: object) -> None:
+    def warning(self, event: EventName, /, **keys: object) -> None:
         """Log an event that needs attention."""
         self._log(logging.WARNING, event, keys)
 
-    def error(self, event: LogEvent, /, **keys: object) -> None:
+    def error(self, event: EventName, /, **keys: object) -> None:
         self._log(logging.ERROR, event, keys)
 
-    def critical(self, event: LogEvent, /, **keys: object) -> None:
+    def critical(self, event: EventName, /, **keys: object) -> None:
         """Log an event that ends the worker."""
         self._log(logging.CRITICAL, event, keys)
 
-    def _log(self, level: int, event: LogEvent, keys: dict[str, Any]) -> None:
+    def _log(self, level: int, event: EventName, keys: dict[str, Any]) -> None:
         if self._logger.isEnabledFor(level):
             error = keys.pop("exc_info", None)
             # The event's own keys come first, and override those of the context.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 
 class SinkAdvice(NamedTuple):
     """The name and the texts of a diagnostic about a sink's target."""
 
-    name: LogEvent
+    name: DiagnosticKind
     meaning: str
     action: str
 

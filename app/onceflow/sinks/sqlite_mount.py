@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.sinks.advice import SinkAdvice
 
 _MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
@@ -27,7 +27,7 @@ def check_mount(file: Path) -> SinkAdvice | None:
     if (found := re.search(line, mounts, re.MULTILINE)) is None:
         return None
     return SinkAdvice(
-        LogEvent.SQLITE_ON_NETWORK_MOUNT,
+        DiagnosticKind.SQLITE_ON_NETWORK_MOUNT,
         f"the file {file} is on a network file system ({found[1]}), which SQLite's write-ahead "
         "log does not support. Access from a second host can corrupt the file",
         "stop the workers, and move the file and any -wal file beside it to a local disk",

@@ -15,7 +15,6 @@ from corpus.generated.outside import RETRY_AFTER_S
 from corpus.generated.runner import RUN_S_MAX
 from corpus.generated.traffic import RECOVERY_S
 from corpus.results import Row
-from onceflow.observe.diagnostics import WRONG_RESULTS
 
 TOLERANCE_S = 3
 """How much later a result may appear: an idle worker's commit interval. A hold-up is longer."""
@@ -27,6 +26,9 @@ EVENT_TIME_STEP_MS = 50
 TIMED_HEADERS = {"onceflow-order", "onceflow-offset", "onceflow-log-offset"}
 """The values of these headers have offsets, which depend on where commits fall."""
 IDENTIFYING_FIELD = re.compile(r'"(n|user|start|last)": ?([^,}]+)')
+
+WRONG_RESULTS = {"late_records_dropped", "field_dropped", "records_left_behind", "update_lost"}
+"""The diagnostics that a release reports only after a record, an update or a field was lost."""
 
 
 def list_results(outcome):

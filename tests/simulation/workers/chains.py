@@ -14,7 +14,7 @@ from itertools import count
 from random import Random
 
 from onceflow.kafka.partitioner import partition_for
-from onceflow.observe.diagnostics import DIAGNOSTICS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.faults import Fault, FaultKind, inject_faults
 from onceflow.simulation.kafka import CommittedTransaction
@@ -271,7 +271,7 @@ class Run:
             event, fields = record.msg
             if event.value == "order_not_guaranteed" and self.design.has(*NEED_ORDER):
                 return
-            if event in DIAGNOSTICS:
+            if event in set(DiagnosticKind):
                 self.simulation.report_problem(f"diagnostic {event.value}", f"{fields}"[:200])
 
 

@@ -11,7 +11,7 @@ from functools import partial
 
 from onceflow.engine.failures.store_failures import REBUILDS_MAX
 from onceflow.errors import StorageFailed, TaskCorrupted, Unreachable
-from onceflow.observe.diagnostics import DIAGNOSTICS, NEVER_ERRORS
+from onceflow.observe.diagnostic_kinds import DiagnosticKind, Severity
 from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.faults import FaultKind, inject_faults
 from onceflow.simulation.kafka import CommittedTransaction
@@ -230,7 +230,11 @@ class _Run:
     def _check_log(self, record: logging.LogRecord) -> None:
         """Report a diagnostic, and an exception in a callback, which asyncio only logs."""
         event = getattr(record.msg, "event", None)
-        if event in DIAGNOSTICS and event not in NEVER_ERRORS and not _is_on_purpose(record.msg):
+        if (
+            isinstance(event, DiagnosticKind)
+            and event.severity in (Severity.ERROR, Severity.SUSPICION)
+            and not _is_on_purpose(record.msg)
+        ):
             self._simulation.report_problem(f"false alarm {event}", str(record.msg))
         if record.name == "asyncio" and str(record.msg).startswith("Exception in callback"):
             self._simulation.report_problem(

@@ -66,6 +66,7 @@ from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
 from onceflow.kafka.record_size import RecordSizeLimit
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.source_lines import find_calling_line
@@ -272,11 +273,10 @@ class Agent(KeyOrderMixin):
         def report() -> None:
             if self.app.agents.get(self.name) is self:  # A clone for a test replaces nothing.
                 context.diagnostics.report(
-                    LogEvent.AGENT_REPLACED,
+                    DiagnosticKind.AGENT_REPLACED,
                     agent=self.name,
                     code=line,
                     meaning="several agents have this name, and only the last one runs",
-                    action="give each agent its own name=",
                 )
 
         if self.name in self.app.agents:

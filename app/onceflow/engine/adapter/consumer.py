@@ -41,6 +41,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.limits import OUTAGE_AT_STOP_S, STOP_IN_OUTAGE_S
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -562,14 +563,12 @@ class Conductor(FaustConductor):
         is_overlapping = any(each.owner == agent for each in others)
         if not is_overlapping and self._deliveries_at_end.get((agent, topic)) != deliveries:
             runtime.context.diagnostics.report(
-                LogEvent.SUBSCRIBED_LATE,
+                DiagnosticKind.SUBSCRIBED_LATE,
                 topic=topic,
                 agent=agent,
                 code=find_calling_line(),
                 meaning="this stream was opened while the topic was already being read, so it "
                 "misses the records that the other readers have received in the meantime",
-                action="declare an agent on the topic, or call topic.stream() before the agent's "
-                "first await",
             )
 
     def remove_subscription(self, topic: Topic) -> None:

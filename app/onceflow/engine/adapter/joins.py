@@ -44,7 +44,7 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
 
@@ -375,7 +375,7 @@ def _check_key_formats(table: StreamJoinBufferTable, topics: tuple[Topic, Topic]
     serializers = [each.key_serializer or default for each in topics if each.key_type is str]
     if "raw" in serializers and any(map(is_json_serializer, serializers)):
         table.context.diagnostics.report(
-            LogEvent.KEY_FORMAT_MISMATCH,
+            DiagnosticKind.KEY_FORMAT_MISMATCH,
             table=table.name,
             meaning="one side of the join has plain string keys and the other JSON strings, so "
             "no records match",

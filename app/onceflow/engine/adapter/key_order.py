@@ -46,7 +46,7 @@ from onceflow.engine.topology.agent_inspection import (
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
 from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt
 from onceflow.ids import PENDING_AGENT_SUFFIX
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 CALL_TIMEOUT_S: Final = 60
 """The default of ``call_timeout_s``. In key order, a longer ``record_timeout_s`` replaces it."""
@@ -248,12 +248,11 @@ def _check_no_rate_limit(agent: Any, obstacle: str) -> None:
 
 def _report_sequential(agent: Any, obstacle: str) -> None:
     get_runtime(agent.app).context.diagnostics.report(
-        LogEvent.CONCURRENCY_IGNORED,
+        DiagnosticKind.CONCURRENCY_IGNORED,
         agent=agent.name,
         meaning=f"the agent {obstacle}, so it keeps key order by processing one record at a time. "
         "Like any ordinary agent, it has record_timeout_s, and can overwrite what another agent "
         "writes during an await",
-        action="move that to another agent; see 'onceflow docs key-order#limits'",
     )
 
 

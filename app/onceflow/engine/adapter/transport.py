@@ -30,7 +30,7 @@ from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.settings import (
     BROKER_VARIABLE,
     FAUST_BROKER_VARIABLE,
@@ -267,7 +267,6 @@ def _check_web_exposure(app: AppT) -> None:
     is_listening = conf.web_enabled and conf.web_transport.scheme == "tcp"
     if is_listening and not is_setting_explicit(app, "web_bind"):
         get_context(app).diagnostics.report(
-            LogEvent.WEB_SERVER_EXPOSED,
+            DiagnosticKind.WEB_SERVER_EXPOSED,
             meaning="Faust's web server listens on all interfaces, without authentication",
-            action='pass web_enabled=False, or web_bind="127.0.0.1" if the app has web views',
         )

@@ -22,7 +22,7 @@ from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.intake.record_intake import RecordIntake
@@ -96,12 +96,11 @@ class TableContention:
         context.metrics.update(metric_definitions.CALL_CONFLICTS, 1, agent)
         if work.conflicts == CONFLICTS_MAX:
             context.diagnostics.report(
-                LogEvent.CALLS_CONFLICT,
+                DiagnosticKind.CALLS_CONFLICT,
                 table=table,
                 agent=agent,
                 meaning="an entry keeps changing while a record that has read it is running. The "
                 "record's calls are repeated, and other users of the table wait for it",
-                action="read shared entries after the call, or update them in a later agent",
             )
 
     @asynccontextmanager

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.environment import env
 from onceflow.limits import WORKER_PARTITIONS_MAX
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.commit.open_epoch_effects import OpenEpoch
@@ -72,18 +72,17 @@ class CapacityAdvisor:
         has_too_many = partitions > WORKER_PARTITIONS_MAX
         if has_too_many and self._had_too_many:
             self._diagnostics.report(
-                LogEvent.TOO_MANY_PARTITIONS,
+                DiagnosticKind.TOO_MANY_PARTITIONS,
                 partitions=partitions,
                 meaning=f"the worker has {describe_partition_excess(partitions)}. Its commits "
                 "get slow, and its results late",
-                action="run more workers or processes (--processes), or use fewer partitions",
             )
         self._counted_s, self._had_too_many = env.monotonic(), has_too_many
 
     def _report_slow_commits(self) -> None:
         committing_s = sum(self._interruptions_s)
         self._diagnostics.report(
-            LogEvent.COMMITS_SLOW,
+            DiagnosticKind.COMMITS_SLOW,
             meaning=f"the worker is behind, and has spent {committing_s / self._total_s:.0%} "
             f"of the last {self._total_s:.0f} s on commits, which took "
             f"{committing_s / len(self._interruptions_s):.2f} s on average",

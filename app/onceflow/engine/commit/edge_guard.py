@@ -46,7 +46,7 @@ from onceflow.engine.watermarks.window_timing_settings import has_sessions
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StaleAttempt, TopologyError
 from onceflow.ids import MIN_OFFSET, Partition
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
@@ -135,7 +135,7 @@ class EdgeGuard:
     def _warn_of_new_waits(self, before: OrderPlan, processor: str, target: str) -> None:
         for topic in self.graph.order.graph.list_new_waits(before.graph):
             self.context.diagnostics.report(
-                LogEvent.ORDER_NOT_GUARANTEED,
+                DiagnosticKind.ORDER_NOT_GUARANTEED,
                 topic=topic,
                 cause="undeclared",
                 meaning=f"that {describe_processor(processor)} uses {target} was observed only "
@@ -150,7 +150,7 @@ class EdgeGuard:
             at = inputs.get(Partition(topic, run.number))
             if at and (at.unfinished.committed_ms or 0) > run.event_times[record.index]:
                 self.context.diagnostics.report(
-                    LogEvent.EDGE_OBSERVED_LATE,
+                    DiagnosticKind.EDGE_OBSERVED_LATE,
                     table=table,
                     meaning=f"Records of {run.topic} reach table {table}, but that was observed "
                     f"only after newer records of {topic} had been processed",
@@ -421,7 +421,7 @@ class EdgeGuard:
         if additions:
             raise TopologyError(f"{problem} The current transaction was not committed. {advice}")
         self.context.diagnostics.report(
-            LogEvent.EDGE_OBSERVED_LATE,
+            DiagnosticKind.EDGE_OBSERVED_LATE,
             table=link.table,
             meaning=problem.rstrip("."),
             action=advice.rstrip("."),

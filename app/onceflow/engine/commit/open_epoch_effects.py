@@ -25,8 +25,8 @@ from onceflow.engine.watermarks.upstream_close_times import record_upstream_clos
 from onceflow.errors import ProcessingError, invariant
 from onceflow.ids import AttemptId, Offset, Partition, TaskId
 from onceflow.observe import metric_definitions
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.health import WorkerState
-from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -193,7 +193,7 @@ class OpenEpoch:
             written = (store_key for store_key, row in change.rows if row is not None)
             self.tasks.record_if_keys_misplaced(by_name[name], task, written)
         self._report_dropped_late_records(by_name)
-        self.context.diagnostics.raise_if_strict()
+        self.context.diagnostics.raise_if_refused()
         return self.sealed.records
 
     def _report_dropped_late_records(
@@ -203,12 +203,10 @@ class OpenEpoch:
             # Deduplication passes its late records on.
             if sources[name].late is None and not isinstance(sources[name], DeduplicationTable):
                 self.context.diagnostics.report(
-                    LogEvent.LATE_RECORDS_DROPPED,
+                    DiagnosticKind.LATE_RECORDS_DROPPED,
                     table=name,
                     meaning="records arrived after the grace period, and results lack them; "
                     "onceflow_late_records_total counts them",
-                    action="pass late= to keep them in a topic, or lengthen grace=; if the log "
-                    "has late_after_silence, set idle_after= on the topics that it names",
                 )
 
     def apply(self, held: frozenset[Partition]) -> int:

@@ -28,6 +28,7 @@ from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import SEND_OFFSETS_S_MAX
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -302,12 +303,9 @@ class PatternWatcher:
         )
         if unread:
             self._context.diagnostics.report(
-                LogEvent.PATTERN_RECORDS_LOST,
+                DiagnosticKind.PATTERN_RECORDS_LOST,
                 topic=name,
                 meaning=f"the topic disappeared before the offsets {', '.join(unread)} were "
                 "processed. If it was deleted, their records are lost, unless they held only "
                 "transaction markers",
-                action="if only its ACLs were revoked, grant them again. Otherwise compare the "
-                "results with the source of the records to find the missing ones; a processed "
-                "record that is sent again counts twice",
             )

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from onceflow.kafka.partitioner import PartitionerEvidence
 from onceflow.kafka.records import RecordRun
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.log_events import LogEvent
 from onceflow.schemas.registered_schema import strip_schema_prefix
@@ -113,7 +114,7 @@ class PartitionerComparison:
             earlier = found.union(*[self._tables[each].identified for each in tables])
             if found and len(earlier) > 1:
                 yield PartitionerConflict(
-                    LogEvent.PARTITIONER_CHANGED,
+                    DiagnosticKind.PARTITIONER_CHANGED,
                     topic,
                     f"the records of {topic}, or the entries that they update, were placed by "
                     f"several partitioners ({', '.join(sorted(earlier))}). A key is then in two "
@@ -129,7 +130,7 @@ class PartitionerComparison:
         if topics and not changed and len({*used.values()}) > 1:
             listed = ", ".join(f"{name} has {partitioner}" for name, partitioner in used.items())
             yield PartitionerConflict(
-                LogEvent.PARTITIONERS_DIFFER,
+                DiagnosticKind.PARTITIONERS_DIFFER,
                 min(topics, key=lambda each: used[each] == "murmur2"),
                 f"equal keys are in different partitions, because the partitioners differ "
                 f"({listed}). Lookups and joins miss entries of {', '.join(group.tables)}",

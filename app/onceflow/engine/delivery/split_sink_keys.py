@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from onceflow.engine.execution.detached_event import current_detached_record
 from onceflow.engine.execution.record_event import current_record
 from onceflow.limits import WATCHED_KEYS_MAX
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.sinks.row_conversion import KeyedSink, is_row_collection, iter_row_keys
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class SplitSinkKeyDetector:
         if records is None:
             return
         diagnostics = self._context.diagnostics
-        if not diagnostics.is_wanted(LogEvent.SINK_KEY_SPLIT, self._sink.name):
+        if not diagnostics.is_wanted(DiagnosticKind.SINK_KEY_SPLIT, self._sink.name):
             self.values_to_skip = float("inf")
             return
         is_sampling = self._context.mode.samples_checks
@@ -84,14 +84,12 @@ class SplitSinkKeyDetector:
             is_kept = failures == diagnostics.unfinished_records
             if is_kept and (first := self._writers.setdefault(hash(key), number)) != number:
                 diagnostics.report(
-                    LogEvent.SINK_KEY_SPLIT,
+                    DiagnosticKind.SINK_KEY_SPLIT,
                     sink=self._sink.name,
                     key=key.decode(errors="backslashreplace"),
                     partitions=[first, number],
                     meaning="several partitions write the same key of this sink. There is no order "
                     "between partitions, so an older row can replace a newer one",
-                    action="repartition the input by the sink's key with app.group_by(), and give "
-                    "the agent order=\"time\". See 'onceflow docs repartitioning'",
                 )
                 return
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.stores.cache_entry import ABSENT
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.stores.table_base import StoredTable
@@ -55,7 +55,7 @@ class FiredEntries:
                 "a slower producer, even with idle_after="
             )
         self._diagnostics.report(
-            LogEvent.CALLBACK_BEFORE_RECORD,
+            DiagnosticKind.CALLBACK_BEFORE_RECORD,
             table=self._table,
             record_s=record_ms / 1000,
             callback_s=at_ms / 1000,
@@ -87,7 +87,7 @@ def check_delayed_expiry(
     for each, cell, row in written:
         if not part.was_read and (cell.value is ABSENT or (each is table and cell.row != row)):
             table.context.diagnostics.report(
-                LogEvent.EXPIRY_UNDID_WRITE,
+                DiagnosticKind.EXPIRY_UNDID_WRITE,
                 table=table.name,
                 meaning="a key was written again before on_expire ran for its old entry, and "
                 f"on_expire then replaced or deleted the new value in {each.name}",

@@ -65,7 +65,7 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import TaskId
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.state.timer_codec import (
     session_page_key,
     timer_index_key,
@@ -458,13 +458,13 @@ def _warn_if_unsorted(table: StoredTable, record: RecordEvent) -> None:
     has_default_order = agent in order.agents and order.agents[agent] is None
     if (
         has_default_order
-        and diagnostics.is_wanted(LogEvent.ORDER_NOT_GUARANTEED, topic)
+        and diagnostics.is_wanted(DiagnosticKind.ORDER_NOT_GUARANTEED, topic)
         and (found := order.find_disorder(topic))
         and found[0] is DisorderCause.UNSORTED
     ):
         gap = OrderGap(topic, agent, *found)
         diagnostics.report(
-            LogEvent.ORDER_NOT_GUARANTEED,
+            DiagnosticKind.ORDER_NOT_GUARANTEED,
             topic=topic,
             cause=gap.cause.value,
             meaning=gap.meaning,

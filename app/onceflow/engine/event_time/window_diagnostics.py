@@ -6,7 +6,7 @@ from bisect import bisect_left
 from typing import TYPE_CHECKING
 
 from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import find_calling_line
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.table_base import StoredTable
 
 
-def _report(table: StoredTable, name: LogEvent, meaning: str, action: str) -> None:
+def _report(table: StoredTable, name: DiagnosticKind, meaning: str, action: str) -> None:
     diagnostics = table.context.diagnostics
     if diagnostics.is_wanted(name, table.name):
         line = find_calling_line()
@@ -24,7 +24,7 @@ def _report(table: StoredTable, name: LogEvent, meaning: str, action: str) -> No
 def report_entry_used_as_value(table: StoredTable, use: str) -> None:
     _report(
         table,
-        LogEvent.ENTRY_USED_AS_VALUE,
+        DiagnosticKind.ENTRY_USED_AS_VALUE,
         f"table[key] stands for the key's values at all times, so {use} ignores the current value",
         "use table[key].value(), or test the key with: key in table",
     )
@@ -37,7 +37,7 @@ def check_assignment_after_read(table: StoredTable, value: object) -> None:
         return  # A reset or a flag is meant for all windows.
     _report(
         table,
-        LogEvent.OVERLAPPING_WINDOWS_ASSIGNED,
+        DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED,
         "a record reads one window and then assigns to all windows that contain the record. They "
         "overlap, so the others get a value that was not computed from their own",
         "update each window from its own value: table[key] += x, or table[key].apply(function, x)",
@@ -47,7 +47,7 @@ def check_assignment_after_read(table: StoredTable, value: object) -> None:
 def report_closed_window_read(table: StoredTable) -> None:
     _report(
         table,
-        LogEvent.CLOSED_WINDOW_READ,
+        DiagnosticKind.CLOSED_WINDOW_READ,
         "delta() goes further back than the grace period, where values are deleted, so it can "
         "return too little",
         "make grace= at least as long as the argument of delta(), or have on_window_close keep "
@@ -63,7 +63,7 @@ def check_batch_in_one_pane(table: StoredTable, record: RecordEvent, grid: Windo
     if times_ms and max(times_ms) >= grid.find_slice_ms(min(times_ms))[1]:
         _report(
             table,
-            LogEvent.WINDOW_WRITTEN_FOR_BATCH,
+            DiagnosticKind.WINDOW_WRITTEN_FOR_BATCH,
             "the records of a list or batch belong to different windows, but are all counted in "
             "those of one record",
             "iterate over single records, or use take_events() and pass each one: "

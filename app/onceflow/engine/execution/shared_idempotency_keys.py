@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Final
 
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
-from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import find_calling_line
 
 _SAMPLED_KEYS_MAX: Final = 1_000
@@ -35,14 +35,13 @@ class IdempotencyKeySampler:
         if len(sample) < _SAMPLED_KEYS_MAX:
             sample.setdefault(key, agent)
         other = sample.get(key, agent)
-        if other != agent and self._diagnostics.is_wanted(LogEvent.IDEMPOTENCY_KEY_SHARED, topic):
+        if other != agent and self._diagnostics.is_wanted(
+            DiagnosticKind.IDEMPOTENCY_KEY_SHARED, topic
+        ):
             self._diagnostics.report(
-                LogEvent.IDEMPOTENCY_KEY_SHARED,
+                DiagnosticKind.IDEMPOTENCY_KEY_SHARED,
                 topic=topic,
                 code=find_calling_line(),
                 meaning=f"{' and '.join(sorted([agent, other]))} got the same idempotency key. A "
                 "service that both call would ignore the second call as a repetition",
-                action="if they call the same service, request the keys with per_agent=True. That "
-                "changes the keys, so stop the workers gracefully before you deploy it. Calls "
-                "that the service has ignored are not repeated",
             )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.environment import env
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -59,7 +59,7 @@ class OutageAdvisor:
             else 'the app on_error="wait"'
         )
         self._context.diagnostics.report(
-            LogEvent.OUTAGE_NOT_AWAITED,
+            DiagnosticKind.OUTAGE_NOT_AWAITED,
             agent=name,
             meaning=f"a series of {records} records was dead-lettered or skipped after errors "
             "that are typical of an outage, so the results lack these records",

@@ -11,6 +11,7 @@ from onceflow.decisions.order.order_plan import MERGE_GRACE_MS, OrderPlan
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -35,7 +36,7 @@ _SEPARATE_PRODUCERS: Final = "give the producers outside the application a topic
 def report_order_gaps(plan: OrderPlan, diagnostics: DiagnosticReporter) -> None:
     for gap in list_order_gaps(plan):
         diagnostics.report(
-            LogEvent.ORDER_NOT_GUARANTEED,
+            DiagnosticKind.ORDER_NOT_GUARANTEED,
             topic=gap.topic,
             cause=gap.cause.value,
             meaning=gap.meaning,

@@ -11,8 +11,8 @@ import asyncio
 from typing import Any, Final
 
 from onceflow.engine.output.pending_sends import PendingSend
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
-from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import SourceLine, find_calling_line
 
 _REQUEST_MODULES: Final = (
@@ -44,7 +44,7 @@ class WebRequestSends:
         task = asyncio.current_task()
         if task is None or not _is_request(task):
             return
-        if self._diagnostics.is_wanted(LogEvent.RESPONSE_BEFORE_COMMIT, send.topic):
+        if self._diagnostics.is_wanted(DiagnosticKind.RESPONSE_BEFORE_COMMIT, send.topic):
             if task not in self._last:
                 task.add_done_callback(self._on_request_ended)
             self._last[task] = send, find_calling_line()
@@ -53,10 +53,9 @@ class WebRequestSends:
         send, line = self._last.pop(task)
         if not (send.future.done() or task.cancelled()):
             self._diagnostics.report(
-                LogEvent.RESPONSE_BEFORE_COMMIT,
+                DiagnosticKind.RESPONSE_BEFORE_COMMIT,
                 topic=send.topic,
                 code=line,
                 meaning="a web view responded while its record was only queued. A crash at that "
                 "moment would lose the record, and the client would not know",
-                action="wait for the commit, with a timeout: await (await topic.send(...))",
             )

@@ -24,7 +24,7 @@ from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, InputWatermark
 from onceflow.engine.metadata import kinds
 from onceflow.engine.watermarks.idle_timeout import get_idle_timeout
 from onceflow.engine.watermarks.per_record_watermarks import UNKNOWN_MS, ReaderWatermark
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -105,13 +105,13 @@ class OverdueWindowFinder:
         diagnostics, partition = self.context.diagnostics, reader.input.partition
         if (
             partition not in self._measured_delays_ms
-            and diagnostics.is_wanted(LogEvent.ORDER_NOT_GUARANTEED, topic)
+            and diagnostics.is_wanted(DiagnosticKind.ORDER_NOT_GUARANTEED, topic)
             and self._uses_results(cursor)
             and self._has_passed(reader, due_ms, record_ms, is_live=True)
         ):
             sources = ", ".join(sorted(self._sources[partition]))
             diagnostics.report(
-                LogEvent.ORDER_NOT_GUARANTEED,
+                DiagnosticKind.ORDER_NOT_GUARANTEED,
                 topic=topic,
                 cause="historical",
                 meaning=f"records of {topic} precede the results of older windows of {self.table}, "

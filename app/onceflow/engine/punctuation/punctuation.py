@@ -64,7 +64,7 @@ from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -488,7 +488,7 @@ class DueCallbackPunctuator:
         if since_s is None or env.monotonic() - since_s <= delay_s_max:
             return False
         self.context.diagnostics.report(
-            LogEvent.ORDER_NOT_GUARANTEED,
+            DiagnosticKind.ORDER_NOT_GUARANTEED,
             topic=topic,
             cause="slow",
             meaning=f"a reader of {topic} and its callbacks have delayed a commit by a third of "

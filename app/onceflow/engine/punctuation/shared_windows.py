@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import CALLBACK, Access, Dataflow
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
@@ -41,7 +41,7 @@ def check_readers_take_turns(
         merge = order.merges.get(partition.topic, ())
         if not all(each.is_ordered and (partition.topic, each.owner) in merge for each in cursors):
             diagnostics.report(
-                LogEvent.ORDER_NOT_GUARANTEED,
+                DiagnosticKind.ORDER_NOT_GUARANTEED,
                 topic=partition.topic,
                 cause="shared",
                 meaning=f"two agents of one topic use {table}, and not all readers of "

@@ -44,7 +44,7 @@ from onceflow.engine.upgrade.program_definition import describe_program
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import LEADER_SUFFIX, PATTERN_SUFFIX, Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.metadata.store import MetadataRecords
@@ -230,7 +230,7 @@ async def report_unsafe_changes(components: EngineComponents, review: Deployment
         return
     with suppress(OnceflowError):  # Advice stops nothing. The next request reports the cause.
         changes = [
-            e for e in review.state_changes if e.rule.diagnostic == LogEvent.UNSAFE_DEPLOYMENT
+            e for e in review.state_changes if e.rule.diagnostic == DiagnosticKind.UNSAFE_DEPLOYMENT
         ]
         if (
             review.known and review.running.program is not None
@@ -241,7 +241,7 @@ async def report_unsafe_changes(components: EngineComponents, review: Deployment
                 is_topic = change.subject == change.topic
                 key = "sink" if change.kind in _SINK_CHANGES else "topic" if is_topic else "table"
                 components.context.diagnostics.report(
-                    LogEvent.UNSAFE_DEPLOYMENT,
+                    DiagnosticKind.UNSAFE_DEPLOYMENT,
                     meaning=f"{change.detail}, and {cause}. {change.rule.effect.removesuffix('.')}",
                     action="return to the previous code, run 'onceflow check' on the new code, "
                     f"and follow its plan ({change.rule.method.label})",

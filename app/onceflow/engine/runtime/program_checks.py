@@ -18,8 +18,8 @@ from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_names
 from onceflow.errors import ConfigError
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
-from onceflow.observe.log_events import LogEvent
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.serialization.tables.unknown_fields import report_renamed_fields
 
@@ -51,10 +51,9 @@ def check_declarations(components: EngineComponents) -> None:
             and table.callback == "on_window_close"
         ):
             context.diagnostics.report(
-                LogEvent.CALLBACK_NEVER_CALLED,
+                DiagnosticKind.CALLBACK_NEVER_CALLED,
                 table=table.name,
                 meaning="on_window_close is never called, because no window of the table closes",
-                action="give the table windows with a grace period, as in tumbling(60, grace=10)",
             )
         elif table.windows is not None and table.kind.time_source is None:
             _report_unclosed_windows(context.diagnostics, table.name)
@@ -67,11 +66,10 @@ def check_declarations(components: EngineComponents) -> None:
 
 def _report_unclosed_windows(diagnostics: DiagnosticReporter, name: str) -> None:
     diagnostics.report(
-        LogEvent.WINDOWS_NEVER_CLOSE,
+        DiagnosticKind.WINDOWS_NEVER_CLOSE,
         table=name,
         meaning="the windows have neither grace= nor expires=, so no result is ever final, and "
         "the state grows without limit",
-        action="give the windows grace= to close them, or expires= to only delete old windows",
     )
 
 
@@ -133,11 +131,13 @@ def check_standby_copy(components: EngineComponents) -> None:
     app_id = str(context.app.conf.id)
     if role is not STANDALONE_ROLE:
         if role.stage in SHADOW_STAGES and (found := describe_standby_copy(app_id, role.other)):
-            context.diagnostics.report(LogEvent.COPY_IS_STANDBY, meaning=found[0], action=found[1])
+            context.diagnostics.report(
+                DiagnosticKind.COPY_IS_STANDBY, meaning=found[0], action=found[1]
+            )
         return
     active = context.settings.predecessor
     is_mistake = active and describe_standby_copy(app_id, active)
-    if is_mistake and context.diagnostics.is_wanted(LogEvent.COPY_IS_STANDBY, ""):
+    if is_mistake and context.diagnostics.is_wanted(DiagnosticKind.COPY_IS_STANDBY, ""):
         raise ConfigError(
             f"{app_id} is a copy (--into), but upgrade_from= or after= would make it the standby "
             f"of {active}: it would emit nothing, and a cutover would end the output of {active}. "
@@ -202,9 +202,11 @@ def _advise_of_change(diagnostics: DiagnosticReporter, change: Change) -> None:
     if change.kind is ChangeKind.FIELD_REMOVED:
         return  # It is safe, and the plan of a check lists it.
     name = change.old[0] if change.kind is ChangeKind.TABLE_RENAMED else change.subject
-    if diagnostics.is_wanted(LogEvent(change.rule.diagnostic or LogEvent.STATE_ABANDONED), name):
+    if diagnostics.is_wanted(
+        DiagnosticKind(change.rule.diagnostic or DiagnosticKind.STATE_ABANDONED), name
+    ):
         diagnostics.report(
-            LogEvent.UNSAFE_DEPLOYMENT,
+            DiagnosticKind.UNSAFE_DEPLOYMENT,
             table=change.subject,
             meaning=f"the code does not match the state that a reset, restore or import has left "
             f"({change.detail}). {change.rule.effect.removesuffix('.')}",
@@ -214,15 +216,13 @@ def _advise_of_change(diagnostics: DiagnosticReporter, change: Change) -> None:
 
 
 def _report_rollback(diagnostics: DiagnosticReporter, change: Change) -> None:
-    if diagnostics.is_wanted(LogEvent.STATE_ABANDONED, change.subject):
+    if diagnostics.is_wanted(DiagnosticKind.STATE_ABANDONED, change.subject):
         diagnostics.report(
-            LogEvent.ADDED_TABLE_MISSING,
+            DiagnosticKind.ADDED_TABLE_MISSING,
             table=change.subject,
             meaning=f"a later deployment added {change.subject}, which this code lacks. Its state "
             f"stays in {change.topic}, but misses this code's records, and none of its windows or "
             "timers fire",
-            action="none during a rolling restart or a rollback. Otherwise declare it again, or "
-            "delete the topic only after all workers that have it have stopped",
         )
 
 
@@ -231,20 +231,16 @@ def _report_change(diagnostics: DiagnosticReporter, change: Change) -> None:
         report_renamed_fields(diagnostics, change.subject, change.old, change.new)
     elif change.kind is ChangeKind.FIELD_REMOVED:
         diagnostics.report(
-            LogEvent.FIELD_REMOVED,
+            DiagnosticKind.FIELD_REMOVED,
             table=change.subject,
             meaning=f"the stored values have {', '.join(change.old)}, which the class lacks",
-            action="none during a rolling restart or a rollback. Otherwise declare the field again "
-            "if you need its data",
         )
     elif change.kind is ChangeKind.DEFINITION_CHANGED:
         diagnostics.report(
-            LogEvent.STATE_REINTERPRETED,
+            DiagnosticKind.STATE_REINTERPRETED,
             table=change.subject,
             meaning=f"the definition does not match the stored state ({change.detail}), so results "
             "are partial, or mix old and new values",
-            action="restore the definition, or compute the state from the input again, with "
-            "rebuild= in a blue/green upgrade or with 'onceflow reset'",
         )
     else:
         name, kind = change.old
@@ -254,7 +250,7 @@ def _report_change(diagnostics: DiagnosticReporter, change: Change) -> None:
             else "Under a new name, it starts empty"
         )
         diagnostics.report(
-            LogEvent.STATE_ABANDONED,
+            DiagnosticKind.STATE_ABANDONED,
             table=name,
             meaning=f"{change.topic} holds state that the application no longer declares. {effect}",
             action=f"restore the name {name}, or rename it in a blue/green upgrade with "

@@ -42,7 +42,7 @@ from onceflow.kafka.blocking_admin_requests import describe_topics
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.errors import check_local_broker_listens
 from onceflow.limits import ADMIN_ATTEMPT_S, OFFSETS_S_MAX
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.output_name_suffix import has_name_suffix
 
 if TYPE_CHECKING:
@@ -203,11 +203,10 @@ async def warn_of_shared_topics(context: WorkerContext, clients: KafkaClients) -
     )
     for topic, other in await _find_other_readers(clients, app_id, names):
         context.diagnostics.report(
-            LogEvent.REPARTITION_TOPIC_SHARED,
+            DiagnosticKind.REPARTITION_TOPIC_SHARED,
             topic=topic,
             other=other,
             meaning="if both applications run, each also processes the other's records",
-            action="give one group_by() another name=, or delete a retired application's group",
         )
 
 

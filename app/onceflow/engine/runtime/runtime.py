@@ -272,7 +272,7 @@ class EngineRuntime(EngineComponents):
         await report_unsafe_changes(self, await check_stored_state(self))
         check_standby_copy(self)
         await report_topic_advice(self)
-        self.context.diagnostics.raise_if_strict()
+        self.context.diagnostics.raise_if_refused()
 
     async def _open_sinks(self) -> None:
         self._subscribe_to_role_changes()
@@ -301,7 +301,7 @@ class EngineRuntime(EngineComponents):
         for table in self.state_registry.list_tables():
             table.validate_declaration()
         check_declarations(self)
-        self.context.diagnostics.raise_if_strict()
+        self.context.diagnostics.raise_if_refused()
         self._configure_agents()
 
     def _acquire_worker_id(self) -> None:

@@ -14,7 +14,7 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.errors import OnceflowError
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -38,11 +38,10 @@ async def _report_misspelt_topics(components: EngineComponents) -> None:
         own = {each for each in declared if is_evident_misspelling(name, each)}
         if similar := sorted(each for each in foreign | own if is_misspelling(name, each)):
             components.context.diagnostics.report(
-                LogEvent.TOPIC_MISSPELT,
+                DiagnosticKind.TOPIC_MISSPELT,
                 topic=name,
                 meaning=f"the topic is new, and its name resembles {' and '.join(similar)}. If "
                 "that is a typo, the application reads an empty topic, or writes to an unread one",
-                action="correct the name. With topic_allow_declare=False, workers create no topics",
             )
 
 
@@ -74,11 +73,10 @@ async def _report_skipped_history(components: EngineComponents) -> None:
     for name, topics in inputs.items():
         if skipped := sorted(topics & consumed):
             components.context.diagnostics.report(
-                LogEvent.HISTORY_SKIPPED,
+                DiagnosticKind.HISTORY_SKIPPED,
                 agent=name,
                 meaning="the agent is new, and starts at the application's committed offsets. It "
                 f"does not get the earlier records of {', '.join(skipped)}",
-                action="if the agent needs those records, run it in an application with another id",
             )
 
 

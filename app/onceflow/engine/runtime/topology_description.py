@@ -38,6 +38,7 @@ from onceflow.engine.topology.code_hints import may_call
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.ids import LEADER_SUFFIX, PENDING_AGENT_SUFFIX
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.public_names import get_public_name
@@ -354,7 +355,9 @@ class _TopologyBuilder:
                 self._add_edge(edge, origin)
         self._notes += self._runtime.graph.describe_possible_edges()
         gaps = list_order_gaps(predict_order(self._runtime))
-        self._notes += [f"{LogEvent.ORDER_NOT_GUARANTEED}: {e.meaning}; {e.action}" for e in gaps]
+        self._notes += [
+            f"{DiagnosticKind.ORDER_NOT_GUARANTEED}: {e.meaning}; {e.action}" for e in gaps
+        ]
         tables = [self._add_table(source) for source in self._sources]
         agents = [self._add_agent(agent) for agent in self._app.agents.values()]
         self._add_outbox_topics()
@@ -584,14 +587,12 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
     left = await count_unread_records(clients, NO_METADATA, topics)
     for topic, records in sorted(left.items()):
         context.diagnostics.report(
-            LogEvent.RECORDS_LEFT_BEHIND,
+            DiagnosticKind.RECORDS_LEFT_BEHIND,
             topic=topic,
             records_at_most=records,
             meaning="an earlier version of the application read this topic for an agent, "
             "group_by() or join that has been removed or renamed; the remaining records are not "
             "processed",
-            action="restore the previous name (for a group_by(), also the name of its agent), or "
-            "read the topic with an agent. See 'onceflow docs deploying-changes'",
         )
 
 

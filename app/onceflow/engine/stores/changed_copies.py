@@ -18,7 +18,7 @@ from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import SourceLine, find_calling_line, list_function_nodes
 from onceflow.serialization.tables.value_snapshots import SCALARS, take_snapshot
 
@@ -70,7 +70,8 @@ class ChangedCopyWatcher:
     def _add(self, key: object, value: object) -> None:
         diagnostics, reference = self._context.diagnostics, get_current_ref(None)
         if not (
-            self.is_enabled and diagnostics.is_wanted(LogEvent.VALUE_NOT_ASSIGNED, self._table)
+            self.is_enabled
+            and diagnostics.is_wanted(DiagnosticKind.VALUE_NOT_ASSIGNED, self._table)
         ):
             self._reads_to_skip = SAMPLING_INTERVAL
             return
@@ -115,13 +116,11 @@ class ChangedCopyWatcher:
                 and not (line and _is_assigned_later(line))
             ):
                 self._context.diagnostics.report(
-                    LogEvent.VALUE_NOT_ASSIGNED,
+                    DiagnosticKind.VALUE_NOT_ASSIGNED,
                     table=self._table,
                     code=line,
                     meaning="a value was read and changed in place, but not assigned. The table "
                     "returns copies, so the change is lost",
-                    action="keep the value in a variable, change it, and assign it: table[key] = "
-                    "value. For a change that is not meant to be stored, use copy.deepcopy(value)",
                 )
 
 

@@ -31,8 +31,8 @@ from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.kafka.partitioner import find_count_of_placement, partition_for, partitions_for
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import WATCHED_KEYS_MAX
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
-from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import SourceLine, find_calling_line
 from onceflow.schemas.registered_schema import strip_schema_prefix
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
@@ -82,17 +82,13 @@ class MultiPartitionKeyDetector:
     def _warn_split_key(self, key: bytes, first: int, second: int) -> None:
         self._writers = None
         self._diagnostics.report(
-            LogEvent.TABLE_KEY_SPLIT,
+            DiagnosticKind.TABLE_KEY_SPLIT,
             table=self._table,
             code=self.write_line,
             key=key.decode(errors="backslashreplace"),
             partitions=[first, second],
             meaning="records from several partitions write this key, and each partition keeps its "
             "own value, so no partition has the total over all records",
-            action="route all records for a key to one partition: repartition the stream with "
-            "group_by() on the table's key, or use a source topic with one partition. Then give "
-            "the table a new name, because the existing values are not merged. See "
-            "'onceflow docs repartitioning'",
         )
 
 
@@ -151,7 +147,7 @@ def warn_if_keys_in_wrong_partition(run: RecordRun, count: int, context: WorkerC
 
     def report() -> None:
         context.diagnostics.report(
-            LogEvent.RECORD_KEY_ELSEWHERE,
+            DiagnosticKind.RECORD_KEY_ELSEWHERE,
             topic=topic,
             code=code,
             key=key.decode(errors="backslashreplace"),
@@ -226,7 +222,7 @@ class MisroutedReadDetector:
     def warn_partition_counts(self, table: str, own: int, topic: str, count: int) -> None:
         """Warn that the records of ``topic`` use a table that has ``own`` partitions."""
         self._diagnostics.report(
-            LogEvent.PARTITION_COUNTS_DIFFER,
+            DiagnosticKind.PARTITION_COUNTS_DIFFER,
             table=table,
             code=self.read_line,
             meaning=f"the table's partition count is {own}, but that of {topic}, whose records use "
@@ -246,16 +242,13 @@ class MisroutedReadDetector:
             return
         self._has_warned_scan = True
         self._diagnostics.report(
-            LogEvent.TABLE_ROWS_ELSEWHERE,
+            DiagnosticKind.TABLE_ROWS_ELSEWHERE,
             table=part.codec.name,
             partition=part.number,
             partitions=count,
             code=find_calling_line(),
             meaning="an agent that iterates over a table sees only the entries in the partition "
             "of its current record, so a ranking, total or length omits the other partitions",
-            action="silence this for a result per partition. To see all entries, use "
-            "app.GlobalTable or a table with one partition. An @app.timer or a web view sees all "
-            "partitions that the worker owns",
         )
 
     def check_missed_keys(
@@ -309,7 +302,7 @@ class MisroutedReadDetector:
 
     def _warn_bytes_key(self, part: TablePartition) -> None:
         self._diagnostics.report(
-            LogEvent.KEY_FORMAT_MISMATCH,
+            DiagnosticKind.KEY_FORMAT_MISMATCH,
             table=part.codec.name,
             code=self.read_line,
             meaning="a lookup with a bytes key missed an entry that has the same key as a string",
@@ -347,7 +340,7 @@ class MisroutedReadDetector:
         self._has_warned_lookup = True
         is_chosen = partition_for(key, count) == part.number
         self._diagnostics.report(
-            LogEvent.TABLE_KEY_ELSEWHERE,
+            DiagnosticKind.TABLE_KEY_ELSEWHERE,
             table=part.codec.name,
             key=key.decode(errors="backslashreplace"),
             partition=part.number,
@@ -410,14 +403,12 @@ def warn_if_key_type_changed(
         return False
     [before], [now] = stored.values(), written.values()
     diagnostics.report(
-        LogEvent.TABLE_KEYS_CHANGED,
+        DiagnosticKind.TABLE_KEYS_CHANGED,
         table=table,
         stored=before.decode(errors="backslashreplace"),
         written=now.decode(errors="backslashreplace"),
         meaning="the stored keys have a different type than the keys that the application now "
         "writes, so existing values are not found and new entries are created",
-        action="restore the topic's previous key_type, or convert the key before using it, as in "
-        "totals[key.encode()]. To start with an empty table, give it a new name",
     )
     return True
 

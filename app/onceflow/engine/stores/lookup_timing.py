@@ -18,7 +18,7 @@ from onceflow.engine.execution.record_event import RecordEvent, get_current_ref,
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.ids import PENDING_AGENT_SUFFIX
 from onceflow.limits import WATCHED_KEYS_MAX
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import find_calling_line
 
 if TYPE_CHECKING:
@@ -159,20 +159,15 @@ class LookupTimingDetector:
         return _Reader(is_checked=True, may_be_stale=table.is_global and not is_waiting)
 
     def _report_future_entry(self, agent: str, store_key: bytes, ahead_ms: int) -> None:
-        if not self._diagnostics.is_wanted(LogEvent.LOOKUP_SAW_FUTURE, self._table.name):
+        if not self._diagnostics.is_wanted(DiagnosticKind.LOOKUP_SAW_FUTURE, self._table.name):
             return
         self._diagnostics.report(
-            LogEvent.LOOKUP_SAW_FUTURE,
+            DiagnosticKind.LOOKUP_SAW_FUTURE,
             table=self._table.name,
             code=find_calling_line(),
             key=store_key.decode(errors="backslashreplace"),
             meaning=f"{agent} saw a change that is {ahead_ms / 1000} s newer than its record, "
             "because the table no longer has the earlier value",
-            action="silence this if you want the latest value. For the value at the record's time, "
-            "follow the topic with a new app.Table(..., history=...), give the agent "
-            "after=[table], and read table[key].value(). That table is partitioned, so a stream "
-            "with other keys needs group_by(). Removing the old table causes state_abandoned, and "
-            "earlier results stay as they are. See 'onceflow docs joins#temporal-join'",
         )
 
     def _report_if_stale(self, store_key: bytes, changed_ms: int) -> None:
@@ -180,13 +175,11 @@ class LookupTimingDetector:
         # A record that has failed since its lookup may yet see the change when it is retried.
         if 0 <= changed_ms < record_ms and unfinished == self._diagnostics.unfinished_records:
             self._diagnostics.report(
-                LogEvent.GLOBAL_LOOKUP_STALE,
+                DiagnosticKind.GLOBAL_LOOKUP_STALE,
                 table=self._table.name,
                 key=store_key.decode(errors="backslashreplace"),
                 meaning=f"{agent} missed a change that is older than its record, because it does "
                 "not wait for the global table",
-                action="give the agent after=[table], so that each record waits for the changes "
-                "that are in the topic. Silence this if a stale value is acceptable",
             )
 
     def _allow_checks(self, count: int) -> None:

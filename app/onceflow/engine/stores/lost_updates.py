@@ -18,7 +18,7 @@ from onceflow.engine.execution.record_event import RecordEvent, current_record, 
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import to_hashable
 from onceflow.engine.stores.update_inspection import find_modification
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import SourceLine, find_calling_line
 from onceflow.serialization.models.type_inspection import get_field_values
 from onceflow.serialization.tables.value_snapshots import SCALARS, take_snapshot
@@ -38,9 +38,9 @@ _READS_MAX: Final = 256
 """How many entries of a table are watched for one record."""
 
 _MEANINGS: Final = {
-    LogEvent.UPDATE_LOST: "a record read an entry, another record changed it during an await, and "
-    "the first one wrote a value computed from the old one. The other record's update is lost",
-    LogEvent.ENTRY_OVERWRITTEN: "a record read an entry, another record changed it during an "
+    DiagnosticKind.UPDATE_LOST: "a record read an entry, another record changed it during an "
+    "await, and the first one wrote a value computed from the old one. The other record's update is lost",
+    DiagnosticKind.ENTRY_OVERWRITTEN: "a record read an entry, another record changed it during an "
     "await, and the first one overwrote it. If that write depends on the read, an update is lost",
 }
 
@@ -82,7 +82,7 @@ class LostUpdateDetector:
         self._last_reference: Callable[[], Any] | None = None
         self._turn = 0
         """Counts how often an access came from another record than the previous access."""
-        self._conflicts: dict[LogEvent, _Conflict] = {}
+        self._conflicts: dict[DiagnosticKind, _Conflict] = {}
 
     def on_first_partition(self, *, is_written: bool, may_expire: bool) -> None:
         """Begin to watch a table, if it ``is_written`` by the application's own code."""
@@ -92,7 +92,7 @@ class LostUpdateDetector:
     def _start_watching(self) -> None:
         self._accesses_left = WATCHED_ACCESSES
         self.is_watching = self._is_written and self._diagnostics.is_wanted(
-            LogEvent.UPDATE_LOST, self._table
+            DiagnosticKind.UPDATE_LOST, self._table
         )
 
     def on_read(self, key: object, value: object, *, is_missing: bool) -> None:
@@ -125,7 +125,7 @@ class LostUpdateDetector:
             return
         if (current := find(key)) is ABSENT:
             if not read.is_missing and value is not ABSENT and not self._may_expire:
-                self._add_conflict(LogEvent.ENTRY_OVERWRITTEN, key)
+                self._add_conflict(DiagnosticKind.ENTRY_OVERWRITTEN, key)
         elif (stored := _try_snapshot_fields(current)) is not None and stored != read.fields:
             # NaN and arrays differ even between two copies of one value.
             again = _try_snapshot_fields(find(key)) or {}
@@ -155,14 +155,14 @@ class LostUpdateDetector:
                     'needs the entry of a plain table, give the agent in_order="key" and a '
                     "concurrency above 1. See 'onceflow docs key-order'",
                 )
-                self.is_watching &= name is not LogEvent.UPDATE_LOST
+                self.is_watching &= name is not DiagnosticKind.UPDATE_LOST
                 break
         self._conflicts.clear()
 
     def on_abort(self) -> None:
         self._conflicts.clear()
 
-    def _add_conflict(self, name: LogEvent, key: object) -> None:
+    def _add_conflict(self, name: DiagnosticKind, key: object) -> None:
         failures = self._diagnostics.unfinished_records
         self._conflicts[name] = _Conflict(repr(key), find_calling_line(), failures)
 
@@ -189,7 +189,9 @@ class LostUpdateDetector:
         return record.table_reads.setdefault(self._table, {})
 
 
-def _classify(read: _Read, stored: _Fields, changed: set[object], value: object) -> LogEvent | None:
+def _classify(
+    read: _Read, stored: _Fields, changed: set[object], value: object
+) -> DiagnosticKind | None:
     """Return the diagnostic for writing ``value``, after others have ``changed`` these fields."""
     line, written = find_calling_line(), _try_snapshot_fields(value) or {}
     is_immutable = value.__class__ in SCALARS
@@ -200,9 +202,9 @@ def _classify(read: _Read, stored: _Fields, changed: set[object], value: object)
             changed = changed - (read.fields.keys() - _find_changed(read.fields, written))
         for each in changed - how.replaced:
             if _is_lost(read.fields.get(each), stored.get(each), written.get(each)):
-                return LogEvent.UPDATE_LOST
+                return DiagnosticKind.UPDATE_LOST
     is_same_fill = read.fields == {None: None} and written == stored
-    return None if is_same_fill else LogEvent.ENTRY_OVERWRITTEN
+    return None if is_same_fill else DiagnosticKind.ENTRY_OVERWRITTEN
 
 
 def _is_lost(read: Any, stored: Any, written: Any) -> bool:

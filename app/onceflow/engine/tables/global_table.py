@@ -36,7 +36,7 @@ from onceflow.engine.stores.global_table_replica import (
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import find_calling_line
 from onceflow.serialization.stored_value import extract_type_hint
 from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
@@ -212,13 +212,12 @@ class ReplicatedTable(Table[K, V]):
             return
         self._has_warned_conflict = True
         self.context.diagnostics.report(
-            LogEvent.GLOBAL_TABLE_CONFLICT,
+            DiagnosticKind.GLOBAL_TABLE_CONFLICT,
             table=self.name,
             key=repr(key),
             partition=part.number,
             meaning="the key also exists in another partition of the global table, so workers may "
             "see different values",
-            action="use the same record key for all records that write one table key",
             code=find_calling_line(),
         )
 

@@ -56,7 +56,7 @@ from onceflow.engine.tables.table import Table
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import find_calling_line
 from onceflow.state.versioned_table_codec import (
     HEADS_FROM,
@@ -505,12 +505,11 @@ class VersionedTable(Table[K, V]):
             self._check_callback_read(record.batch.table.name)
         elif channel.is_read and self._may_overtake(channel.cursor.owner):
             self.context.diagnostics.report(
-                LogEvent.LOOKUP_WITHOUT_WAIT,
+                DiagnosticKind.LOOKUP_WITHOUT_WAIT,
                 table=self.name,
                 code=find_calling_line(),
                 meaning=f"{channel.cursor.owner} does not wait for the table, so a record can "
                 "overtake the version that it needs",
-                action='give the agent after=[table], or order="arrival" to accept stale values',
             )
 
     def _check_callback_read(self, table: str) -> None:
@@ -521,7 +520,7 @@ class VersionedTable(Table[K, V]):
         name = min(filter(self._may_overtake, names), default="")
         if name and self.materialized_topics:
             self.context.diagnostics.report(
-                LogEvent.ORDER_NOT_GUARANTEED,
+                DiagnosticKind.ORDER_NOT_GUARANTEED,
                 topic=min(self.materialized_topics),
                 cause="versioned",
                 code=find_calling_line(),

@@ -28,7 +28,7 @@ from onceflow.engine.metadata.upgrade_records import find_role, find_stored_edge
 from onceflow.engine.metadata.values import PatternTopic
 from onceflow.errors import ConfigError
 from onceflow.ids import is_same_topic
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.output_name_suffix import iter_names_in_copy, list_name_suffixes, remove_name_suffix
 
 if TYPE_CHECKING:
@@ -346,7 +346,7 @@ class PatternResolver:
 
     def _report_rejection(self, name: str, cause: str, action: str) -> None:
         self.context.diagnostics.report(
-            LogEvent.PATTERN_TOPIC_REJECTED,
+            DiagnosticKind.PATTERN_TOPIC_REJECTED,
             topic=name,
             meaning=f"the topic matches a pattern, but is not read, because {cause}",
             action=action,

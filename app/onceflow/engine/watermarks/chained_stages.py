@@ -23,7 +23,7 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.watermarks.window_timing_settings import get_window_timing
 from onceflow.ids import TaskId
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
@@ -157,22 +157,18 @@ def report_stage_advice(
         is_expiring = table.kind.time_source is ExpiryTimeSource.PARTITION
         if is_expiring and (later := graph.find_next_stages(table.name)):
             diagnostics.report(
-                LogEvent.EXPIRED_WINDOW_CHAINED,
+                DiagnosticKind.EXPIRED_WINDOW_CHAINED,
                 table=table.name,
                 meaning=f"its results reach {' and '.join(later)} with the time of the partition's "
                 "newest record, and not that of their window. A backlog changes that time",
-                action="replace expires= with grace=",
             )
     declared = {e.name: _get_declared(e).name for e in state.list_state_sources()}
     for cycle in graph.cycles:
         names = sorted({declared[each] for each in cycle})
         diagnostics.report(
-            LogEvent.EVENT_TIME_CYCLE,
+            DiagnosticKind.EVENT_TIME_CYCLE,
             table=names[0],
             meaning=f"the results of {' and '.join(names)} can return to code that uses the table "
             "that emitted them. A watermark cannot wait for itself, so results within this cycle "
             "can be late",
-            action="give the returning results a table of their own, and an agent of their own if "
-            "they pass through a topic. Declare uses= on the agents and callbacks that no longer "
-            "use a table, or never did",
         )

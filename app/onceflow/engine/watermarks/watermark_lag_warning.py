@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.observe import metric_definitions
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -114,7 +115,7 @@ class WatermarkLagWarner:
         waited_ms = self._quiet.get_unchanged_ms(holder) - _TIMEOUT_SLACK_MS
         if declared and waited_ms > max(*declared.values(), self._context.settings.idle_after_ms):
             self._context.diagnostics.report(
-                LogEvent.IDLE_TIMEOUT_MISSING,
+                DiagnosticKind.IDLE_TIMEOUT_MISSING,
                 topic=holder.topic,
                 meaning=f"{table} has waited longer than the idle_after= of {', '.join(declared)}, "
                 f"because the idle timeout of {holder.topic} follows from the age of its records",

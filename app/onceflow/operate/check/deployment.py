@@ -37,7 +37,7 @@ from onceflow.engine.upgrade.manifest import (
     match_join_table_names,
 )
 from onceflow.engine.upgrade.table_rebuild_checks import check_no_input_before_rescale
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 from onceflow.output_name_suffix import SUFFIX_VARIABLE, add_name_suffix
 
@@ -117,8 +117,10 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
     ]
     changes += await review.find_unread_records(_list_unread_topics(runtime, review, changes))
     removed = sorted({each.subject for each in changes if each.kind is ChangeKind.TABLE_REMOVED})
-    errors = [f"{LogEvent.STATE_ABANDONED}:{name}" for name in removed]
-    errors = [e for e in errors if {e, LogEvent.STATE_ABANDONED}.isdisjoint(situation.ignored)]
+    errors = [f"{DiagnosticKind.STATE_ABANDONED}:{name}" for name in removed]
+    errors = [
+        e for e in errors if {e, DiagnosticKind.STATE_ABANDONED}.isdisjoint(situation.ignored)
+    ]
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(wall_ms() / 1000))
     situation = replace(
         situation,

@@ -6,7 +6,7 @@ from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE, RescaleStage
 from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.errors import DataAtRisk, OnceflowError
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
@@ -40,5 +40,5 @@ def follows_from_growth(finding: Finding) -> bool:
     return (
         finding.check == "co-partitioning"
         or (finding.check == "topics" and "but the application needs" in finding.message)
-        or finding.subject.startswith(LogEvent.PARTITION_COUNTS_DIFFER)
+        or finding.subject.startswith(DiagnosticKind.PARTITION_COUNTS_DIFFER)
     )

@@ -8,7 +8,7 @@ from onceflow.engine.commit.capacity_advice import describe_partition_excess, li
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.topology_description import Topology
 from onceflow.limits import WORKER_PARTITIONS_MAX
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
@@ -20,7 +20,9 @@ def check_worker_count(
     partitions = sum(each.partitions for each in topology.topics if each.name in read)
     partitions += sum(list_changelog_sizes(runtime.state_registry))
     needed = ceil(partitions / WORKER_PARTITIONS_MAX)
-    if needed <= 1 or not runtime.context.diagnostics.is_wanted(LogEvent.TOO_MANY_PARTITIONS, ""):
+    if needed <= 1 or not runtime.context.diagnostics.is_wanted(
+        DiagnosticKind.TOO_MANY_PARTITIONS, ""
+    ):
         return []
     report = CheckFindingFactory("workers")
     if running >= needed:

@@ -17,7 +17,7 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.records.input_line_reader import read_line_batches
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
@@ -329,10 +329,10 @@ class _SeedOutcomeCollector:
             summary = f"{each.selector}: {each.message}."
             finding = Finding(FindingKind.DIAGNOSTIC, summary, f"{each.fix}.", each.code)
             is_often_right = each.name in (
-                LogEvent.TABLE_ROWS_ELSEWHERE,
-                LogEvent.VALUE_NOT_ASSIGNED,
+                DiagnosticKind.TABLE_ROWS_ELSEWHERE,
+                DiagnosticKind.VALUE_NOT_ASSIGNED,
             )
-            if each.is_error_if_strict and (reference.is_strict or not is_often_right):
+            if each.stops_worker(is_strict=reference.is_strict or not is_often_right):
                 findings.append(finding)
             else:
                 notes.append(str(finding))

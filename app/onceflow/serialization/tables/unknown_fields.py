@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
-from onceflow.observe.log_events import LogEvent
 from onceflow.observe.source_lines import find_calling_line
 
 T = TypeVar("T")
@@ -52,13 +52,11 @@ class UnknownFieldKeeper:
         for cls in sorted(self._bare_classes, key=str):
             if names := self._unwritten.pop((self._get_record(), cls), None):
                 self._diagnostics.report(
-                    LogEvent.FIELD_DROPPED,
+                    DiagnosticKind.FIELD_DROPPED,
                     table=self._table,
                     code=find_calling_line(),
                     meaning=f"a stored {cls.__name__} has {', '.join(names)}, which the class does "
                     "not declare. A new object has replaced it, so that data is erased",
-                    action="declare the field, or change and assign the object that was read. If a "
-                    "later deployment added the field, it reads the default for these entries",
                 )
         return encoded
 
@@ -97,10 +95,8 @@ def report_renamed_fields(
     diagnostics: DiagnosticReporter, table: str, removed: Collection[str], added: Collection[str]
 ) -> None:
     diagnostics.report(
-        LogEvent.FIELD_RENAMED,
+        DiagnosticKind.FIELD_RENAMED,
         table=table,
         meaning=f"the stored values have {', '.join(removed)}, but the class has "
         f"{', '.join(added)} instead, so the stored data is not read",
-        action="restore the name, make it an alias of the new field, or declare both fields and "
-        "move the value in the agent",
     )

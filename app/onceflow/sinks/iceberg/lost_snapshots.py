@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.sinks.advice import SinkAdvice
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class LostSnapshotDetector:
         for each in filter(None, map(others.get, reversed(appended))):
             if (each.sequence_number or 0) >= oldest and _has_appended_rows(each):
                 return SinkAdvice(
-                    LogEvent.ICEBERG_SNAPSHOT_LOST,
+                    DiagnosticKind.ICEBERG_SNAPSHOT_LOST,
                     f"snapshot {each.snapshot_id} appended rows, but is no ancestor of the current "
                     "snapshot: the table was rolled back, or its catalog does not commit "
                     "atomically. Workers do not deliver such rows again",

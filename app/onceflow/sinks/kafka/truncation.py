@@ -15,7 +15,7 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import list_watermarks
 from onceflow.kafka.client_protocols import DeliveryCallback
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.sinks.advice import SinkAdvice
 from onceflow.sinks.kafka.topics import TargetTopics
 
@@ -84,7 +84,7 @@ class TruncationDetector:
         if not losses:
             return None
         return SinkAdvice(
-            LogEvent.SINK_TOPIC_TRUNCATED,
+            DiagnosticKind.SINK_TOPIC_TRUNCATED,
             f"the target topic {self._topics.topic} has lost committed records "
             f"({', '.join(losses)}). Workers do not deliver them again",
             "if you need the records, deliver them again within outbox_retention; see "

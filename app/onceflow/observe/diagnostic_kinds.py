@@ -1,0 +1,584 @@
+"""The table of diagnostics: the name, severity, fix and description of each.
+
+The names are a public interface: they are log events, labels of a metric, and entries of the
+setting ``ignore_diagnostics``. ``make reference`` generates the manual's list from this table.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import NamedTuple, Self
+
+
+class Severity(StrEnum):
+    """What a diagnostic stops, unless ``ignore_diagnostics`` lists it."""
+
+    ERROR = "error"
+    """Stops every worker before its commit. The check has proof, and is never sampled."""
+
+    SUSPICION = "suspicion"
+    """Stops a strict worker. The code is usually wrong or unsafe, but nothing proves that."""
+
+    WARNING = "warning"
+    """Is listed in ``driver.diagnostics``, but stops no worker, as right code can cause it."""
+
+    ADVICE = "advice"
+    """Stops nothing, and fails no test."""
+
+
+class _Row(NamedTuple):
+    name: str
+    severity: Severity
+    fix: str
+
+
+class DiagnosticKind(StrEnum):
+    """The names of all diagnostics. The docstring of each is its description in the manual.
+
+    Attributes:
+        severity: What the diagnostic stops.
+        fix: What to do, as in the manual. A report can give a more specific text.
+    """
+
+    severity: Severity
+    fix: str
+
+    def __new__(cls, name: str, severity: Severity = Severity.ADVICE, fix: str = "") -> Self:
+        kind = str.__new__(cls, name)
+        kind._value_ = name
+        kind.severity = severity
+        kind.fix = fix
+        return kind
+
+    @property
+    def action(self) -> str:
+        """The fix as a clause of a message, without markup."""
+        return self.fix[0].lower() + self.fix[1:].replace("``", "").removesuffix(".")
+
+    AGENT_REPLACED = _Row(
+        "agent_replaced",
+        Severity.SUSPICION,
+        "Give each agent its own ``name=``.",
+    )
+    """Two agents have the same name, so only the last one runs. The default name consists of the
+    module and the function, so this happens to agents from a loop, a factory, or several objects of
+    a class."""
+
+    CALLBACK_NEVER_CALLED = _Row(
+        "callback_never_called",
+        Severity.SUSPICION,
+        "Give the table windows with a grace period, as in ``tumbling(60, grace=10)``.",
+    )
+    """A table has ``on_window_close``, but no windows with ``grace=`` or ``expires=``, so nothing
+    closes."""
+
+    WINDOWS_NEVER_CLOSE = _Row(
+        "windows_never_close",
+        Severity.ADVICE,
+        "Give the windows ``grace=`` to close them, or ``expires=`` to only delete old windows. "
+        "Set tables, global tables and ``key_index=True`` need ``expires=``.",
+    )
+    """The windows of a table or aggregate have neither ``grace=`` nor ``expires=``. No result is
+    ever final, and the state grows without limit."""
+
+    TOPIC_MISSPELT = _Row(
+        "topic_misspelt",
+        Severity.ADVICE,
+        "Correct the name. With ``topic_allow_declare=False``, workers create no topics.",
+    )
+    """A declared topic does not exist yet, and its name differs from that of another topic only in
+    case, in separators or by one mistyped letter."""
+
+    WEB_SERVER_EXPOSED = _Row(
+        "web_server_exposed",
+        Severity.SUSPICION,
+        "Pass ``web_enabled=False`` if the application has no web views. Otherwise set "
+        '``web_bind``, for example to ``"127.0.0.1"``.',
+    )
+    """Faust's web server listens on all interfaces, which is its default. It has no
+    authentication."""
+
+    EDGE_OBSERVED_LATE = _Row(
+        "edge_observed_late",
+        Severity.SUSPICION,
+        "Add the ``uses=`` that the message names.",
+    )
+    """An agent or callback first used a table or topic after event time had advanced without it, so
+    results may differ from those with a known edge."""
+
+    SUBSCRIBED_LATE = _Row(
+        "subscribed_late",
+        Severity.SUSPICION,
+        "Declare an agent on the topic, or call ``topic.stream()`` before the first ``await``.",
+    )
+    """A stream over ``topic`` was opened while other agents or streams were already reading that
+    topic, as in ``@app.task``, or in an agent after a long ``await``. It misses the records that
+    they have received in the meantime."""
+
+    REPARTITION_TOPIC_SHARED = _Row(
+        "repartition_topic_shared",
+        Severity.SUSPICION,
+        "Give one ``group_by()`` another ``name=``, or delete the group of a retired application.",
+    )
+    """The application ``other`` has committed offsets on a repartition ``topic`` of this
+    application. If both run, each also processes the records of the other."""
+
+    OUTAGE_NOT_AWAITED = _Row(
+        "outage_not_awaited",
+        Severity.ADVICE,
+        "Add ``transient=onceflow.is_transient_error``. For the ``sink=`` of a window or timer, "
+        'set ``on_error="wait"`` on the app.',
+    )
+    """An agent without ``transient=`` has dead-lettered or skipped five records, each within two
+    minutes of the last, after errors that are typical of an outage, such as failed connections,
+    timeouts, rate limits and server errors."""
+
+    IDEMPOTENCY_KEY_SHARED = _Row(
+        "idempotency_key_shared",
+        Severity.ADVICE,
+        "If they call the same service, request the keys with ``per_agent=True``. That changes "
+        "the keys, so stop the workers gracefully before you deploy it. Calls that the service "
+        "has ignored are not repeated. For different services, silence the advice.",
+    )
+    """Two agents got the same idempotency key for a record of ``topic``. If both call the same
+    service, it ignores the second call. Workers sample this check."""
+
+    RESPONSE_BEFORE_COMMIT = _Row(
+        "response_before_commit",
+        Severity.ADVICE,
+        "Wait for the commit, with a timeout: ``await (await topic.send(...))``.",
+    )
+    """A web view responded before its record for ``topic`` was committed, so a crash can lose a
+    record that the client considers accepted. The check covers the exactly-once sends in the
+    request's own task, and not those of threads or further tasks."""
+
+    TOO_MANY_PARTITIONS = _Row(
+        "too_many_partitions",
+        Severity.ADVICE,
+        "Run more workers or processes (``--processes``), or use fewer partitions. ``onceflow "
+        "check`` says how many workers are needed.",
+    )
+    """For a minute of traffic, the worker has had more input and changelog ``partitions`` than one
+    worker can keep up with. Its commits get slow, and its results late."""
+
+    COMMITS_SLOW = _Row(
+        "commits_slow",
+        Severity.ADVICE,
+        "Run more workers or processes, use fewer partitions, or allow a longer commit interval "
+        "with the settings that ``action`` names. Check the latency of the brokers and sinks.",
+    )
+    """For a minute, the worker has been behind, and commits have taken most of its time."""
+
+    SQLITE_ON_NETWORK_MOUNT = _Row(
+        "sqlite_on_network_mount",
+        Severity.ADVICE,
+        "Stop the workers, and move the file and any ``-wal`` file beside it to a local disk.",
+    )
+    """The file of a SQLite ``sink`` is on a network file system, such as NFS or SMB, which SQLite's
+    write-ahead log does not support. The check needs Linux."""
+
+    ICEBERG_SNAPSHOT_LOST = _Row(
+        "iceberg_snapshot_lost",
+        Severity.ADVICE,
+        "To deliver the rows again, see 'onceflow docs sinks-iceberg#lost-snapshots'.",
+    )
+    """A snapshot that appended rows to the table of an Iceberg ``sink`` is no ancestor of the
+    current snapshot. The table was rolled back, or its catalog does not commit atomically. A
+    rollback is reported at every start until the snapshot expires, whichever writer added it."""
+
+    SINK_TOPIC_TRUNCATED = _Row(
+        "sink_topic_truncated",
+        Severity.ADVICE,
+        "To deliver the records again, see 'onceflow docs sinks-kafka#lost-records'.",
+    )
+    """The target topic of a Kafka ``sink`` has lost records that this worker committed, as in an
+    unclean leader election. A partition ends before them, or has reused their offsets."""
+
+    VALUE_NOT_ASSIGNED = _Row(
+        "value_not_assigned",
+        Severity.SUSPICION,
+        "Keep the value in a variable, change it, and assign it: ``table[key] = value``. For a "
+        "change that is not meant to be stored, use ``copy.deepcopy(value)``.",
+    )
+    """A value was read from a table and changed in place, as in ``table[key].cents += 1`` or
+    ``table.setdefault(key, []).append(x)``. A read returns a copy, so the change is lost. It is not
+    reported if the record then writes or deletes the key, or if another branch of the function
+    assigns the variable. Workers sample this check."""
+
+    UPDATE_LOST = _Row(
+        "update_lost",
+        Severity.SUSPICION,
+        "Read the entry after the last ``await`` before the write. If the call needs the entry of "
+        'a plain table, give the agent ``in_order="key"`` and a ``concurrency`` above 1.',
+    )
+    """A record read an entry of ``table``, and another record changed it during an ``await``. The
+    first record then added to the old value, or changed a field of it, and wrote it back. The other
+    record's update is lost."""
+
+    ENTRY_OVERWRITTEN = _Row(
+        "entry_overwritten",
+        Severity.ADVICE,
+        "As for ``update_lost``. If either value is right, as in a cache, silence the advice.",
+    )
+    """A record read an entry of ``table``, another record changed it during an ``await``, and the
+    first record overwrote or deleted it. The code does not show whether that is intended."""
+
+    ENTRY_USED_AS_VALUE = _Row(
+        "entry_used_as_value",
+        Severity.SUSPICION,
+        "Use ``table[key].value()``, or ``key in table``.",
+    )
+    """``table[key]`` of a windowed or versioned table was used like a value: in ``if``, ``len()``,
+    ``in``, a loop or an assignment. It stands for the values of the key at all times, so the
+    operation ignores the current value."""
+
+    OVERLAPPING_WINDOWS_ASSIGNED = _Row(
+        "overlapping_windows_assigned",
+        Severity.SUSPICION,
+        "Use ``table[key] += 1`` or ``table[key].apply(function, x)``.",
+    )
+    """A record read a hopping or sliding window and then assigned a value, as in ``table[key] =
+    table[key].value() + 1``. The read sees one window, but the assignment affects all that contain
+    the record. Assigning zero, an empty container, a boolean or a string is not reported."""
+
+    CLOSED_WINDOW_READ = _Row(
+        "closed_window_read",
+        Severity.SUSPICION,
+        "Lengthen ``grace=``, or let ``on_window_close`` keep the previous result in another "
+        "table.",
+    )
+    """``delta()`` went further back than the grace period. Closed windows are deleted, so the
+    result can be the default, or too low."""
+
+    WINDOW_WRITTEN_FOR_BATCH = _Row(
+        "window_written_for_batch",
+        Severity.SUSPICION,
+        "Iterate over single records, or pass each record of ``take_events()`` to ``apply``.",
+    )
+    """A windowed table was written while processing a list or batch whose records belong to
+    different windows. They all count in the windows of one record."""
+
+    LATE_RECORDS_DROPPED = _Row(
+        "late_records_dropped",
+        Severity.WARNING,
+        "Pass ``late=`` to keep them in a topic, or lengthen ``grace=``. If the log has "
+        "``late_after_silence``, set ``idle_after=`` on the topics that it names.",
+    )
+    """Records arrived after the grace period of a table, aggregate or join that has no ``late=``,
+    so results lack them. ``onceflow_late_records_total`` counts them."""
+
+    CALLBACK_BEFORE_RECORD = _Row(
+        "callback_before_record",
+        Severity.ADVICE,
+        "Lengthen ``grace=`` of the timers, or ``ttl=``, by the delay between your producers. For "
+        "the result of a window, timer or join, lengthen it by that one's grace period.",
+    )
+    """A timer fired, or ``on_expire`` ran, before an older record that uses its key, so the record
+    could not prevent the call. Workers check a sample of the keys."""
+
+    EXPIRY_UNDID_WRITE = _Row(
+        "expiry_undid_write",
+        Severity.ADVICE,
+        "In ``on_expire``, change the key only ``if key not in table``.",
+    )
+    """A key was written again before ``on_expire`` ran for its old entry. The callback then
+    replaced the new value, or deleted the key from a table."""
+
+    IDLE_TIMEOUT_MISSING = _Row(
+        "idle_timeout_missing",
+        Severity.ADVICE,
+        "Set ``idle_after=`` on both topics.",
+    )
+    """Of two topics that ``send()`` connects, only one has ``idle_after=``. That time has passed,
+    but windows or timers still wait for the estimated idle timeout of the other, ``topic``."""
+
+    LOOKUP_WITHOUT_WAIT = _Row(
+        "lookup_without_wait",
+        Severity.SUSPICION,
+        'Give the agent ``after=[table]``, or ``order="arrival"`` if a stale value is acceptable.',
+    )
+    """An agent reads a versioned table without waiting for it, so a record can overtake the version
+    that it needs."""
+
+    EVENT_TIME_CYCLE = _Row(
+        "event_time_cycle",
+        Severity.ADVICE,
+        "Give the returning results a table of their own, and an agent of their own if they pass "
+        "through a topic. Declare ``uses=`` on the agents and callbacks that no longer use a "
+        "table, or never did.",
+    )
+    """The results of a window, join or timer can return to ``table``, directly or through topics. A
+    watermark cannot wait for itself, so results within the cycle can be late."""
+
+    EXPIRED_WINDOW_CHAINED = _Row(
+        "expired_window_chained",
+        Severity.ADVICE,
+        "Replace ``expires=`` with ``grace=``.",
+    )
+    """The callback of ``table``, whose windows have ``expires=``, feeds other windows or timers.
+    Its results have the time of the partition's newest record at the commit, so in a backlog they
+    count for later windows."""
+
+    LOOKUP_SAW_FUTURE = _Row(
+        "lookup_saw_future",
+        Severity.ADVICE,
+        "If you want the latest value, silence the diagnostic. Otherwise use a temporal join: a "
+        "new table with ``history=``, ``after=[table]`` on the agent, and ``table[key].value()``. "
+        "Only a reset corrects the earlier results.",
+    )
+    """A lookup in a table that follows a topic saw a change that is newer than its record, although
+    the key had an earlier value. This happens after the table's initial load, for a record that
+    arrives late, and in a backlog that is not merged with the table."""
+
+    GLOBAL_LOOKUP_STALE = _Row(
+        "global_lookup_stale",
+        Severity.ADVICE,
+        "Give the agent ``after=[table]``, so that each record waits for the changes that are in "
+        "the topic. If a stale value is acceptable, silence the diagnostic.",
+    )
+    """A lookup in a global table that follows a topic missed a change that is older than its
+    record."""
+
+    ORDER_NOT_GUARANTEED = _Row(
+        "order_not_guaranteed",
+        Severity.ADVICE,
+        'For the cause ``unsorted``, give the agent ``order="time"``. For the others, the message '
+        "names the remedy.",
+    )
+    """Timers, lookups or ``order="time"`` depend on the order of ``topic``, which is not restored
+    after an outage. ``cause`` says why."""
+
+    CONCURRENCY_IGNORED = _Row(
+        "concurrency_ignored",
+        Severity.ADVICE,
+        "Move that feature to another agent, or remove ``concurrency=``. See 'onceflow docs "
+        "key-order#limits'.",
+    )
+    """An agent with ``in_order="key"`` uses a feature that cannot run concurrently, so it processes
+    one record at a time."""
+
+    CALLS_CONFLICT = _Row(
+        "calls_conflict",
+        Severity.ADVICE,
+        "Read shared entries after the call, or update them in a later agent.",
+    )
+    """An entry of ``table`` keeps changing while a record of an agent with ``in_order="key"`` is
+    running. Its calls are repeated, and other users of the table wait."""
+
+    TABLE_KEY_SPLIT = _Row(
+        "table_key_split",
+        Severity.SUSPICION,
+        "Repartition the stream by the table's key with ``group_by()``, or use an input topic "
+        "with one partition. Also rename the table, because the existing partial values are not "
+        "merged.",
+    )
+    """Records from several partitions write the same table key. State is per partition, so each
+    partition has its own value and none has the total."""
+
+    SINK_KEY_SPLIT = _Row(
+        "sink_key_split",
+        Severity.ADVICE,
+        "Repartition the input by the sink's key with ``app.group_by()``, and give the agent "
+        '``order="time"``. If the order of a key\'s rows does not matter, silence the advice.',
+    )
+    """Several partitions write the same key of ``sink``. There is no order between partitions, so
+    an older row can replace a newer one, and workers wait for each other's locks."""
+
+    TABLE_KEY_ELSEWHERE = _Row(
+        "table_key_elsewhere",
+        Severity.SUSPICION,
+        "Co-partition the stream with the table. The ``action`` field says how.",
+    )
+    """An agent looked up a key and missed the entry, which is in another partition of the table. An
+    agent sees only the partition of its current record."""
+
+    PARTITION_COUNTS_DIFFER = _Row(
+        "partition_counts_differ",
+        Severity.ADVICE,
+        "Repartition the stream with ``group_by()`` to the table's count, and give the agent "
+        '``order="time"``. Or use a ``GlobalTable``.',
+    )
+    """An agent uses a table whose partition count is not that of the agent's topic, so its lookups
+    can miss entries. This is reported at startup and by ``onceflow check`` if the agent's code
+    shows it, and otherwise at the first lookup."""
+
+    TABLE_ROWS_ELSEWHERE = _Row(
+        "table_rows_elsewhere",
+        Severity.SUSPICION,
+        "For a result per partition, silence the diagnostic. To see all entries, use a "
+        "``GlobalTable`` or a table with one partition. To see all partitions that one worker "
+        "owns, read the table in a periodic task or a web view.",
+    )
+    """An agent iterated over a table, or took its length, and got only the entries in the partition
+    of its current record. A ranking or a total therefore lacks the other partitions."""
+
+    RECORD_KEY_ELSEWHERE = _Row(
+        "record_key_elsewhere",
+        Severity.SUSPICION,
+        'Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and '
+        "rebuild their tables. Switching a producer's partitioner does not move stored entries.",
+    )
+    """A record is not in the partition that Kafka's Java partitioner (murmur2) chooses for its key,
+    and no other known partitioner explains all topics that use the same tables. Joins and table
+    lookups can miss matches."""
+
+    PARTITIONERS_DIFFER = _Row(
+        "partitioners_differ",
+        Severity.ADVICE,
+        'Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and '
+        "rebuild their tables. Switching a producer's partitioner does not move stored entries.",
+    )
+    """Topics that use the same tables have different partitioners, or a topic has another one than
+    the entries that it looks up. Joins and table lookups miss matches."""
+
+    PARTITIONER_CHANGED = _Row(
+        "partitioner_changed",
+        Severity.ADVICE,
+        'Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and '
+        "rebuild their tables. Switching a producer's partitioner does not move stored entries.",
+    )
+    """The producer of a topic has changed its partitioner, or its producers use different ones. A
+    key has state in two partitions, so counts are split and lookups find old values."""
+
+    GLOBAL_TABLE_CONFLICT = _Row(
+        "global_table_conflict",
+        Severity.SUSPICION,
+        "If several records write the same table key, give them the same record key, so that they "
+        "are in one partition.",
+    )
+    """One key of a global table was written from several partitions, so workers may see different
+    values for it."""
+
+    KEY_FORMAT_MISMATCH = _Row(
+        "key_format_mismatch",
+        Severity.SUSPICION,
+        "Declare the topics with the same ``key_type`` and ``key_serializer``, or repartition one "
+        "of them with ``group_by()``.",
+    )
+    """Keys that mean the same cannot match. Either a ``bytes`` key was looked up in a table that
+    has it as a string, or one side of a join has plain string keys and the other JSON strings."""
+
+    STATE_ABANDONED = _Row(
+        "state_abandoned",
+        Severity.SUSPICION,
+        "Restore the name, or rename it in a blue/green upgrade with ``renamed=``. If the state "
+        "is obsolete, silence the diagnostic. Delete the changelog topic only after all workers "
+        "with the old code have stopped.",
+    )
+    """The previous deployment stored state under a name that the program no longer declares. A
+    renamed table, aggregate or join starts empty, and renamed timers never fire."""
+
+    UNSAFE_DEPLOYMENT = _Row(
+        "unsafe_deployment",
+        Severity.ADVICE,
+        "Return to the previous code, run ``onceflow check`` on the new code, and follow its plan.",
+    )
+    """The worker starts with a change that needs more than a rolling restart, and its method was
+    not followed: old workers still run, records or rows wait for a removed part, or a table has
+    state that the new code does not find."""
+
+    COPY_IS_STANDBY = _Row(
+        "copy_is_standby",
+        Severity.ADVICE,
+        "A worker refuses to begin such an upgrade, so it only warns of one that has begun. If "
+        "the output is meant to move, silence the diagnostic, which also allows the first start. "
+        "Otherwise remove the setting, and choose a new suffix. To start a copy with state, use "
+        "``onceflow savepoint restore --into``.",
+    )
+    """A copy (``--into``) has ``upgrade_from=`` or ``after=``, so it is the standby of a blue/green
+    upgrade, and emits nothing. A cutover ends the original's output, and only the topics and sinks
+    with the suffix get output from then on."""
+
+    ADDED_TABLE_MISSING = _Row(
+        "added_table_missing",
+        Severity.ADVICE,
+        "None during a rolling restart or a rollback. Otherwise declare the table again, or "
+        "delete its changelog topic once no worker has the table.",
+    )
+    """The program has exactly the tables from before the last deployment that added some, as old
+    code has during a rolling restart or after a rollback. The added state stays, but is not
+    updated, and its windows and timers do not fire."""
+
+    PATTERN_TOPIC_REJECTED = _Row(
+        "pattern_topic_rejected",
+        Severity.ADVICE,
+        "Remove the cause. The topic then joins without a restart, unless it is an output.",
+    )
+    """A topic matches a pattern, but is not read: it lacks the partition count of the tables, its
+    Read ACL is missing, its declarations disagree, or the application has begun to send to it."""
+
+    PATTERN_RECORDS_LOST = _Row(
+        "pattern_records_lost",
+        Severity.ADVICE,
+        "If only the topic's ACLs were revoked, grant them again. Otherwise compare the results "
+        "with the source of the records to find the missing ones; a processed record that is sent "
+        "again counts twice. Delete a topic only when ``onceflow lag`` shows no lag for it.",
+    )
+    """A topic of a pattern was deleted while it had unprocessed offsets. Their records are lost,
+    unless the offsets held only transaction markers and aborted records."""
+
+    HISTORY_SKIPPED = _Row(
+        "history_skipped",
+        Severity.ADVICE,
+        "If the agent needs those records, run it in an application with another id.",
+    )
+    """An agent was added for a topic that the application already reads. It starts at the committed
+    offsets, and does not get the earlier records. This is not reported if the deployment also
+    removes an agent, which may be a rename."""
+
+    STATE_REINTERPRETED = _Row(
+        "state_reinterpreted",
+        Severity.SUSPICION,
+        "Restore the definition, or compute the state from the input again, with ``rebuild=`` in "
+        "a blue/green upgrade or with 'onceflow reset'.",
+    )
+    """Stored state was written under another definition, such as another window size, key class,
+    field type, serializer or followed topic, or another ``key``, ``value`` or ``timestamp`` of an
+    aggregate. Results are partial, or mix old and new values."""
+
+    FIELD_RENAMED = _Row(
+        "field_renamed",
+        Severity.SUSPICION,
+        "Restore the name, make it an alias of the new field, or declare both fields and move the "
+        "value in the agent.",
+    )
+    """The class of a table's values has lost one field and gained another. If that is a rename, the
+    new field does not get the stored value."""
+
+    FIELD_REMOVED = _Row(
+        "field_removed",
+        Severity.WARNING,
+        "None during a rolling restart or a rollback. Otherwise declare the field again if you "
+        "need its data.",
+    )
+    """The class of a table's values lacks a field that the previous deployment stored. An entry
+    keeps the data as long as agents assign the object that they have read."""
+
+    FIELD_DROPPED = _Row(
+        "field_dropped",
+        Severity.WARNING,
+        "Declare the field, or change and assign the object that was read. If a later deployment "
+        "added the field, it reads the default for these entries.",
+    )
+    """A record read an object with a stored field that its class does not declare, and wrote a new
+    object, for example from ``dataclasses.replace()``. That erases the field. During a rolling
+    restart or after a rollback, the new code then reads the field's default."""
+
+    TABLE_KEYS_CHANGED = _Row(
+        "table_keys_changed",
+        Severity.SUSPICION,
+        "Restore the topic's previous ``key_type``, or convert the key before using it, as in "
+        "``totals[key.encode()]``. To start with an empty table, give it a new name.",
+    )
+    """The program writes keys of a different type than the keys already in the table. So it creates
+    new entries instead of finding the existing ones. ``written`` shows one of the new keys, and
+    ``stored`` shows one of the existing keys."""
+
+    RECORDS_LEFT_BEHIND = _Row(
+        "records_left_behind",
+        Severity.SUSPICION,
+        "Restore the previous name (for a ``group_by()``, also the name of its agent), or read "
+        "the topic with an agent. See 'onceflow docs deploying-changes'.",
+    )
+    """An internal topic has unprocessed records, but no agent consumes the topic any more. The
+    cause is that an agent, a ``group_by()`` or a join was renamed or removed."""
