@@ -30,19 +30,19 @@ LEVELS_KEPT = {
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
         sensor_failed table_read_ahead tls_not_used fetch_stalled agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced record_skipped record_passed_on
-        dead_letters_not_counted data_file_damaged ambiguous_key implausible_window_time
-        window_bounds_kept window_bounds_conflict records_reordered retry_overtaken
-        retry_blocks_table ttl_time_ahead partition_waiting partitions_lost partitions_settling
-        store_rebuilt open_files_few changelog_truncated value_changes_in_transit
-        private_fields_omitted broker_feature_missing authentication_failed token_refresh_failed
-        rows_in_clear changelog_config table_wait_over table_begins_late late_after_silence
+        dead_letters_not_counted data_file_damaged
+        window_bounds_kept records_reordered retry_overtaken
+        retry_blocks_table partition_waiting partitions_lost partitions_settling
+        store_rebuilt open_files_few changelog_truncated
+        broker_feature_missing authentication_failed token_refresh_failed
+        rows_in_clear changelog_config table_wait_over table_begins_late
         positions_recalled positions_not_kept watermark_behind markers_not_passed rules_changed
         producer_cluster_unknown memory_budget_shrinks_fetches memory_limit_unknown past_not_kept
         memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
         django_connection_lost size_limit_not_inherited warm_up_timed_out standby_unavailable
         standby_misplaced join_postponed pattern_topic_deleted calls_not_blocked cutover_cancelled
-        deduplication_late callback_rows_deferred callback_rows_rerouted
+        callback_rows_deferred callback_rows_rerouted
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """

@@ -21,7 +21,7 @@ GROUPS = {
     "revoke_timeout_s drain_timeout_s group_protocol accept_added_partitions log_format",
     "Standby replicas": "standby_replicas failure_domain warm_up_timeout_s state_cleanup_delay_s",
     "Diagnostics": "strict ignore_diagnostics",
-    "Event time": "idle_after_ms clock_ahead_ms",
+    "Event time": "order idle_after_ms clock_ahead_ms",
     "Memory and backpressure": "memory_budget_bytes state_memory_bytes in_flight_records "
     "in_flight_bytes run_records",
     "HTTP server": "http http_tls_cert http_tls_key http_token http_token_file http_exposure "

@@ -28,13 +28,10 @@ from onceflow.columns.record_field_decoding import JsonFieldDecoder
 from onceflow.columns.timestamp_parsing import PLAUSIBLE_UNTIL_MS, is_plausible_time
 from onceflow.columns.window_state_codec import NumberKind
 from onceflow.limits import EVENT_TIME_MS_MAX, FEW_RECORDS_MAX
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
 
-log = EventLogger(__name__)
 
 _YEAR_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -87,7 +84,9 @@ class AggregateInputExtractor:
     """Extracts and validates the key, value and timestamp columns for one aggregate."""
 
     def __init__(self, spec: AggregateSpec) -> None:
-        self._spec, self._has_warned_unit = spec, False
+        self._spec = spec
+        self.implausible_time: int | None = None
+        """The last accepted timestamp that is too large for milliseconds."""
         self._key, self._value = spec.key, spec.value
         self._timestamp = None if spec.timestamp == RECORD_TIMESTAMP else spec.timestamp
         roles: dict[str, list[Any]] = {}
@@ -207,16 +206,7 @@ class AggregateInputExtractor:
         earlier = takewhile(lambda at: at <= PLAUSIBLE_UNTIL_MS, timestamps)
         if self._spec.expires_ms is not None and is_plausible_time(max([seen_ms, *earlier])):
             return PLAUSIBLE_UNTIL_MS
-        if not self._has_warned_unit:
-            self._has_warned_unit = True
-            log.warning(
-                LogEvent.IMPLAUSIBLE_WINDOW_TIME,
-                table=self._spec.name,
-                value=max(timestamps),
-                meaning="the number is too large for milliseconds, and is used unconverted",
-                action="none if the window size and expires= are scaled alike. Otherwise declare "
-                "the topic with time=, and remove timestamp=",
-            )
+        self.implausible_time = max(timestamps)
         return EVENT_TIME_MS_MAX
 
     def _build_integer_values(self, batch: RecordBatch, values: list[int]) -> tuple[Column, int]:

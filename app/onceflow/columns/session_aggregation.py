@@ -218,7 +218,7 @@ class ColumnarSessionAggregator:
         self._merges = [MERGE_NUMBERS[name] for name in spec.numbers]
         self._windows = windows
         self._fetch = fetch
-        self._extractor = AggregateInputExtractor(spec)
+        self.extractor = AggregateInputExtractor(spec)
         self._key_extractor = AggregateInputExtractor(
             replace(spec, value=None, aggregates=("count",))
         )
@@ -254,14 +254,14 @@ class ColumnarSessionAggregator:
             ColumnDecodeError: a record is invalid, and the error identifies it. No record of the
                 batch was added. Let the error propagate out of the agent.
         """
-        extracted = self._extractor.extract(batch)
+        extracted = self.extractor.extract(batch)
         behind = {*find_records_before(batch.timestamps, self._closed_until_ms + 1), *also_behind}
         late = self._find_late_records(batch, behind) if behind else []
         if late:
             batch = _drop_records(batch, late)
             if not len(batch):
                 return late
-            extracted = self._extractor.extract(batch)
+            extracted = self.extractor.extract(batch)
         for kind, chunk in extracted.chunks.items():
             self._chunks.setdefault(kind, []).append(chunk)
         self._chunk_records += len(batch)

@@ -174,7 +174,7 @@ class ColumnarWindowAggregator:
         self.spec = spec
         self._output_keys = output_keys
         self._output_values = output_values
-        self._extractor = AggregateInputExtractor(spec)
+        self.extractor = AggregateInputExtractor(spec)
         self._panes = (
             WindowTimeSlicer(spec.size_ms, spec.step_ms, spec.offset_ms % spec.step_ms)
             if spec.calendar is None
@@ -234,7 +234,7 @@ class ColumnarWindowAggregator:
         if not len(batch):
             return
         seen_ms = max(stream_time_ms or 0, self.latest_ms(partition) or 0)
-        extracted = self._extractor.extract(batch, seen_ms)
+        extracted = self.extractor.extract(batch, seen_ms)
         pending = self._pending.get(partition)
         if pending is None:
             pending = self._pending[partition] = _UncommittedPartitionRecords(fetch, absent)
@@ -256,7 +256,7 @@ class ColumnarWindowAggregator:
         Call this after `update` with the same batch.
         """
         for index, start_ms in first_open_ms.items():
-            [chunk] = self._extractor.extract(batch[index : index + 1]).chunks.values()
+            [chunk] = self.extractor.extract(batch[index : index + 1]).chunks.values()
             [key] = chunk.keys
             self._pending[partition].first_open_ms[key] = start_ms
 

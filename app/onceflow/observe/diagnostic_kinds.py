@@ -180,7 +180,8 @@ class DiagnosticKind(StrEnum):
     ICEBERG_SNAPSHOT_LOST = _Row(
         "iceberg_snapshot_lost",
         Severity.ADVICE,
-        "To deliver the rows again, see 'onceflow docs sinks-iceberg#lost-snapshots'.",
+        "If the table lacks rows of this sink that you need, deliver them again within "
+        "``outbox_retention``; see 'onceflow docs sinks-iceberg#lost-snapshots'.",
     )
     """A snapshot that appended rows to the table of an Iceberg ``sink`` is no ancestor of the
     current snapshot. The table was rolled back, or its catalog does not commit atomically. A
@@ -189,7 +190,8 @@ class DiagnosticKind(StrEnum):
     SINK_TOPIC_TRUNCATED = _Row(
         "sink_topic_truncated",
         Severity.ADVICE,
-        "To deliver the records again, see 'onceflow docs sinks-kafka#lost-records'.",
+        "If you need the records, deliver them again within ``outbox_retention``; see 'onceflow "
+        "docs sinks-kafka#lost-records'.",
     )
     """The target topic of a Kafka ``sink`` has lost records that this worker committed, as in an
     unclean leader election. A partition ends before them, or has reused their offsets."""
@@ -222,6 +224,25 @@ class DiagnosticKind(StrEnum):
     )
     """A record read an entry of ``table``, another record changed it during an ``await``, and the
     first record overwrote or deleted it. The code does not show whether that is intended."""
+
+    VALUE_CHANGES_IN_TRANSIT = _Row(
+        "value_changes_in_transit",
+        Severity.ADVICE,
+        "Unless that is intended, as with a serializer that rounds, declare the topic with a "
+        "class that reads what it writes.",
+    )
+    """An object of the class ``value_type`` was sent to ``topic``, which the application reads
+    itself, and does not arrive as it was sent. ``problem`` names the field."""
+
+    PRIVATE_FIELDS_OMITTED = _Row(
+        "private_fields_omitted",
+        Severity.ADVICE,
+        "To publish them, rename them or send ``dataclasses.asdict(value)``. If they are meant to "
+        "be private, silence the advice.",
+    )
+    """A value was sent to ``topic`` without its private ``fields``, whose names begin with an
+    underscore. They are written only if the application itself reads the topic with a structured
+    value type, such as a dataclass."""
 
     ENTRY_USED_AS_VALUE = _Row(
         "entry_used_as_value",
@@ -266,6 +287,52 @@ class DiagnosticKind(StrEnum):
     )
     """Records arrived after the grace period of a table, aggregate or join that has no ``late=``,
     so results lack them. ``onceflow_late_records_total`` counts them."""
+
+    LATE_AFTER_SILENCE = _Row(
+        "late_after_silence",
+        Severity.ADVICE,
+        "Give the ``topics`` a longer idle timeout (``idle_after=``), or the table a longer grace "
+        "period (``grace=``).",
+    )
+    """Records arrived late because the watermark advanced and closed their windows while their
+    producer paused or was behind the others. ``onceflow_late_records_total`` counts further late
+    records."""
+
+    DEDUPLICATION_LATE = _Row(
+        "deduplication_late",
+        Severity.ADVICE,
+        "Increase ``grace=``, or set ``late=`` to keep such records from the agent.",
+    )
+    """A record arrived too late for ``deduplicate`` to check whether it is a duplicate. It is
+    ``lag_s`` seconds behind stream time, which exceeds the grace period.
+    ``onceflow_late_records_total`` counts all such records."""
+
+    TTL_TIME_AHEAD = _Row(
+        "ttl_time_ahead",
+        Severity.ADVICE,
+        "Look for a producer with a wrong clock or an outage. A lower ``clock_ahead_ms`` ignores "
+        "future timestamps, and ``idle_after=`` waits for a producer.",
+    )
+    """The event time of ``table`` is ``ahead_s`` ahead of the wall clock or of a record. Its
+    entries may have expired early."""
+
+    IMPLAUSIBLE_WINDOW_TIME = _Row(
+        "implausible_window_time",
+        Severity.ADVICE,
+        "None if the window size and ``expires=`` have the same unit. Otherwise declare the topic "
+        "with ``time=``, and remove ``relative_to_field()`` or ``timestamp=``.",
+    )
+    """``relative_to_field()``, or ``timestamp=`` of an aggregate, got a number that means a year
+    from 2200 on, so it probably has another unit. It is used without conversion."""
+
+    WINDOW_BOUNDS_CONFLICT = _Row(
+        "window_bounds_conflict",
+        Severity.ADVICE,
+        "Add up each key's results for the periods that begin or end near ``stored``.",
+    )
+    """A partition of ``table`` has calendar windows with different bounds for one period, because a
+    rescale has mixed the state of workers with different time zone databases. A key that gets
+    further records for that period can have two results, each with a part of its records."""
 
     CALLBACK_BEFORE_RECORD = _Row(
         "callback_before_record",
@@ -457,6 +524,14 @@ class DiagnosticKind(StrEnum):
     )
     """Keys that mean the same cannot match. Either a ``bytes`` key was looked up in a table that
     has it as a string, or one side of a join has plain string keys and the other JSON strings."""
+
+    AMBIGUOUS_KEY = _Row(
+        "ambiguous_key",
+        Severity.ADVICE,
+        "None if that is intended. Otherwise use each key in one form and with one type.",
+    )
+    """JSON does not tell the keys of a table or topic apart as Python does. For example, a UUID and
+    its text share an entry, or a key is read back as another one. The record is processed."""
 
     STATE_ABANDONED = _Row(
         "state_abandoned",

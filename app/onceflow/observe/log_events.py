@@ -303,14 +303,6 @@ class LogEvent(StrEnum):
 
     Action: Check that partition's consumer lag and its producer. If it is only quiet, give the
     topic an idle timeout (``idle_after=``)."""
-    LATE_AFTER_SILENCE = "late_after_silence"
-    """warning: Records arrived late because the watermark advanced and closed their windows while
-    their producer paused or was behind the others. ``onceflow_late_records_total`` counts further
-    late records.
-
-    Action: Give the ``topics`` a longer idle timeout (``idle_after=``), or the table a longer grace
-    period (``grace=``)."""
-
     RECORDS_REORDERED = "records_reordered"
     """warning: Records of ``topic``, which is not sorted or not merged, reached the tables of an
     agent ``lag_s`` out of time order. Results can differ between live processing and a backlog.
@@ -355,23 +347,6 @@ class LogEvent(StrEnum):
     Action: Handle the missing entry in the agent, or remove ``order="time"``.
     """
 
-    TTL_TIME_AHEAD = "ttl_time_ahead"
-    """warning: The event time of ``table`` is ``ahead_s`` ahead of the wall clock or of a record.
-    Its entries may have expired early.
-
-    Action: Look for a producer with a wrong clock, or one that delivers records after an outage.
-    """
-
-    DEDUPLICATION_LATE = "deduplication_late"
-    """warning: A record arrived too late for ``deduplicate`` to check whether it is a duplicate.
-    The record is ``lag_s`` seconds behind stream time, which exceeds the grace period. Logged
-    at most once a minute per ``table``; ``onceflow_late_records_total`` counts all such
-    records.
-
-    Action: Increase ``grace=``, or set ``late=`` to send such records to a topic instead of
-    the agent.
-    """
-
     REPLICA_FOLLOWING = "replica_following"
     """info: The local copies of global tables are catching up with their changelogs; ``remaining``
     offsets are still to be read."""
@@ -392,32 +367,12 @@ class LogEvent(StrEnum):
 
     Action: Find out what delays the topics in ``waited_for``, or raise ``wait=``."""
 
-    AMBIGUOUS_KEY = "ambiguous_key"
-    """warning: JSON does not tell the keys of a table or topic apart as Python does. For example,
-    a UUID and its text share an entry, a key is read back as another one, or ``group_by()`` sends
-    equal keys to different partitions. ``meaning`` says which. The record is processed.
-
-    Action: None if that is intended. Otherwise use each key in one form and with one type."""
-
-    IMPLAUSIBLE_WINDOW_TIME = "implausible_window_time"
-    """warning: ``relative_to_field()``, or ``timestamp=`` of an aggregate, got a number that means
-    a year from 2200 on, so it probably has another unit. It is used without conversion.
-
-    Action: None if the window size is scaled alike. Otherwise use ``time=`` of the topic."""
-
     WINDOW_BOUNDS_KEPT = "window_bounds_kept"
     """warning: The calendar windows in a partition of ``table`` were computed with another time
     zone database. They keep the ``stored`` boundary instead of the ``computed`` one. No record is
     lost or counted twice, and later windows follow this worker's database.
 
     Action: None, if all workers have the same database or are getting it."""
-
-    WINDOW_BOUNDS_CONFLICT = "window_bounds_conflict"
-    """warning: A partition of ``table`` has calendar windows with different bounds for one period,
-    because a rescale has mixed the state of workers with different time zone databases. A key that
-    gets further records for that period can have two results, each with a part of its records.
-
-    Action: Add up each key's results for the periods that begin or end near ``stored``."""
 
     CHANGELOG_CONFIG = "changelog_config"
     """warning: The retention or cleanup policy of a changelog topic deletes records that its table
@@ -826,24 +781,6 @@ class LogEvent(StrEnum):
     """warning: A record failed and was dropped, because the error policy is ``skip``.
 
     Action: Read ``error``. The record is not in the dead-letter queue."""
-
-    VALUE_CHANGES_IN_TRANSIT = "value_changes_in_transit"
-    """warning: An object of the class ``value_type`` was sent to ``topic``, which the application
-    reads itself, and does not arrive as it was sent. ``problem`` names the field. This is logged
-    once per topic and class.
-
-    Action: None, if the change is intended, as with a serializer that rounds. Otherwise declare the
-    topic with a class that reads what it writes."""
-
-    PRIVATE_FIELDS_OMITTED = "private_fields_omitted"
-    """warning: A value was sent to ``topic`` without its private fields, which are listed in
-    ``fields``. A field is private if its name begins with an underscore. Private fields are
-    written only if the application itself reads the topic with a structured value type,
-    such as a dataclass.
-
-    Action: None, if the fields are meant to be private. To publish them, rename them or send
-    ``dataclasses.asdict(value)``.
-    """
 
     RECORDS_GIVEN_UP = "records_given_up"
     """error: An agent dead-lettered or skipped many records in one epoch. ``records`` says

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.sinks.advice import SinkAdvice
+from onceflow.observe.diagnostics import Diagnostic
+from onceflow.sinks.advice import describe_target
 
 _MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
 _NETWORK_TYPES: Final = (
@@ -17,7 +18,7 @@ _NETWORK_TYPES: Final = (
 )
 
 
-def check_mount(file: Path) -> SinkAdvice | None:
+def check_mount(file: Path) -> Diagnostic | None:
     """Return advice if the file's device is a network file system."""
     try:
         mounts, device = _MOUNT_TABLE.read_text("utf-8", "replace"), file.stat().st_dev
@@ -26,9 +27,8 @@ def check_mount(file: Path) -> SinkAdvice | None:
     line = rf"^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - ({_NETWORK_TYPES}) "
     if (found := re.search(line, mounts, re.MULTILINE)) is None:
         return None
-    return SinkAdvice(
+    return describe_target(
         DiagnosticKind.SQLITE_ON_NETWORK_MOUNT,
         f"the file {file} is on a network file system ({found[1]}), which SQLite's write-ahead "
         "log does not support. Access from a second host can corrupt the file",
-        "stop the workers, and move the file and any -wal file beside it to a local disk",
     )

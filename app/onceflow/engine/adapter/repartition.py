@@ -130,7 +130,9 @@ class _RepartitionKeyEncoder:
         self._is_join = isinstance(serializer, JoinKeyCodec)
         self._is_text = self._kind in _TEXT_KEY_TYPES and not self._is_join
         self.has_stock_codec = self._is_raw or is_json_serializer(serializer)
-        self._warnings = AmbiguousKeyWarnings(topic=self._name)
+        self._warnings = AmbiguousKeyWarnings(
+            self._runtime.context.diagnostics, "topic", self._name
+        )
         self._spellings: dict[bytes, bytes] = {}
 
     def encode_key(self, key: Any) -> tuple[bytes | None, tuple[str, bytes] | None]:

@@ -260,6 +260,7 @@ class EpochDriver:
                 self.inbox.spawn(self.two_phase.prepare(effect))
             case fx.CommitTransaction():
                 # Offsets and markers join the transaction; then it is committed.
+                self.context.diagnostics.raise_if_refused()  # An epoch may have only offsets.
                 self._reject_sends_and_writes()
                 self.inbox.spawn(self.transactions.commit_transaction(effect))
             case fx.WriteEpochToStores():

@@ -59,6 +59,7 @@ class UnassignedSendCommitter:
 
     async def commit_waiting_sends(self) -> None:
         """Commit all waiting sends in one transaction. After a failure, delay the next attempt."""
+        self.context.diagnostics.raise_if_refused()
         clients, sender = self.clients, self.sender
         await clients.begin_transaction()
         transaction = clients.transaction

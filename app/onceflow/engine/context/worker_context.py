@@ -164,9 +164,6 @@ class WorkerContext:
             partitioned by key.
         described: Maps each topic name to the first `Topic` object that the application
             declared for it.
-        changed_in_transit: The (topic, class name) of each ``value_changes_in_transit`` warning.
-        unpublished: Maps each topic to the private fields that were omitted from values sent
-            to it.
         upgrade: This version's role in a blue/green upgrade.
         rescale: The application's most recent rescale, or None if it was never rescaled.
         is_bounded: Whether the worker exits at the end of its input.
@@ -212,8 +209,6 @@ class WorkerContext:
         self.placement_checked: set[str] = set()
         self.partitioners = PartitionerComparison(self.diagnostics)
         self.described: dict[str, TopicT] = {}
-        self.changed_in_transit: set[tuple[str, str]] = set()
-        self.unpublished: dict[str, set[str]] = {}
         self.upgrade = UpgradeState(self.topology.repartition_topics)
         self.rescale: RescaleState | None = None
         self.record_id_prefixes: dict[str, str] = {}

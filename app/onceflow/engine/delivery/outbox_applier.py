@@ -66,6 +66,7 @@ from onceflow.limits import (
     TRIM_INTERVAL_S,
 )
 from onceflow.observe import metric_definitions
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.advice import get_advice
@@ -242,7 +243,7 @@ class OutboxSinkWriter(OutboxState):
     def _report_advice(self) -> None:
         if advice := get_advice(self.sink):
             self.context.diagnostics.report(
-                advice.name, sink=self.sink.name, meaning=advice.meaning, action=advice.action
+                DiagnosticKind(advice.name), sink=self.sink.name, meaning=advice.message
             )
 
     async def check_before_start(self, declared: Collection[str]) -> None:

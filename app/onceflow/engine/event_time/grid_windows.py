@@ -23,6 +23,8 @@ from onceflow.decisions.event_time.window_grid import FixedGrid, WindowGrid
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.errors import ConfigError
 from onceflow.limits import EVENT_TIME_MS_MAX
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.window_key_codec import (
@@ -128,12 +130,16 @@ def keep_stored_boundaries(
 
 
 def report_conflicts(
-    grid: CalendarGrid, stored_ms: Collection[int], table: str, number: int
+    diagnostics: DiagnosticReporter,
+    grid: CalendarGrid,
+    stored_ms: Collection[int],
+    table: str,
+    number: int,
 ) -> None:
-    """Log the last bound in a stored key that the partition's calendar could not keep."""
+    """Report the last bound in a stored key that the partition's calendar could not keep."""
     if others_ms := [each for each in stored_ms if grid.find_slice_ms(each)[0] != each]:
-        log.warning(
-            LogEvent.WINDOW_BOUNDS_CONFLICT,
+        diagnostics.report(
+            DiagnosticKind.WINDOW_BOUNDS_CONFLICT,
             table=table,
             partition=number,
             stored=_format_time(max(others_ms)),
@@ -160,7 +166,7 @@ class GridWindow(Window):
         self.expires = declared.expires_s or None
         self.kept: dict[int, TableWindows] = {}
 
-    def open_part(self, part: TablePartition) -> None:
+    def open_part(self, part: TablePartition, diagnostics: DiagnosticReporter) -> None:
         """Make a partition of calendar windows continue with its stored bounds."""
         declared, name = self.declared.grid, part.codec.name
         if not isinstance(declared, CalendarGrid):
@@ -176,7 +182,7 @@ class GridWindow(Window):
         }
         closed_ms = () if part.closed is None else part.closed.read_boundaries_ms()
         grid = keep_stored_boundaries(declared, {*in_keys_ms, *closed_ms}, name, part.number)
-        report_conflicts(grid, in_keys_ms, name, part.number)
+        report_conflicts(diagnostics, grid, in_keys_ms, name, part.number)
         self.kept.pop(part.number, None)
         if part.closed is not None:
             part.closed.calendar = grid

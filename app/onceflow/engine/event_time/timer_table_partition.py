@@ -85,6 +85,7 @@ class TimerOrSessionCodec:
         self.of_windows = windowed
         self._key_of_text = plain.decode_inner_key
         self.variety, self.marks_keys = plain.variety, plain.marks_keys
+        self.key_warnings = plain.key_warnings
         self.text_of = windowed.encode_inner_key
         self.row_of = windowed.encode_value
         self.value_of = windowed.decode_value

@@ -50,8 +50,7 @@ from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError, invariant
 from onceflow.limits import ORDER_AHEAD_MS_MAX
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.stored_value import (
     TIME_DIGITS,
     encode_write_time,
@@ -69,10 +68,6 @@ if TYPE_CHECKING:
     from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
     from onceflow.state.task_store import TaskStore
 
-log = EventLogger(__name__)
-
-_WARNING_INTERVAL_S = 600
-"""The shortest time between two warnings about the event time of one table partition."""
 
 _INT_END = 2**63
 """An integer whose absolute value is below this limit can be formatted directly.
@@ -111,7 +106,6 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         "_is_wall_clock",
         "_limit_ms",
         "_read_alive",
-        "_warned_s",
         "_watermarks",
         "fired",
         "handled_range",
@@ -142,7 +136,6 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self.postponed: list[bytes] = []
         self._is_wall_clock = time_source is ExpiryTimeSource.WALL
         self._watermarks = watermarks
-        self._warned_s = float("-inf")
         self._limit_ms = 0
         self._added_keys: list[bytes] = []
         self._batch: object = None
@@ -271,17 +264,14 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
                 self._warn_of_time_ahead(ahead_ms, "the wall clock")
 
     def _warn_of_time_ahead(self, ahead_ms: int, reference: str) -> None:
-        if self.ttl_ms and env.monotonic() - self._warned_s >= _WARNING_INTERVAL_S:
-            self._warned_s = env.monotonic()
-            log.warning(
-                LogEvent.TTL_TIME_AHEAD,
+        if self.ttl_ms:
+            self._watermarks.context.diagnostics.report(
+                DiagnosticKind.TTL_TIME_AHEAD,
                 table=self.codec.name,
                 partition=self.number,
                 ahead_s=ahead_ms / 1000,
                 meaning=f"an event time is far ahead of {reference}, so entries may expire "
                 "at the wrong time",
-                action="look for a producer with a wrong clock or an outage; a lower "
-                "clock_ahead_ms ignores future timestamps, and idle_after= waits for a producer",
             )
 
     # -- reads --

@@ -45,8 +45,7 @@ from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.stores.window_type import WindowRowFormat
 from onceflow.errors import ConfigError, DeserializationError
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
 from onceflow.state.window_key_codec import (
@@ -65,8 +64,6 @@ _new: Final = cast("Callable[[type[Any]], WindowSet]", object.__new__)
 
 _BOUNDS: Final = 2
 """The length of a window tuple: (start, end)."""
-
-log = EventLogger(__name__)
 
 
 class WindowedCodec:
@@ -100,6 +97,7 @@ class WindowedCodec:
         self.stable = plain.stable
         self._plain = plain
         self.variety, self.marks_keys = plain.variety, plain.marks_keys
+        self.key_warnings = plain.key_warnings
         self.encode_with_copy = plain.encode_with_copy
         self.row_of, self.value_of = plain.encode_value, plain.decode_value
         self.encode_value, self.decode_value = encode or self.row_of, decode or self.value_of
@@ -516,7 +514,6 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     is_by_record: bool
     last_reader: object = None
     checked_batch: object = None
-    _has_warned_unit = False
 
     ValueType = WindowSet
 
@@ -690,15 +687,12 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
                 "because all other windows would expire. Use one unit, or declare the topic with "
                 "time= instead."
             )
-        if not self._has_warned_unit:
-            self._has_warned_unit = True
-            log.warning(
-                LogEvent.IMPLAUSIBLE_WINDOW_TIME,
+        if table.context.diagnostics.is_wanted(DiagnosticKind.IMPLAUSIBLE_WINDOW_TIME, self.name):
+            table.context.diagnostics.report(
+                DiagnosticKind.IMPLAUSIBLE_WINDOW_TIME,
                 table=self.name,
                 value=number,
                 meaning="the number is too large for seconds since 1970, and is used unconverted",
-                action="none if the window size and expires= have the same unit. Otherwise declare "
-                "the topic with time=, and remove relative_to_field()",
             )
 
     def __contains__(self, key: Any) -> bool:

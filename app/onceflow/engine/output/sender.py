@@ -534,6 +534,7 @@ class OutputRecordSender(EpochListener):
             )
         if self.ended is not None:
             raise self.ended
+        self._context.diagnostics.raise_if_refused()  # No abort could take this record back.
         self.pace.outside = plain = self._plain(topic)
         if not self.in_worker:
             plain.flush_at_exit()

@@ -311,7 +311,7 @@ def build_topic_key_encoder(
 
     If the topic has no key serializer, a key that cannot be encoded is returned unchanged.
     """
-    warnings = AmbiguousKeyWarnings(topic=topic)
+    warnings = AmbiguousKeyWarnings(get_context(app).diagnostics, "topic", topic)
     encode = _build_key_encoder(app, schema, topic, warnings)
     adapter = get_adapter(schema.key_type)
     may_change = adapter.rejected_output_names or adapter.is_mistaken_for_plain_dataclass

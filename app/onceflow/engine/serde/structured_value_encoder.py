@@ -17,8 +17,7 @@ from typing import Any, Protocol, cast
 from faust.types import AppT, ModelT, SchemaT, TopicT
 
 from onceflow.engine.context.worker_context import get_context
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.libraries.external_form import OutputValueFormat, SerializedFieldSet
 from onceflow.serialization.models.model_decoding import ModelReader, is_structured_type
 from onceflow.serialization.models.plain_data_conversion import (
@@ -42,8 +41,6 @@ from onceflow.serialization.topics.structured_type_codecs import (
     get_model_reader,
     needs_model_reader,
 )
-
-log = EventLogger(__name__)
 
 
 def needs_topic_value_encoder(kind: Any) -> bool:
@@ -202,13 +199,14 @@ class TopicValueEncoder:
     def _check_round_trip(
         self, reader: DeclaredInputType, sent: Any, read: Callable[[], Any]
     ) -> None:
-        """Warn, once per topic and class, if ``read`` does not return the value that was sent.
+        """Report if ``read`` does not return the value that was sent.
 
         The change may be deliberate, as with a serializer that rounds, so the value is still sent.
         """
-        name, warned = sent.__class__.__name__, self._context.changed_in_transit
-        if (self._topic, name) in warned:
+        diagnostics = self._context.diagnostics
+        if not diagnostics.is_wanted(DiagnosticKind.VALUE_CHANGES_IN_TRANSIT, self._topic):
             return
+        name = sent.__class__.__name__
         try:
             place = find_round_trip_difference(reader, sent, read(), name)
             problem = None if place is None else f"{place} arrives with another value"
@@ -216,27 +214,22 @@ class TopicValueEncoder:
             # pydantic's messages also quote the input, which may be confidential.
             problem = f"it cannot be deserialized ({str(error).partition(' [type=')[0]})"
         if problem is not None:
-            warned.add((self._topic, name))
-            log.warning(
-                LogEvent.VALUE_CHANGES_IN_TRANSIT,
+            diagnostics.report(
+                DiagnosticKind.VALUE_CHANGES_IN_TRANSIT,
                 topic=self._topic,
                 value_type=name,
                 problem=problem,
-                meaning="the value was sent, but this application does not read it back as it was",
-                action="unless that is intended, declare a class that reads what it writes",
+                meaning=f"a {name} was sent, but this application does not read it back as it was",
             )
 
     def _warn_of_omitted_fields(self, dropped: set[str]) -> None:
-        warned = self._context.unpublished.setdefault(self._topic, set())
-        if not dropped <= warned:
-            log.warning(
-                LogEvent.PRIVATE_FIELDS_OMITTED,
+        if self._context.diagnostics.is_wanted(DiagnosticKind.PRIVATE_FIELDS_OMITTED, self._topic):
+            self._context.diagnostics.report(
+                DiagnosticKind.PRIVATE_FIELDS_OMITTED,
                 topic=self._topic,
-                fields=sorted(dropped - warned),
+                fields=sorted(dropped),
                 meaning="fields whose names begin with an underscore are not published",
-                action="to publish them, rename them or send dataclasses.asdict(value)",
             )
-            warned.update(dropped)
 
 
 _WHOLE_JSON = PlainDataConverter(SerializedFieldSet.ALL)

@@ -17,6 +17,7 @@ from faust.exceptions import KeyDecodeError
 from faust.types import ModelT
 
 from onceflow.engine.context.faust_internals import model_fields
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.serde.key_codecs import build_key_decoder
 from onceflow.engine.serde.value_codec import ValueCodec
 from onceflow.errors import SerializationError
@@ -82,7 +83,8 @@ class UnwindowedTableCodec:
             _find_string_or_other_fields(table.key_type) if self._json_keys else []
         )
         self._is_generic = self._json_keys and get_origin(table.key_type) is not None
-        self._warnings = AmbiguousKeyWarnings(table=table.name)
+        diagnostics = get_context(table.app).diagnostics
+        self.key_warnings = AmbiguousKeyWarnings(diagnostics, "table", table.name)
 
     def store_key(self, key: Any) -> bytes:
         """Encode a key as Faust does."""
@@ -185,7 +187,7 @@ class UnwindowedTableCodec:
                 "remove key_type=, which keeps the stored entries and returns their keys as dicts."
             ) from error
         if returned != key:
-            self._warnings.warn_read_back_changed(key, returned)
+            self.key_warnings.warn_read_back_changed(key, returned)
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
         """Decode a store key. A JSON list becomes a tuple again.

@@ -30,12 +30,14 @@ class TableCodec(Protocol):
         windowed: whether keys have the form (key, (start, end)).
         marks_keys: whether a hint about the key's type is stored with the value. This is needed if
             the table declares no key type.
+        key_warnings: reports keys that JSON does not tell apart as Python does.
         stable: the classes whose values are unchanged by encoding and decoding.
     """
 
     name: str
     windowed: bool
     marks_keys: bool
+    key_warnings: AmbiguousKeyWarnings
     stable: frozenset[type[Any]]
 
     def store_key(self, key: Any) -> bytes:
@@ -101,7 +103,6 @@ def find_equal_store_key(
     head: bytes,
     seek: Seek,
     mark_at: Callable[[bytes], bytes | None],
-    warnings: AmbiguousKeyWarnings,
 ) -> bytes | None:
     """Find a stored key that equals ``key`` in Python, and return its store key, or None.
 
@@ -113,7 +114,6 @@ def find_equal_store_key(
         head: the prefix of the store keys to search, such as the bounds of a window.
         seek: returns the first store key in a range.
         mark_at: returns the type hint stored under a store key; None if there is no such key.
-        warnings: is told if the stored key may be a string, which would not be equal.
     """
     inner = key[0] if codec.windowed else key
     for found in iter_equal_keys(inner, head, seek):
@@ -125,7 +125,7 @@ def find_equal_store_key(
         if mark in {b"", hint} and has_same_quote_count(text := found[len(head) :], own):
             # Faust stores no hints, so an entry without one may have this key's type after all.
             if mark != hint and _list_strings(text) != _list_strings(own):
-                warnings.warn_untyped_entry(inner, text)
+                codec.key_warnings.warn_untyped_entry(inner, text)
             return found
         with suppress(KeyDecodeError):
             stored = codec.decode_key(found, mark)

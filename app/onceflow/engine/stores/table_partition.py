@@ -51,7 +51,6 @@ from onceflow.serialization.stored_value import (
     extract_type_hint,
     split_leading_whitespace,
 )
-from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
 from onceflow.serialization.tables.key_equality import (
     contains_enum_or_model,
     get_key_classes,
@@ -211,7 +210,6 @@ class TablePartition(ExpiringPartition):
         "floors",
         "grace",
         "head_bytes",
-        "key_warnings",
         "number",
         "oversized",
         "panes",
@@ -236,7 +234,6 @@ class TablePartition(ExpiringPartition):
         self.number = number
         self.store = store
         self.cells: dict[Any, TableCacheEntry] = {}
-        self.key_warnings = AmbiguousKeyWarnings(table=codec.name, partition=number)
         self.panes: dict[int, dict[str, list[TableCacheEntry]]] = {}
         self.by_store_key: dict[bytes, TableCacheEntry] = {}
         self.prefetched: dict[bytes, dict[bytes, bytes | None]] = {}
@@ -339,7 +336,7 @@ class TablePartition(ExpiringPartition):
         elif cell.owner is not None and codec.marks_keys and contains_enum_or_model(cell.owner):
             classes = get_key_classes(inner)
             if classes != cell.owner and contains_enum_or_model(classes):
-                self.key_warnings.warn_shared_entry(inner)
+                self.codec.key_warnings.warn_shared_entry(inner)
         self.cells[index] = cell
         return cell, None
 
@@ -360,7 +357,7 @@ class TablePartition(ExpiringPartition):
             # A stored entry without a hint may have any key type, because Faust writes no hints.
             is_type_known = cell.mark or cell.owner is not None
             if is_type_known and self.codec.decode_key(cell.store_key, cell.mark) != key:
-                self.key_warnings.warn_shared_entry(key[0] if self.codec.windowed else key)
+                self.codec.key_warnings.warn_shared_entry(key[0] if self.codec.windowed else key)
             if cell.mark:
                 return
         if self.saved is not None:
@@ -417,7 +414,7 @@ class TablePartition(ExpiringPartition):
         ):
             return store_key
         head = store_key[: self.head_bytes]
-        return find_equal_store_key(codec, key, head, seek, mark_at, self.key_warnings) or store_key
+        return find_equal_store_key(codec, key, head, seek, mark_at) or store_key
 
     def _current_type_hint(self, store_key: bytes) -> bytes | None:
         cell = self.by_store_key.get(store_key)

@@ -369,7 +369,7 @@ class SessionAggregatePartition(AggregatePartition):
         super().__init__(spec.name, windows.grace_ms, outputs, number, store)
         self._spec = spec
         self._windows = windows
-        self._fold = ColumnarSessionAggregator(spec, windows, self.read_stored_rows)
+        self.fold = ColumnarSessionAggregator(spec, windows, self.read_stored_rows)
 
     # -- records --
 
@@ -380,7 +380,7 @@ class SessionAggregatePartition(AggregatePartition):
             for index, at_ms in enumerate(() if self.floors is None else batch.timestamps)
             if at_ms <= self._windows.closed_until_ms(self._find_floor_ms(batch, index))
         ]
-        return self._fold.update(batch, behind) if len(batch) else []
+        return self.fold.update(batch, behind) if len(batch) else []
 
     def build_late_headers(self, batch: RecordBatch, index: int) -> list[tuple[str, bytes]]:
         """Return the headers to add to a late record.
@@ -402,7 +402,7 @@ class SessionAggregatePartition(AggregatePartition):
             extract_key_from_timer_index(key)
             for key, _ in self.expiry.scan_expired(self.horizon_key(watermark_ms))
         ]
-        changes = self._fold.collect_changes(watermark_ms, due_entries)
+        changes = self.fold.collect_changes(watermark_ms, due_entries)
         rows = PartitionRowChanges()
         rows.store_keys = rows.changelog_keys = [*changes.rows]
         rows.values = [*changes.rows.values()]
@@ -435,7 +435,7 @@ class SessionAggregatePartition(AggregatePartition):
 
         A record is late if its session window has already closed at this watermark.
         """
-        self._fold.set_session_close_time(
+        self.fold.set_session_close_time(
             self._windows.closed_until_ms(self.grace.lateness_watermark_ms(watermark_ms))
         )
 
@@ -453,7 +453,7 @@ class SessionAggregatePartition(AggregatePartition):
             at_ms = decode_window_start_ms(key)
             row = self.store.get(self.name, SESSION_KEY_PREFIX + extract_key_from_timer_index(key))
             if row is not None:
-                last_ms = min(each.last_ms for each in self._fold.rows.unpack(row)[1])
+                last_ms = min(each.last_ms for each in self.fold.rows.unpack(row)[1])
                 yield at_ms, last_ms + self._windows.close_delay_ms
             limit = encode_window_key_prefix(at_ms - 1) + b"\xff"  # A record key may be empty.
 
@@ -488,8 +488,8 @@ class SessionAggregatePartition(AggregatePartition):
 
     def on_commit(self) -> None:
         super().on_commit()
-        self._fold.on_commit()
+        self.fold.on_commit()
 
     def on_abort(self) -> None:
         super().on_abort()
-        self._fold.abort()
+        self.fold.abort()

@@ -32,23 +32,18 @@ from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.table import Table
 from onceflow.environment import env
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.stored_value import is_row_expired
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.ttl_partition import TtlPartition
 
-log = EventLogger(__name__)
 
 _SEPARATOR: Final = b"\t"
 """Separates the record key from the deduplication id in a table key.
 
 The id is JSON, which escapes tabs, so the id never contains this byte.
 """
-
-_WARNING_INTERVAL_S: Final = 60
-"""The shortest time between two warnings about the late records of one table."""
 
 
 class Verdict(Enum):
@@ -140,7 +135,6 @@ class DeduplicationTable(Table[bytes, int]):
         )
         enable_ttl(self, 0, ExpiryTimeSource.TASK)
         self._duplicate_count = 0
-        self._warned_s = float("-inf")
 
     def check_record(
         self,
@@ -201,16 +195,14 @@ class DeduplicationTable(Table[bytes, int]):
     def _count_late_record(self, event: RecordEvent, lag_ms: int, limit_ms: int) -> None:
         admit_send_or_write(self.gate, event, LATE_RECORD, self.name)
         self.context.count_late_records(self.name, 1, event.batch.partition, limit_ms)
-        if env.monotonic() - self._warned_s >= _WARNING_INTERVAL_S:
-            self._warned_s = env.monotonic()
-            log.warning(
-                LogEvent.DEDUPLICATION_LATE,
+        if self.context.diagnostics.is_wanted(DiagnosticKind.DEDUPLICATION_LATE, self.name):
+            self.context.diagnostics.report(
+                DiagnosticKind.DEDUPLICATION_LATE,
                 table=self.name,
                 lag_s=lag_ms / 1000,
                 meaning="a record lags more than grace= behind stream time, so it is unknown "
                 "whether it is a duplicate; it was "
                 + ("passed on" if self.late is None else f"sent to {self.late}"),
-                action="increase grace=, or set late= to keep such records from the agent",
             )
 
     def build_late_headers(self, headers: Any) -> list[Any]:

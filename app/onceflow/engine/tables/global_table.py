@@ -39,7 +39,6 @@ from onceflow.engine.tables.table import Table
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.source_lines import find_calling_line
 from onceflow.serialization.stored_value import extract_type_hint
-from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
 from onceflow.serialization.tables.key_equality import KeyEncodingCount
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import BOUNDS_BYTES
@@ -73,7 +72,6 @@ class ReplicatedTable(Table[K, V]):
         # `_warn_if_key_in_other_partition` logs such keys.
         self.split_keys = None
         self._own_codec: Any = None
-        self._key_warnings = AmbiguousKeyWarnings(table=self.name)
         self._has_warned_conflict = False
 
     @property
@@ -162,7 +160,7 @@ class ReplicatedTable(Table[K, V]):
 
         head = store_key[:BOUNDS_BYTES] if codec.windowed else b""
         seek = partial(replica.first_key, skipped=self.parts)
-        return find_equal_store_key(codec, key, head, seek, get_type_hint, self._key_warnings)
+        return find_equal_store_key(codec, key, head, seek, get_type_hint)
 
     def _iter_items(self) -> Iterator[tuple[Any, Any]]:
         codec = self.shared_codec

@@ -68,6 +68,7 @@ class SetTableCodec:
 
     def __init__(self, plain: UnwindowedTableCodec, *, is_windowed: bool) -> None:
         self.name = plain.name
+        self.key_warnings = plain.key_warnings
         self.is_windowed = is_windowed
         self._plain = plain
 

@@ -117,7 +117,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
     def open_part(self, number: int, store: Any) -> TablePartition:
         part = super().open_part(number, store)
         if isinstance(self.window, GridWindow):
-            self.window.open_part(part)
+            self.window.open_part(part, self.context.diagnostics)
         return part
 
     def close_part(self, number: int) -> None:

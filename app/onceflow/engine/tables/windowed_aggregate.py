@@ -70,6 +70,7 @@ from onceflow.errors import (
     TopologyError,
 )
 from onceflow.ids import Partition, TaskId
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.task_store import TaskStore
 
@@ -295,6 +296,13 @@ class WindowedAggregate(LookupMixin):
             record.has_effects = not was_untouched
             raise
         self._touched.add(batch.partition)
+        if (implausible_time := part.fold.extractor.implausible_time) is not None:
+            self._context.diagnostics.report(
+                DiagnosticKind.IMPLAUSIBLE_WINDOW_TIME,
+                table=self.name,
+                value=implausible_time,
+                meaning="the number is too large for milliseconds, and is used unconverted",
+            )
         if late:
             self._divert_late_records(batch, late, part)
 
@@ -393,7 +401,7 @@ class WindowedAggregate(LookupMixin):
         starts_ms = [*map(decode_window_start_ms, prefixes)]
         ends_ms = WindowCloseTimeStore(store, name, GRACE_KEY, 0).read_boundaries_ms()
         grid = grid_windows.keep_stored_boundaries(declared, [*starts_ms, *ends_ms], name, number)
-        grid_windows.report_conflicts(grid, starts_ms, name, number)
+        grid_windows.report_conflicts(self._context.diagnostics, grid, starts_ms, name, number)
         if grid is declared:
             return self._new_part
         return self._partition_factory(replace(self.spec, calendar=grid))

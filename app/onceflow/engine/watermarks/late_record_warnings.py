@@ -12,8 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from onceflow.ids import Partition, TaskId
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.engine.watermarks.quiet_partitions import QuietPartitions
 
-log = EventLogger(__name__)
 
 _EVIDENCE_MS: Final = 5_000
 """How far apart a late record and the poll that shows its source's commit may be."""
@@ -73,8 +71,8 @@ class LateRecordWarner:
         if not topics or table in self._warned:
             return
         self._warned.add(table)
-        log.warning(
-            LogEvent.LATE_AFTER_SILENCE,
+        self._context.diagnostics.report(
+            DiagnosticKind.LATE_AFTER_SILENCE,
             table=table,
             records=count,
             topics=sorted(topics),

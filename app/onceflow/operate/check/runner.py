@@ -265,7 +265,7 @@ async def _check_sink_opens(
     if isinstance(sink, Iceberg):
         finding = await asyncio.to_thread(check_iceberg_table, sink, label)
     if advice := get_advice(sink):
-        finding = report.warning(f"{label}: {advice.meaning}", f"{advice.action.capitalize()}.")
+        finding = report.warning(f"{label}: {advice.message}", f"{advice.fix.capitalize()}.")
     await asyncio.to_thread(sink.close)
     found = await check_outbox_history(runtime, sink, has_target=True) if runtime else None
     return found or finding

@@ -5,20 +5,21 @@ Such a program may be right: a `UUID` and its text usually mean the same. So its
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
-
-log = EventLogger(__name__)
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.observe.diagnostics import DiagnosticReporter
 
 
 class AmbiguousKeyWarnings:
-    """Logs each kind of ambiguity once. ``place`` has the log keys that name the table or topic."""
+    """Reports the first ambiguous key of a table or topic. Only the log shows keys."""
 
-    def __init__(self, **place: object) -> None:
-        self._place = place
-        self._logged: set[str] = set()
+    def __init__(
+        self, diagnostics: DiagnosticReporter, kind: Literal["table", "topic"], name: str
+    ) -> None:
+        self._diagnostics = diagnostics
+        self._kind = kind
+        self._name = name
 
     def warn_shared_entry(self, key: Any) -> None:
         self._warn(
@@ -31,18 +32,19 @@ class AmbiguousKeyWarnings:
     def warn_untyped_entry(self, key: Any, stored: bytes) -> None:
         self._warn(
             key,
-            f"the key uses the entry of {stored.decode(errors='replace'):.200}, which was stored "
-            "as text or by Faust",
+            "a key uses the entry of another one, which was stored as text or by Faust",
             "if both mean the same, declare key_type= on the table. Otherwise use separate "
             "tables, or add the type to the key",
+            stored.decode(errors="replace"),
         )
 
     def warn_read_back_changed(self, key: Any, returned: Any) -> None:
         self._warn(
             key,
-            f"the key is read back as {returned!r:.200}",
+            "a key is read back as another one",
             "none if both mean the same. Otherwise give each field one type, and use a class "
             "that reads what it writes",
+            repr(returned),
         )
 
     def warn_private_fields(self, key: Any) -> None:
@@ -57,19 +59,20 @@ class AmbiguousKeyWarnings:
     def warn_split(self, key: Any, other: bytes) -> None:
         self._warn(
             key,
-            f"the equal key {other.decode():.200} went to another partition, so any state of "
-            "this key is split",
+            "an equal key went to another partition, so any state of this key is split",
             "make the key function return one form, for example with Decimal.quantize(), "
             "astimezone(UTC) or tuple(sorted(...))",
+            other.decode(),
         )
 
-    def _warn(self, key: Any, meaning: str, action: str) -> None:
-        if action not in self._logged:
-            self._logged.add(action)
-            log.warning(
-                LogEvent.AMBIGUOUS_KEY,
-                **self._place,
-                key=f"{key!r:.200}",
+    def _warn(self, key: Any, meaning: str, action: str, other: object = None) -> None:
+        if self._diagnostics.is_wanted(DiagnosticKind.AMBIGUOUS_KEY, self._name):
+            keys: dict[str, Any] = {self._kind: self._name, "key": f"{key!r:.200}"}
+            if other is not None:
+                keys["other"] = f"{other!s:.200}"
+            self._diagnostics.report(
+                DiagnosticKind.AMBIGUOUS_KEY,
                 meaning=meaning,
                 action=f"{action}. See 'onceflow docs keys'",
+                **keys,
             )

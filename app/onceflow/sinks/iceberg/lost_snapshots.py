@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.sinks.advice import SinkAdvice
+from onceflow.observe.diagnostics import Diagnostic
+from onceflow.sinks.advice import describe_target
 
 if TYPE_CHECKING:
     from pyiceberg.table.metadata import TableMetadata
@@ -24,21 +25,21 @@ class LostSnapshotDetector:
         self._delivered: Snapshot | None = None
         self._offsets: Mapping[str, str | None] = {}
 
-    def check_load(self, table: TableMetadata) -> SinkAdvice | None:
+    def check_load(self, table: TableMetadata) -> Diagnostic | None:
         if self._offsets.items().isdisjoint(table.properties.items()):
             self._delivered = None  # Rows that are lost with their offsets are delivered again.
         return self._find_loss(table)
 
     def check_commit(
         self, table: TableMetadata, offsets: Mapping[str, str | None]
-    ) -> SinkAdvice | None:
+    ) -> Diagnostic | None:
         advice = self._find_loss(table)
         self._offsets = offsets
         if (snapshot := table.current_snapshot()) and _has_appended_rows(snapshot):
             self._delivered = snapshot
         return advice
 
-    def _find_loss(self, table: TableMetadata) -> SinkAdvice | None:
+    def _find_loss(self, table: TableMetadata) -> Diagnostic | None:
         others: dict[int | None, Snapshot] = {each.snapshot_id: each for each in table.snapshots}
         appended = [each.snapshot_id for each in table.snapshot_log]
         if self._delivered is not None:
@@ -49,13 +50,11 @@ class LostSnapshotDetector:
             parent, oldest = ancestor.parent_snapshot_id, ancestor.sequence_number or 0
         for each in filter(None, map(others.get, reversed(appended))):
             if (each.sequence_number or 0) >= oldest and _has_appended_rows(each):
-                return SinkAdvice(
+                return describe_target(
                     DiagnosticKind.ICEBERG_SNAPSHOT_LOST,
                     f"snapshot {each.snapshot_id} appended rows, but is no ancestor of the current "
                     "snapshot: the table was rolled back, or its catalog does not commit "
                     "atomically. Workers do not deliver such rows again",
-                    "if the table lacks rows of this sink that you need, deliver them again "
-                    "within outbox_retention; see 'onceflow docs sinks-iceberg#lost-snapshots'",
                 )
         return None
 

@@ -16,7 +16,8 @@ from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import list_watermarks
 from onceflow.kafka.client_protocols import DeliveryCallback
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.sinks.advice import SinkAdvice
+from onceflow.observe.diagnostics import Diagnostic
+from onceflow.sinks.advice import describe_target
 from onceflow.sinks.kafka.topics import TargetTopics
 
 _SAMPLED_RECORDS: Final = 64
@@ -55,7 +56,7 @@ class TruncationDetector:
             if number not in self._first_since_commit:
                 self._first_since_commit[number] = message.offset()
 
-    def check_commit(self) -> SinkAdvice | None:
+    def check_commit(self) -> Diagnostic | None:
         advice = self._find_loss(self._first_since_commit)
         self._first_since_commit.clear()
         for number, message in self._last_in_transaction.items():
@@ -63,7 +64,7 @@ class TruncationDetector:
                 self._committed[number] = offset
         return advice
 
-    def check_end_offsets(self) -> SinkAdvice | None:
+    def check_end_offsets(self) -> Diagnostic | None:
         if self._committed and env.monotonic() - self._ends_read_s >= _ENDS_INTERVAL_S:
             self._ends_read_s = env.monotonic()
             partitions = [Partition(self._topics.topic, each) for each in self._committed]
@@ -75,7 +76,7 @@ class TruncationDetector:
                 return self._find_loss({p.number: each.high for p, each in marks.items()})
         return None
 
-    def _find_loss(self, ends: Mapping[int, int | None]) -> SinkAdvice | None:
+    def _find_loss(self, ends: Mapping[int, int | None]) -> Diagnostic | None:
         losses = [
             f"partition {number} went back from offset {self._committed[number] + 1} to {end}"
             for number, end in sorted(ends.items())
@@ -83,10 +84,8 @@ class TruncationDetector:
         ]
         if not losses:
             return None
-        return SinkAdvice(
+        return describe_target(
             DiagnosticKind.SINK_TOPIC_TRUNCATED,
             f"the target topic {self._topics.topic} has lost committed records "
             f"({', '.join(losses)}). Workers do not deliver them again",
-            "if you need the records, deliver them again within outbox_retention; see "
-            "'onceflow docs sinks-kafka#lost-records'",
         )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 
 @pytest.fixture
@@ -11,7 +11,7 @@ def changes_in_transit(monkeypatch):
     problems = []
 
     def note(_, event, **keys):
-        if event is LogEvent.VALUE_CHANGES_IN_TRANSIT:
+        if event is DiagnosticKind.VALUE_CHANGES_IN_TRANSIT:
             problems.append(keys["problem"])
 
     monkeypatch.setattr("onceflow.observe.logs.EventLogger.warning", note)

@@ -25,7 +25,7 @@ import onceflow
 from onceflow.engine.serde.schema_codec import describe_model_fields, to_plain_data
 from onceflow.engine.serde.value_codec import ValueCodec
 from onceflow.errors import ConfigError, SerializationError
-from onceflow.observe.log_events import LogEvent
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.models.model_decoding import (
     ModelDataOrigin,
@@ -399,7 +399,7 @@ def test_private_fields_are_not_published_and_that_is_logged_once(monkeypatch):
     )
     encode = onceflow.App("shop").topic("out", value_type=list[Reading]).codecs.encode_value
     assert [read_json(encode([Reading(1, "a")])) for _ in range(2)] == [[{"lowest": 1}]] * 2
-    assert lines == [(LogEvent.PRIVATE_FIELDS_OMITTED, ["Reading._id"])]
+    assert lines == [(DiagnosticKind.PRIVATE_FIELDS_OMITTED, ["Reading._id"])]
 
 
 class Login(BaseModel):

@@ -15,7 +15,6 @@ import onceflow
 from onceflow.engine.serde.key_codecs import build_key_header, decode_key_header
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.equal_key_lookup import iter_equal_keys
-from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
 from onceflow.serialization.tables.structured_value_codec import convert_keys_to_declared_types
 
 DAY = date(2026, 3, 1)
@@ -123,7 +122,7 @@ def test_a_table_accepts_keys_that_cannot_be_mistaken(key, caplog):
 
 def test_a_named_tuple_keeps_its_items_behind_group_by():
     found = decode_key_header(
-        "t", build_key_header("t", Pair(5, Decimal("0.10")), AmbiguousKeyWarnings())[1]
+        "t", build_key_header("t", Pair(5, Decimal("0.10")), table_codec().key_warnings)[1]
     )
     assert repr(found) == repr(Pair(5, Decimal("0.10")))
 
@@ -180,7 +179,7 @@ def test_a_table_warns_of_a_decimal_that_its_key_type_would_round(caplog):
     codec.key_type_hint((5, 0.1))
     assert "ambiguous_key" not in caplog.text
     codec.key_type_hint((5, Decimal("0.10")))
-    assert "is read back as (5, 0.1)" in caplog.text
+    assert "other='(5, 0.1)'" in caplog.text
 
 
 def test_a_masked_secret_outside_of_a_class_is_reported(changes_in_transit):

@@ -31,7 +31,6 @@ from onceflow.engine.upgrade.manifest import (
     build_table_definitions,
 )
 from onceflow.errors import ConfigError
-from onceflow.observe.log_events import LogEvent
 from onceflow.operate.target_app import prepare_runtime
 from onceflow.testing import TopologyDriver
 
@@ -136,7 +135,7 @@ async def test_a_record_that_cannot_be_checked_is_late(tmp_path, caplog, mode, l
         [(b"a", 3), (b"c", 5), (b"c", 6)] if late else []
     )
     assert all("onceflow-origin" not in dict(each.headers) for each in diverted)
-    assert caplog.text.count(LogEvent.DEDUPLICATION_LATE.value) == 1
+    assert caplog.text.count("deduplication_late") == 1
 
 
 @in_every_mode

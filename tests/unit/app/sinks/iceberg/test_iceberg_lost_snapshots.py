@@ -33,7 +33,7 @@ def test_rollback_is_reported_and_the_manual_restores_the_rows(lake, sink):
     roll_back(lake, 0)
     lake.deliver(sink, {"id": 3})
     assert lake.read_ids() == [1, 3]
-    assert str(lost) in sink.advice.meaning
+    assert str(lost) in sink.advice.message
     assert lake.open().advice == sink.advice
     roll_back(lake, 0)
     files = [StaticTable.from_metadata(e.metadata_file) for e in lake.table.metadata.metadata_log]
