@@ -150,12 +150,14 @@ SIMULATE_GROUP = $(BIN)/python -m onceflow_consensus.testing.simulator --engine 
 SIMULATE_WORKERS = PYTHONPATH=tests $(BIN)/python -m simulation.workers
 SIMULATE_OPERATIONS = PYTHONPATH=tests $(BIN)/python -m simulation.operations
 SIMULATE_DEPLOYMENTS = PYTHONPATH=tests $(BIN)/python -m simulation.deployments
+SIMULATE_PLAIN = PYTHONPATH=tests $(BIN)/python -m simulation.plain
 SIMULATED = --first $(SEED) $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
-sim: $(DEVELOPING) ## run SEEDS=n deterministic simulations starting at SEED=s; ENGINE=workers|operations|deployments|raft|paxos|all
-	$(if $(filter-out workers epochs operations deployments,$(ENGINE)),$(SIMULATE_GROUP) $(SIMULATED))
+sim: $(DEVELOPING) ## run SEEDS=n deterministic simulations starting at SEED=s; ENGINE=workers|operations|deployments|plain|raft|paxos|all
+	$(if $(filter-out workers epochs operations deployments plain,$(ENGINE)),$(SIMULATE_GROUP) $(SIMULATED))
 	$(if $(filter workers epochs all,$(ENGINE)),$(SIMULATE_WORKERS) $(SIMULATED))
 	$(if $(filter operations all,$(ENGINE)),$(SIMULATE_OPERATIONS) $(SIMULATED))
 	$(if $(filter deployments all,$(ENGINE)),$(SIMULATE_DEPLOYMENTS) $(SIMULATED))
+	$(if $(filter plain all,$(ENGINE)),$(SIMULATE_PLAIN) $(SIMULATED))
 
 GENERATED = PYTHONPATH=tests $(BIN)/python -m corpus.generated $(SIMULATED)
 compare-release: $(DEVELOPING) ## run SEEDS=n generated programs on the last release and the working tree; ARGS=--help for options

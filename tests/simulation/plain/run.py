@@ -1,0 +1,193 @@
+"""Runs the program of one seed on simulated workers, and has it judged."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import math
+import pkgutil
+import sys
+import time
+from pathlib import Path
+
+import onceflow
+from onceflow.errors import ConfigError
+from onceflow.simulation.faults import inject_faults
+from onceflow.simulation.runner import temporary_run_directory
+from onceflow.simulation.scheduler import START_WALL_S
+from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.sinks import SimulatedDatabase
+from simulation.plain import database
+from simulation.plain.design import draw_design
+from simulation.plain.program import RESULTS
+from simulation.plain.verdict import Committed, Judge
+
+STEP_S = 0.25
+STALL_S = 40
+"""How long after the last record and fault a result may come: a few session and idle timeouts."""
+AFTER_REFUSAL_S = 1.0
+"""How long a run goes on after a refusal, in which workers restart and might commit."""
+
+
+class Run:
+    def __init__(self, design, simulation):
+        self._design = design
+        self._simulation = simulation
+        self._program = design.build_program()
+        self._records = design.draw_records(self._program)
+        self._committed = Committed()
+        self._start_s = 0
+        self._has_assignment = False
+        self._path = simulation.directory / "shop.py"
+        self._path.write_text(self._program.write_source(), "utf-8")
+        simulation.kafka.on_commit.append(self._on_commit)
+        simulation.on_log.append(self._note_assignment)
+        simulation.is_expected_exit = self._note_refusal
+
+    def play(self):
+        """Return the `Verdict`."""
+        simulation, design = self._simulation, self._design
+        self._create_surroundings()
+        if design.arrival != "first start":
+            self._start_workers()
+            simulation.wait_until(self._have_workers_started, STALL_S)
+        self._start_s = math.ceil(simulation.scheduler.now)
+        simulation.sleep(self._start_s - simulation.scheduler.now)
+        for record in self._records:
+            simulation.scheduler.call_later(record.at_s, self._write, record)
+        length_s = self._records[-1].at_s
+        if design.arrival == "outage":
+            simulation.sleep(length_s * 0.3)
+            for worker in simulation.workers:
+                worker.shut_down()
+            simulation.sleep(length_s * 0.6)
+            simulation.wait_until(lambda: not any(e.process for e in simulation.workers), STALL_S)
+        elif design.arrival == "first start":
+            simulation.sleep(length_s * 0.9)
+        if not self._committed.refusals:
+            self._start_workers()
+            inject_faults(simulation, design.draw_faults())
+        return self._wait_for_verdict(max(self._start_s + length_s, simulation.scheduler.now))
+
+    def _wait_for_verdict(self, calm_s):
+        simulation, committed = self._simulation, self._committed
+        judge = Judge(self._program, self._records, START_WALL_S + self._start_s)
+        while simulation.scheduler.now < calm_s + STALL_S and not simulation.problems:
+            verdict = judge.judge(committed)
+            if committed.refusals:
+                simulation.sleep(AFTER_REFUSAL_S)
+                break
+            is_done = not verdict.missing and simulation.scheduler.now > calm_s
+            simulation.sleep(STEP_S)
+            if verdict.wrong or is_done:
+                break
+        return judge.judge(committed)
+
+    def _create_surroundings(self):
+        simulation = self._simulation
+        for name, topic in self._program.inputs.items():
+            simulation.kafka.create_topic(name, topic.partitions)
+        database.tables.clear()
+        for name in self._program.sinks:
+            database.tables[name] = SimulatedDatabase(simulation.scheduler, name)
+            self._committed.rows[name] = database.tables[name].rows
+        for _ in range(self._design.workers):
+            simulation.add_worker(self._import_app)
+
+    def _start_workers(self):
+        for worker in self._simulation.workers:
+            worker.start()
+
+    def _have_workers_started(self):
+        return self._committed.refusals or self._simulation.problems or self._has_assignment
+
+    def _import_app(self):
+        spec = importlib.util.spec_from_file_location("shop", self._path)
+        module = sys.modules["shop"] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        return module.app
+
+    def _write(self, record):
+        at_ms = round((START_WALL_S + self._start_s + record.at_s) * 1000)
+        key = self._program.inputs[record.topic].encode_key(record.key)
+        value = json.dumps(record.value).encode()
+        self._simulation.kafka.append(
+            record.topic, key, value, partition=record.partition, timestamp_ms=at_ms
+        )
+
+    def _note_assignment(self, log_record):
+        self._has_assignment |= log_record.getMessage().startswith("partitions_assigned")
+
+    def _note_refusal(self, ended):
+        if isinstance(ended.error, ConfigError):
+            self._committed.refusals.append(str(ended.error))
+        return isinstance(ended.error, ConfigError)
+
+    def _on_commit(self, transaction):
+        committed = self._committed
+        for each in transaction.records:
+            if each.topic == RESULTS:
+                key = each.key.decode()
+                committed.results.append([key, json.loads(each.value)])
+                committed.first_result_s.setdefault(
+                    key, self._simulation.scheduler.now - self._start_s
+                )
+            elif each.topic.endswith("-changelog"):
+                table = each.topic.removeprefix("shop-").removesuffix("-changelog")
+                entry = each.partition, _decode(each.key), _decode(each.value)
+                committed.entries.setdefault(table, []).append(entry)
+            elif each.topic.endswith("-dead-letter"):
+                value = _decode(each.value)
+                committed.dead_letters.append(value["id"] if isinstance(value, dict) else value)
+
+
+def _decode(data):
+    try:
+        return data and json.loads(data)
+    except ValueError:
+        return data.decode(errors="replace")
+
+
+def run_request(request):
+    """Run ``seed`` with the optional ``changes`` to its design. Return the fields of `Outcome`."""
+    assert Path(onceflow.__file__).is_relative_to(request["sources"]), onceflow.__file__
+    began_s = time.process_time()
+    design = draw_design(request["seed"], **request.get("changes", {}))
+    with temporary_run_directory() as directory:
+        simulation = Simulation(design.seed, directory)
+        if request.get("is_verbose"):
+            _print_events(simulation)
+        verdict = simulation.run(Run(design, simulation).play)
+    paths = {f"exception.{each}": 1 for each in verdict.exceptions}
+    if verdict.refused_for:
+        paths[f"refused.{verdict.refused_for}"] = 1
+    return {
+        "problems": [*simulation.problems, *verdict.problems],
+        "paths": paths,
+        "digest": simulation.digest,
+        "virtual_s": simulation.scheduler.now,
+        "cpu_s": time.process_time() - began_s,
+    }
+
+
+def _print_events(simulation):
+    def show(text):
+        print(f"{simulation.scheduler.now:8.3f} {text}")
+
+    def show_log_record(record):
+        if record.name.startswith("onceflow"):
+            show(f"{simulation.scheduler.current.name} {record.getMessage().split(' stack=')[0]}")
+
+    def show_commit(transaction):
+        for each in transaction.records:
+            if each.topic == RESULTS or each.topic.endswith(("-changelog", "-dead-letter")):
+                show(f"committed {each.topic}[{each.partition}] {each.key} {each.value}")
+
+    simulation.on_log.append(show_log_record)
+    simulation.kafka.on_commit.append(show_commit)
+
+
+# Import once, before the server forks, what every child would otherwise import again.
+for _module in pkgutil.walk_packages(onceflow.__path__, "onceflow."):
+    if _module.name.split(".")[1] in {"engine", "state"}:
+        importlib.import_module(_module.name)
