@@ -127,21 +127,49 @@ def regroup_without_id(app):
     return regroup(app)
 
 
-def _run_two_applications(upgrade, declare):
+def two_new_applications(upgrade):
     for name in ("shop", "canary"):
         create = partial(onceflow.App, name, topic_partitions=1)
-        upgrade.simulation.add_worker(lambda create=create: declare(create())).start()
+        upgrade.simulation.add_worker(lambda create=create: regroup(create())).start()
     upgrade.send(("ann", 1))
     upgrade.simulation.sleep(70)
     return _emitted(upgrade), upgrade.simulation.scheduler.paths["log.repartition_topic_shared"]
 
 
-def two_new_applications(upgrade):
-    return _run_two_applications(upgrade, regroup)
+def _follow_with_another_application(upgrade, *, stops_first):
+    """Return the output, and the exit codes of the application that starts second."""
+    codes, simulation = [], upgrade.simulation
+    upgrade.start(1, regroup_without_id)
+    upgrade.send(("ann", 1))
+    if stops_first:
+        _stop(upgrade)
+    simulation.is_expected_exit = lambda ended: not codes.append(ended.code)
+    create = partial(onceflow.App, "canary", topic_partitions=1)
+    simulation.add_worker(lambda: regroup_without_id(create())).start()
+    simulation.sleep(70)
+    return _emitted(upgrade), {*codes}
 
 
 def two_existing_applications(upgrade):
-    return _run_two_applications(upgrade, regroup_without_id)[1]
+    return _follow_with_another_application(upgrade, stops_first=False)
+
+
+def stopped_application_has_read_further(upgrade):
+    return _follow_with_another_application(upgrade, stops_first=True)
+
+
+def retired_application_stops_nothing(upgrade):
+    """The other application has committed offsets, but no workers and no records."""
+    create = partial(onceflow.App, "canary", topic_partitions=1)
+    retired = upgrade.simulation.add_worker(lambda: regroup_without_id(create()))
+    retired.start()
+    upgrade.simulation.wait_until(lambda: len(upgrade.kafka.committed("canary")) > 1, 60)
+    retired.shut_down()
+    upgrade.simulation.wait_until(lambda: not upgrade.kafka.has_members("canary"), 120)
+    upgrade.start(1, regroup_without_id)
+    upgrade.send(("ann", 1), ("ann", 2))
+    upgrade.simulation.sleep(70)
+    return _emitted(upgrade)
 
 
 def _continue_with_an_unread_record(upgrade):

@@ -13,7 +13,9 @@ EXPECTED = {
     "renamed_writers": "switched",
     "callback_that_became_hidden": r".*totals is written by the callback of table minutes.*",
     "two_new_applications": r"\(\[1, 1\], 0\)",
-    "two_existing_applications": "2",
+    "two_existing_applications": r"\(\[1\], \{2\}\)",
+    "stopped_application_has_read_further": r"\(\[1\], \{2\}\)",
+    "retired_application_stops_nothing": r"\[1, 2\]",
     "existing_names_are_kept": r"\(\[1, 2, 3\], \['bill-payments-size-repartition'\]\)",
     "last_used_names_are_kept": r"\(\[0, 1, 2, 3\], \['bill-payments-size-repartition'\]\)",
 }

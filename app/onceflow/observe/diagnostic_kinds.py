@@ -57,12 +57,12 @@ class DiagnosticKind(StrEnum):
 
     AGENT_REPLACED = _Row(
         "agent_replaced",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Give each agent its own ``name=``.",
     )
-    """Two agents have the same name, so only the last one runs. The default name consists of the
-    module and the function, so this happens to agents from a loop, a factory, or several objects of
-    a class."""
+    """Two agents have the same name, so only the last one would run. The default name consists of
+    the module and the function, so this happens to agents from a loop, a factory, or several
+    objects of a class."""
 
     CALLBACK_NEVER_CALLED = _Row(
         "callback_never_called",
@@ -100,7 +100,7 @@ class DiagnosticKind(StrEnum):
 
     EDGE_OBSERVED_LATE = _Row(
         "edge_observed_late",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Add the ``uses=`` that the message names.",
     )
     """An agent or callback first used a table or topic after event time had advanced without it, so
@@ -108,20 +108,22 @@ class DiagnosticKind(StrEnum):
 
     SUBSCRIBED_LATE = _Row(
         "subscribed_late",
-        Severity.SUSPICION,
-        "Declare an agent on the topic, or call ``topic.stream()`` before the first ``await``.",
+        Severity.ERROR,
+        "Declare an agent on the topic, or call ``topic.stream()`` before the agent's first "
+        "``await``. If the stream needs only the records from then on, silence the diagnostic.",
     )
-    """A stream over ``topic`` was opened while other agents or streams were already reading that
-    topic, as in ``@app.task``, or in an agent after a long ``await``. It misses the records that
-    they have received in the meantime."""
+    """A stream over ``topic`` was opened after other agents or streams had received records of that
+    topic, as in ``@app.task``, or in an agent after a long ``await``. It has missed those records.
+    A stream that a web view opens is not reported."""
 
     REPARTITION_TOPIC_SHARED = _Row(
         "repartition_topic_shared",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Give one ``group_by()`` another ``name=``, or delete the group of a retired application.",
     )
     """The application ``other`` has committed offsets on a repartition ``topic`` of this
-    application. If both run, each also processes the records of the other."""
+    application, and is running or has read further. Each would also process the records of the
+    other."""
 
     OUTAGE_NOT_AWAITED = _Row(
         "outage_not_awaited",

@@ -85,9 +85,12 @@ def replay_to_an_outside_stream(simulation: Simulation) -> None:
 
 
 def replay_before_a_late_subscription(simulation: Simulation) -> None:
-    """The agent has no subscription yet. No other agent gets the record, and the worker warns."""
-    _start(simulation, partial(_make_shop, "late"), REPLAYED)
+    """The agent has no subscription yet. No other agent gets the record, and the worker stops."""
+    simulation.is_expected_exit = lambda ended: ended.code == 2
+    worker = _start(simulation, partial(_make_shop, "late"), REPLAYED)
     _expect(simulation, [], warnings=1)
+    if len(worker.exits) != 1:
+        simulation.report_problem("subscribed_late", f"the worker's exits are {worker.exits}")
 
 
 def stream_opened_after_a_short_set_up(simulation: Simulation) -> None:

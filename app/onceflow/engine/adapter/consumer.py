@@ -30,6 +30,7 @@ from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_txns_periodically
 from onceflow.engine.execution.cursor import SubscriptionCursor
+from onceflow.engine.output.web_request_sends import is_in_web_request
 from onceflow.engine.runtime.fatal_error_handler import RaisingCrashEvent
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable
@@ -459,8 +460,6 @@ class Conductor(FaustConductor):
     _resubscribe_sleep_lock_seconds = 0.5
 
     def __post_init__(self) -> None:
-        self._deliveries_at_end: dict[tuple[str, str], int] = {}
-        """Per agent and topic, the topic's count of deliveries when the agent last unsubscribed."""
         self.subscribing = asyncio.Lock()
         """Held while the subscription, or the topics of a pattern, are being changed."""
 
@@ -535,8 +534,8 @@ class Conductor(FaustConductor):
 
         Where the subscription starts depends on the partition:
 
-        - If the partition has other subscriptions, the new one misses the earlier records, and a
-          diagnostic is reported.
+        - If the partition has other subscriptions, the new one misses the earlier records. If there
+          are any, the worker stops.
         - Otherwise the records that arrived without a subscriber are fetched again.
 
         Commits do not wait for the new subscription until it has received a record.
@@ -545,38 +544,40 @@ class Conductor(FaustConductor):
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it
             if tp.topic in topic.topics:
                 if cursors := self.get_cursors(tp):
-                    self._report_late_reader(tp.topic, cursors)
+                    self._refuse_if_records_missed(Partition(tp.topic, tp.partition), cursors)
                 else:
                     unread.add(Partition(tp.topic, tp.partition))
                 self._tp_index[tp].add(topic)
         if unread:
             get_runtime(self.app).epochs.refetch_unread_records(unread)
 
-    def _report_late_reader(self, topic: str, others: Iterable[SubscriptionCursor]) -> None:
-        """Warn of a subscription that can miss records, unless it seamlessly replaces one."""
+    def _refuse_if_records_missed(
+        self, partition: Partition, others: Iterable[SubscriptionCursor]
+    ) -> None:
         runtime, reader = get_runtime(self.app), current_agent()
         agent = "" if reader is None else reader.name
-        deliveries = runtime.intake.progress.deliveries[topic]
-        if not deliveries and agent in runtime.context.topology.awaited_agents:
-            return
+        at = runtime.intake.inputs.get(partition)
         # An abandoned stream is often closed only after its successor has been opened.
         is_overlapping = any(each.owner == agent for each in others)
-        if not is_overlapping and self._deliveries_at_end.get((agent, topic)) != deliveries:
+        # A web view can only mean the records that follow its request.
+        if at and at.undelivered.has_missed(agent) and not (is_overlapping or is_in_web_request()):
             runtime.context.diagnostics.report(
                 DiagnosticKind.SUBSCRIBED_LATE,
-                topic=topic,
+                topic=partition.topic,
                 agent=agent,
                 code=find_calling_line(),
                 meaning="this stream was opened while the topic was already being read, so it "
-                "misses the records that the other readers have received in the meantime",
+                "has missed records that the other readers have received",
             )
 
     def remove_subscription(self, topic: Topic) -> None:
         """Remove a subscription that has no readers, so that commits do not wait for it."""
-        deliveries, agent = get_runtime(self.app).intake.progress.deliveries, topic.cursor.owner
-        self._deliveries_at_end |= {(agent, name): deliveries[name] for name in topic.topics}
-        for unread in topic.cursor.list_unfinished_batches():
-            self._deliveries_at_end.pop((agent, unread.partition.topic), None)
+        cursor = topic.cursor
+        for partition, at in get_runtime(self.app).intake.inputs.items():
+            if partition.topic in topic.topics:
+                unread = next(cursor.iter_unfinished_batches(partition), None)
+                offset = None if unread is None else unread.run.offsets[0]
+                at.undelivered.on_unsubscribed(cursor.owner, offset)
         self._topics.discard(topic)
         for channels in self._tp_index.values():
             channels.discard(topic)

@@ -95,6 +95,8 @@ class EdgeGuard:
         self._horizons_ms: dict[tuple[WatermarkLink, int], int] = {}
         self._times_ms: dict[Partition, list[list[int]]] = {}
         """The event times of the records that the epoch commits."""
+        self._caught_up: set[Partition] = set()
+        """The partitions that the last epoch read to their end."""
 
     @property
     def _has_all_partitions(self) -> bool:
@@ -127,7 +129,7 @@ class EdgeGuard:
             channel.written_tables.add(target)
         self._repeat_epoch_if_affected(order)
         if self.graph.order.merges != order.merges:
-            self._warn_if_merged_late(record, processor, target)
+            self._refuse_if_merged_late(record, processor, target)
         self._warn_of_new_waits(order, processor, target)
         if self.graph.order.graph.has_new_loads(order.graph):
             self._abort(_REPEATED)  # The record must not act on a table that is still loading.
@@ -143,9 +145,11 @@ class EdgeGuard:
                 action=f"give it a uses= with {target} before you reprocess the input",
             )
 
-    def _warn_if_merged_late(self, record: RecordEvent, processor: str, table: str) -> None:
-        """Warn if a topic that now shares ``table`` has committed records after ``record``."""
+    def _refuse_if_merged_late(self, record: RecordEvent, processor: str, table: str) -> None:
+        """Stop if a topic that now shares ``table`` has overtaken ``record``, and is committed."""
         run, inputs = record.batch.run, self._watermarks.progress.inputs
+        if run.partition in self._caught_up:
+            return  # The record arrived late, so a merge would not have waited for it either.
         for topic in sorted({e.topic for e in self.graph.order.merges.get(run.topic, ())}):
             at = inputs.get(Partition(topic, run.number))
             if at and (at.unfinished.committed_ms or 0) > run.event_times[record.index]:
@@ -154,8 +158,8 @@ class EdgeGuard:
                     table=table,
                     meaning=f"Records of {run.topic} reach table {table}, but that was observed "
                     f"only after newer records of {topic} had been processed",
-                    action=f"They are merged from now on. Give {describe_processor(processor)} "
-                    "a uses= with that table before you reprocess the input",
+                    action=f"give {describe_processor(processor)} a uses= with that table. To "
+                    "correct the earlier results, reprocess the input",
                 )
 
     def _repeat_epoch_if_affected(self, order: OrderPlan) -> None:
@@ -289,6 +293,12 @@ class EdgeGuard:
                 if (count := bisect_left(run, offsets.get(at.partition, MIN_OFFSET)))
             ]
             for at in self._watermarks.progress.inputs.busy
+        }
+        self._caught_up = {
+            partition
+            for partition, at in self._watermarks.progress.inputs.items()
+            if at.progress.at_end_s > -math.inf
+            and at.progress.reached <= offsets.get(partition, MIN_OFFSET)
         }
 
     async def check_epoch(self) -> None:

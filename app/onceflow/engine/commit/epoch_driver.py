@@ -741,6 +741,8 @@ class EpochDriver:
         if not self.intake.isolation.is_lost:  # an isolated epoch has no other work
             self.pacer.record_abort(env.monotonic())
         await self._cancel_wait_task()
+        for partition, at in self.intake.inputs.items():
+            at.undelivered.on_rewound(self.machine.committed_offsets.get(partition, MIN_OFFSET))
         await self.work.discard_uncommitted_work(
             effect.attempt_id, self.transactions.record_abort()
         )
@@ -753,10 +755,11 @@ class EpochDriver:
         committed, left = self.machine.committed_offsets, self.gate.closed_cursor_offsets
         # Skip partitions that are not being fetched: the consumer seeks before it starts on them.
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions
+        offsets = {p: Offset(max(committed[p], left.get(p, MIN_OFFSET))) for p in mine}
+        for partition, offset in offsets.items():
+            self.intake.inputs[partition].undelivered.on_rewound(offset)
         self.intake.drop_queues(mine)
-        self.intake.resume_fetching(
-            {p: Offset(max(committed[p], left.get(p, MIN_OFFSET))) for p in mine}
-        )
+        self.intake.resume_fetching(offsets)
 
     def _mark_stopped(self) -> None:
         self.inbox.stopped.set()

@@ -7,7 +7,6 @@ worker has polled but not finished.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING
@@ -32,7 +31,6 @@ class ReadProgress:
 
     Fields:
         inputs: the input partitions of this worker.
-        deliveries: how often records of each topic have been delivered to its subscriptions.
         moved_numbers: the partition numbers with a new position since the last epoch ended.
     """
 
@@ -45,7 +43,6 @@ class ReadProgress:
     ) -> None:
         """Create the tracker. ``poll_thread`` returns the current poll thread, or None."""
         self.inputs = inputs
-        self.deliveries = Counter[str]()
         self.moved_numbers: set[int] = set()
         self._context = context
         self._inbox = inbox
@@ -53,7 +50,6 @@ class ReadProgress:
 
     def on_records_delivered(self, at: InputPartition, run: RecordRun) -> None:
         """Update a partition's latest timestamp and event time when agents receive records."""
-        self.deliveries[at.partition.topic] += 1
         if self._context.topology.has_event_time:
             at.event_times.add_run(run)
         at.timestamp_ms = run.kafka_timestamps[-1]

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from onceflow.decisions.progress.tracker import PartitionProgress, ProgressTracker
 from onceflow.engine.execution.async_io_results import PartitionAsyncCalls
+from onceflow.engine.execution.missed_records import MissedRecords
 from onceflow.engine.execution.uncommitted_records import (
     BackfillRecords,
     UncommittedEventTimes,
@@ -115,6 +116,7 @@ class InputPartition:
             event times are withheld until all such agents have started.
         missed: earlier records that are needed to backfill newly declared tables. The records
             are kept until the backfill is committed.
+        undelivered: the records that a stream would lack if it were opened now.
         moved: the progress of other partitions that this partition waits for, as the sum of
             their committed offsets. As long as the sum keeps changing, this partition is not
             reported as stalled.
@@ -142,6 +144,7 @@ class InputPartition:
     event_times: UncommittedEventTimes = field(default_factory=UncommittedEventTimes)
     withheld_ms: int | None = None
     missed: BackfillRecords | None = None
+    undelivered: MissedRecords = field(default_factory=MissedRecords)
     moved: int | None = None
 
     @property

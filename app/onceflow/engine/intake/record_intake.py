@@ -628,6 +628,7 @@ class RecordIntake(EpochListener):
             for cursor in skipping:
                 cursor.done[run.partition] = batch.next_offset
             self.progress.on_records_delivered(at, run)
+            at.undelivered.on_delivered(run.offsets[0])
             now_s = self._began_s[id(run)] = env.monotonic()
             self.gate.first_delivery_s = self.gate.first_delivery_s or now_s
             if not batch.readers_left:

@@ -32,6 +32,15 @@ def _is_request(task: asyncio.Task[Any]) -> bool:
     return module.startswith(_REQUEST_MODULES) or task.get_name().startswith(_REQUEST_MODULES)
 
 
+def is_in_web_request() -> bool:
+    """Return whether the current task handles an HTTP request."""
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # This thread has no event loop.
+        return False
+    return task is not None and _is_request(task)
+
+
 class WebRequestSends:
     """The last send of each running request. Its earlier sends are committed no later."""
 

@@ -195,19 +195,39 @@ async def _find_committed_topics(
     return {partition.topic for partition, at in committed.items() if at.offset is not None}
 
 
-async def warn_of_shared_topics(context: WorkerContext, clients: KafkaClients) -> None:
-    """Warn if another onceflow application reads a repartition topic of this one."""
+async def report_shared_topics(context: WorkerContext, clients: KafkaClients) -> None:
+    """Report the repartition topics that another onceflow application uses too."""
     app_id = str(context.app.conf.id)
     names = sorted(
-        each for each in context.topology.repartition_topics if not each.startswith(f"{app_id}-")
+        each
+        for each in context.topology.repartition_topics
+        if not each.startswith(f"{app_id}-")
+        and context.diagnostics.is_wanted(DiagnosticKind.REPARTITION_TOPIC_SHARED, each)
     )
     for topic, other in await _find_other_readers(clients, app_id, names):
-        context.diagnostics.report(
-            DiagnosticKind.REPARTITION_TOPIC_SHARED,
-            topic=topic,
-            other=other,
-            meaning="if both applications run, each also processes the other's records",
+        if not await _is_retired(clients, other, app_id, topic):
+            context.diagnostics.report(
+                DiagnosticKind.REPARTITION_TOPIC_SHARED,
+                topic=topic,
+                other=other,
+                meaning=f"the application {other} uses this repartition topic too, so each also "
+                "processes the other's records",
+            )
+
+
+async def _is_retired(clients: KafkaClients, other: str, app_id: str, topic: str) -> bool:
+    """Return whether ``other`` has no workers, and has not read further than ``app_id``."""
+    group = await clients.features.describe_group(other)
+    if group is not None and group.members:
+        return False
+    partitions = [each for each in await clients.admin.list_partitions() if each.topic == topic]
+    others, own = [
+        await clients.offsets.fetch_committed(
+            each, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
         )
+        for each in (other, app_id)
+    ]
+    return all((others[each].offset or 0) <= (own[each].offset or 0) for each in partitions)
 
 
 def load_stored_topology(components: EngineComponents) -> None:

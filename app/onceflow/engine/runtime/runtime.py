@@ -50,7 +50,7 @@ from onceflow.engine.runtime.program_checks import (
 from onceflow.engine.runtime.repartition_topic_names import (
     check_repartition_names,
     choose_stream_topic_names,
-    warn_of_shared_topics,
+    report_shared_topics,
 )
 from onceflow.engine.runtime.stall_detection import WorkerStallMonitor
 from onceflow.engine.runtime.status_collector import StatusCollector
@@ -319,6 +319,10 @@ class EngineRuntime(EngineComponents):
         if not self._has_checked_first_start:
             await check_first_start(self)
             self._has_checked_first_start = True
+        await self.clients.retry_transient_errors(
+            lambda: report_shared_topics(self.context, self.clients)
+        )
+        self.context.diagnostics.raise_if_refused()
         has_warmed_up = await self.standbys.start()
         if await wait_for_key_order_rollout(self) or has_warmed_up:
             if self.context.is_stopping:
@@ -649,7 +653,7 @@ class EngineRuntime(EngineComponents):
         )
         if knows_inputs and not self._has_checked_orphans:
             self._has_checked_orphans = True
-            for warn in (warn_of_orphaned_records, warn_of_shared_topics):
+            for warn in (warn_of_orphaned_records, report_shared_topics):
                 check = asyncio.ensure_future(warn(self.context, self.clients))
                 check.add_done_callback(_log_cleanup_failure)
         done = {

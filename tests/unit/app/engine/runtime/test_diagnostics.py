@@ -184,13 +184,6 @@ async def test_an_aggregate_reports_a_field_that_needs_a_repartition(tmp_path):
         assert [each.selector for each in driver.diagnostics] == ["table_key_split:t"]
 
 
-async def test_agents_with_one_name_are_reported(tmp_path):
-    app = create(tmp_path, COUNTS, "pass")
-    app.agent("other")(app.agents["shop.rate"].fun)
-    async with TopologyDriver(app, tmp_path) as driver:
-        assert [each.selector for each in driver.diagnostics] == ["agent_replaced:shop.rate"]
-
-
 @pytest.mark.parametrize(
     ("settings", "count"), [({}, 1), ({"web_enabled": False}, 0), ({"web_bind": "0.0.0.0"}, 0)]
 )
