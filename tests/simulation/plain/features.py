@@ -329,15 +329,15 @@ def equal_key_forms(program, random):
 
 
         def level_of(quote):
-            return Decimal("1.5" + "0" * (quote["id"] % 4))
+            return Decimal("1.5" + "0" * (quote["id"] % 8))
 
 
-        @app.agent(app.topic("quotes", key_serializer="raw", value_serializer="json"))
+        @app.agent(app.topic("quotes", key_serializer="json", value_serializer="json"))
         async def count_levels(stream):
             async for quote in stream.group_by(level_of, name="level"):
                 levels[level_of(quote)] += 1
                 count = levels[level_of(quote)]
-                await results.send(key="1.5", value=["equal_key_forms", count])
+                await results.send(key="1.5", value=["equal_key_forms", quote["id"], count])
     """)
 
 
