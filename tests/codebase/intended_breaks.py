@@ -10,11 +10,13 @@ _EVENTS = (
     "compatibility_assumed",
     "compatibility_differs",
     "compatibility_kept",
+    "entry_overwritten",
     "grace_shortened",
     "key_order_ignored",
     "local_time_guessed",
     "producer_cluster_ignored",
     "sink_time_suspicious",
+    "update_lost",
 )
 
 ANNOUNCED: dict[str, tuple[str, ...]] = {

@@ -209,43 +209,6 @@ class DiagnosticKind(StrEnum):
     reported if the record then writes or deletes the key, or if another branch of the function
     assigns the variable. Workers sample this check."""
 
-    UPDATE_LOST = _Row(
-        "update_lost",
-        Severity.SUSPICION,
-        "Read the entry after the last ``await`` before the write. If the call needs the entry of "
-        'a plain table, give the agent ``in_order="key"`` and a ``concurrency`` above 1.',
-    )
-    """A record read an entry of ``table``, and another record changed it during an ``await``. The
-    first record then added to the old value, or changed a field of it, and wrote it back. The other
-    record's update is lost."""
-
-    ENTRY_OVERWRITTEN = _Row(
-        "entry_overwritten",
-        Severity.ADVICE,
-        "As for ``update_lost``. If either value is right, as in a cache, silence the advice.",
-    )
-    """A record read an entry of ``table``, another record changed it during an ``await``, and the
-    first record overwrote or deleted it. The code does not show whether that is intended."""
-
-    VALUE_CHANGES_IN_TRANSIT = _Row(
-        "value_changes_in_transit",
-        Severity.ADVICE,
-        "Unless that is intended, as with a serializer that rounds, declare the topic with a "
-        "class that reads what it writes.",
-    )
-    """An object of the class ``value_type`` was sent to ``topic``, which the application reads
-    itself, and does not arrive as it was sent. ``problem`` names the field."""
-
-    PRIVATE_FIELDS_OMITTED = _Row(
-        "private_fields_omitted",
-        Severity.ADVICE,
-        "To publish them, rename them or send ``dataclasses.asdict(value)``. If they are meant to "
-        "be private, silence the advice.",
-    )
-    """A value was sent to ``topic`` without its private ``fields``, whose names begin with an
-    underscore. They are written only if the application itself reads the topic with a structured
-    value type, such as a dataclass."""
-
     ENTRY_USED_AS_VALUE = _Row(
         "entry_used_as_value",
         Severity.SUSPICION,

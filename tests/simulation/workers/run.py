@@ -58,7 +58,6 @@ def run_request(request: dict) -> dict:
         simulation = Simulation(seed, directory)
         simulation.kafka.has_transactional_input = is_transactional(seed)
         pairs = record_pairs(simulation)
-        simulation.on_log.append(partial(reject_lost_update, simulation))
         if request.get("is_verbose"):
             print_events(simulation)
         simulation.run(partial(scenario, simulation))
@@ -70,12 +69,6 @@ def run_request(request: dict) -> dict:
         "virtual_s": simulation.scheduler.now,
         "cpu_s": time.process_time() - started_s,
     }
-
-
-def reject_lost_update(simulation: Simulation, record: logging.LogRecord) -> None:
-    """Fail on a report of an overwritten entry, which no simulated program causes."""
-    if (event := getattr(record.msg, "event", None)) in {"update_lost", "entry_overwritten"}:
-        simulation.report_problem(f"false alarm {event}", str(record.msg))
 
 
 def record_pairs(simulation: Simulation) -> set[tuple[str, str]]:

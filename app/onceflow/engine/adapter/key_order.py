@@ -251,8 +251,7 @@ def _report_sequential(agent: Any, obstacle: str) -> None:
         DiagnosticKind.CONCURRENCY_IGNORED,
         agent=agent.name,
         meaning=f"the agent {obstacle}, so it keeps key order by processing one record at a time. "
-        "Like any ordinary agent, it has record_timeout_s, and can overwrite what another agent "
-        "writes during an await",
+        "Like any ordinary agent, it has record_timeout_s",
     )
 
 

@@ -108,6 +108,12 @@ async def wait_until_cancelled() -> None:
     await asyncio.get_running_loop().create_future()
 
 
+def _end_turn(events: Sequence[RecordEvent]) -> None:
+    """End the turn of records that were delivered together, if they have one."""
+    if events and (turn := events[-1].turn) and (turns := events[-1].channel.cursor.turns):
+        turns.end(turn, events[-1].batch, events)
+
+
 class Stream(faust.Stream[V_co]):
     """The records of an agent's input, as an async iterator of decoded values.
 
@@ -234,7 +240,9 @@ class Stream(faust.Stream[V_co]):
         )
         return DeliveredRecords(event.batch, culprits, event.acked, event)
 
-    async def _start_reading(self, *, is_ordered: bool, is_single: bool = False) -> bool:
+    async def _start_reading(
+        self, acks: AckMode, *, is_ordered: bool, is_single: bool = False, is_list: bool = False
+    ) -> bool:
         self._finalized = True
         reference = current_event_ref.get(None)
         if type(reference) is AgentContextMarker:
@@ -249,6 +257,12 @@ class Stream(faust.Stream[V_co]):
             self.channel.cursor.is_ordered = is_ordered and self.concurrency_index is None
             self.channel.cursor.is_sequential = is_single and self.channel.cursor.is_ordered
             self.channel.cursor.is_starting = False
+            get_runtime(self.app).turns.on_reader_started(
+                self.channel,
+                acks,
+                is_concurrent=self.concurrency_index is not None,
+                reads_lists=is_list,
+            )
             if get_runtime(self.app).inbox.is_running:
                 get_runtime(self.app).intake.merged.reset()
             if not self.reader.is_restarted:
@@ -268,6 +282,7 @@ class Stream(faust.Stream[V_co]):
         if self._opened and self._handovers == channel.handovers and get_task_exception(task):
             self._opened.keep(channel)  # The agent may see the failure only after this loop's end.
         get_runtime(self.app).failures.on_reader_exit(channel.cursor, self.reader, held, acks, task)
+        _end_turn(held)
 
     async def _stop_reading(self, channel: Topic, *, started_here: bool) -> None:
         if self.reader in channel.cursor.readers:
@@ -286,12 +301,14 @@ class Stream(faust.Stream[V_co]):
         decode, values_of = channel.reading()
         processors, set_current, new = self._processors, current_event_ref.set, object.__new__
         event: RecordEvent | None = None
-        started_here = await self._start_reading(is_ordered=self.enable_acks, is_single=True)
+        started_here = await self._start_reading(
+            self._ack_mode, is_ordered=self.enable_acks, is_single=True
+        )
         hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
-                repartitioner = self._repartitioner
+                repartitioner = None if cursor.turns else self._repartitioner
                 if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
                     continue
                 values, punctuator = values_of(batch.run), get_punctuator(app)
@@ -302,6 +319,9 @@ class Stream(faust.Stream[V_co]):
                     index = cursor.index
                     if merge and index >= merge.free_until and (turn := merge.wait(batch, index)):
                         await turn
+                        continue
+                    if (turns := cursor.turns) and not turns.try_read(batch, index):
+                        cursor.set_batch_aside()
                         continue
                     punctuator = get_punctuator(app) if closers else punctuator
                     if punctuator is not None and punctuator.must_pause(cursor, batch, index):
@@ -321,6 +341,9 @@ class Stream(faust.Stream[V_co]):
                     event.channel, event.batch, event.index = channel, batch, index
                     event.value, event.live, self.current_event = value, True, event
                     set_current(CurrentRecordWeakRef(event))
+                    if turns:
+                        run = batch.run
+                        event.turn = turns.begin(batch, (run.keys[index],), run.event_times[index])
                     if hooks:
                         hooks.on_records_in([event])
                     if processors:
@@ -339,6 +362,8 @@ class Stream(faust.Stream[V_co]):
                     else:
                         event.live = False
                         cursor.in_progress -= 1
+                    if turns:
+                        _end_turn([event])
                     if not index % _RECORDS_PER_TIME_CHECK and env.monotonic() > self._turn_ends_s:
                         await self._yield_to_event_loop()
                 self.current_event = None
@@ -432,7 +457,7 @@ class Stream(faust.Stream[V_co]):
         event: RecordEvent | None = None
         task = asyncio.current_task()
         is_ordered = get_runtime(self.app).graph.order.splits_batches(self.reader.agent)
-        started_here = await self._start_reading(is_ordered=is_ordered)
+        started_here = await self._start_reading(AckMode.AUTOMATIC, is_ordered=is_ordered)
         hooks = SensorHooks.for_stream(self.app, self)
         try:
             while not self.should_stop:
@@ -447,6 +472,9 @@ class Stream(faust.Stream[V_co]):
                 stop, made = process(event, stop)
                 self._set_failure_offset_range(event, stop)
                 channel.cursor.advance_to(batch, stop)
+                if (turns := channel.cursor.turns) is not None:
+                    keys, times_ms = batch.run.keys[start:stop], batch.run.event_times[start:stop]
+                    event.turn = turns.begin(batch, {*keys}, max(times_ms, default=0))
                 self.events_total += stop - start
                 if hooks:
                     hooks.on_records_in(
@@ -496,6 +524,12 @@ class Stream(faust.Stream[V_co]):
         if cursor.merge is not None and (stop := cursor.find_turn_end(batch, stop)) == start:
             await cursor.merge.give_way(batch)
             return None
+        if (
+            cursor.turns is not None
+            and (stop := cursor.turns.find_stop(batch, start, stop)) == start
+        ):
+            cursor.set_batch_aside()
+            return None
         punctuator = get_punctuator(self.app)
         if punctuator is not None and punctuator.must_pause(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait(batch.partition)
@@ -516,6 +550,7 @@ class Stream(faust.Stream[V_co]):
             return
         self.reader.delivered_range = None
         event.ack()
+        _end_turn([event])
         if env.monotonic() > self._turn_ends_s:
             await self._yield_to_event_loop()
 
@@ -642,7 +677,7 @@ class Stream(faust.Stream[V_co]):
         within_s = want_seconds(within) if within else None
         buffer = TakeBuffer(self, self.reader, self.processed, channel, max_size, within_s)
         task = asyncio.current_task()
-        started_here = await self._start_reading(is_ordered=False)
+        started_here = await self._start_reading(acks, is_ordered=False, is_list=True)
         handed_out: list[RecordEvent] = []
         hooks = SensorHooks.for_stream(self.app, self)
         try:
@@ -663,6 +698,7 @@ class Stream(faust.Stream[V_co]):
                     buffer.ack_events(events)
                 else:
                     buffer.defer_acks(events)
+                _end_turn(events)
                 self.reader.delivered_range = None
                 if env.monotonic() > self._turn_ends_s:
                     await self._yield_to_event_loop()

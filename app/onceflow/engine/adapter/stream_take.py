@@ -25,6 +25,7 @@ from onceflow.engine.execution.record_event import (
     current_event_ref,
     track_unacknowledged,
 )
+from onceflow.engine.execution.record_turns import Turn
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
 from onceflow.engine.runtime.runtime import get_punctuator
 from onceflow.ids import MIN_OFFSET, AttemptId, Partition
@@ -129,15 +130,25 @@ class TakeBuffer:
             if not admitted:
                 continue
             # Deliver an incomplete list if a commit waits for its records.
-            if (
+            is_due = (
                 self.gate.closed
                 or self.cursor.is_awaited
                 or len(collected.records) >= self.max_size
-            ):
-                return partition
-            if now_s >= collected.due_s:
+                or now_s >= collected.due_s
+            )
+            if is_due and self._try_admit(partition, min(admitted, self.max_size)):
                 return partition
         return None
+
+    def _try_admit(self, partition: Partition, count: int) -> bool:
+        """Return whether it is the turn of the first ``count`` collected records."""
+        turns = self.cursor.turns
+        return turns is None or turns.try_admit(
+            partition, _collect_keys(self.held[partition].records[:count])
+        )
+
+    def _is_waiting(self, partition: Partition) -> bool:
+        return self.cursor.turns is not None and self.cursor.turns.is_waiting(partition)
 
     async def _collect_records(self) -> None:
         """Move unread records into the lists that ``take()`` will yield, one per partition.
@@ -155,7 +166,11 @@ class TakeBuffer:
             self.gate.mark_reader_idle(self.cursor)
             await self._wait_for_records()
             return
-        if self.cursor.find_turn_end(batch, self.cursor.index + 1) == self.cursor.index:
+        index = self.cursor.index
+        if (
+            self._is_waiting(batch.partition)
+            or self.cursor.find_turn_end(batch, index + 1) == index
+        ):
             self.cursor.set_batch_aside()
             return
         if self.cursor.selection is not None and self._skip_unselected_records(batch):
@@ -204,10 +219,12 @@ class TakeBuffer:
 
     async def _wait_for_records(self) -> None:
         if self.gate.closed:
-            await self.gate.opened.wait()
+            # The commit may need a list whose turn has yet to come.
+            await (self.cursor.waiters if self.cursor.turns else self.gate.opened).wait()
             return
         timeout_s = None
-        if (due_s := min([e.due_s for e in self.held.values()], default=math.inf)) < math.inf:
+        due = [each.due_s for each in self.held.values() if not self._is_waiting(each.partition)]
+        if (due_s := min(due, default=math.inf)) < math.inf:
             timeout_s = max(0.0, due_s - asyncio.get_running_loop().time())
         try:
             await asyncio.wait_for(self.cursor.waiters.wait(), timeout_s)
@@ -234,17 +251,16 @@ class TakeBuffer:
         self.cursor.in_progress += len(due)
         # A failure here is attributed to the single record, not to the list.
         self.reader.delivered_range = None
+        turns, turn = self.cursor.turns, None
+        if turns is not None:
+            time_ms = max([batch.run.event_times[index] for batch, index in due])
+            turn = turns.begin(last, _collect_keys(due), time_ms)
         events: list[RecordEvent] = []
-        for batch, index in due:
-            if events and (undo := self.gate.undo) is not None:
-                # The processors may read what they wrote for the previous record, as
-                # `deduplicate` does. That record can then no longer be rolled back alone.
-                undo.make_final()
-            event = await self._build_event(batch, index)
-            if event is not None:
-                events.append(event)
-            elif batch.attempt_id is self.gate.attempt_id:
-                self.cursor.in_progress -= 1
+        try:
+            events = await self._build_events(due, turn)
+        finally:
+            if turns is not None and turn is not None and not events:
+                turns.end(turn, last)
         if events:
             # The last record that was decoded may have been filtered out.
             self.stream.current_event = events[-1]
@@ -253,13 +269,33 @@ class TakeBuffer:
         self.gate.signal_progress()
         return events
 
-    async def _build_event(self, batch: InFlightBatch, index: int) -> RecordEvent | None:
+    async def _build_events(
+        self, due: list[tuple[InFlightBatch, int]], turn: Turn | None
+    ) -> list[RecordEvent]:
+        events: list[RecordEvent] = []
+        for batch, index in due:
+            if events and (undo := self.gate.undo) is not None:
+                # The processors may read what they wrote for the previous record, as
+                # `deduplicate` does. That record can then no longer be rolled back alone.
+                undo.make_final()
+            event = await self._build_event(batch, index, turn)
+            if event is not None:
+                events.append(event)
+            elif batch.attempt_id is self.gate.attempt_id:
+                self.cursor.in_progress -= 1
+        return events
+
+    async def _build_event(
+        self, batch: InFlightBatch, index: int, turn: Turn | None
+    ) -> RecordEvent | None:
         try:
             value: Any = self.decode(self.values_of(batch.run)[index])
         except Exception as error:  # noqa: BLE001 - loop root: a record is to blame
             report_undecoded(self.channel, batch, index, error)
             return None
         event = RecordEvent(self.channel, batch, index, value)
+        if turn is not None:
+            event.turn = turn
         current_event_ref.set(CurrentRecordWeakRef(event))
         self.stream.current_event = event
         event.value = await self.process(value)
@@ -269,3 +305,7 @@ class TakeBuffer:
                 self.gate.hooks.check_oversized()
             return None
         return event
+
+
+def _collect_keys(records: list[tuple[InFlightBatch, int]]) -> set[bytes | None]:
+    return {batch.run.keys[index] for batch, index in records}

@@ -277,8 +277,8 @@ class EffectApplier(EpochListener):
 
 def _apply_writes_and_sends(effects: BufferedEffects) -> None:
     for entry in effects.reads.values():
-        entry.table.part_for_read()  # The dataflow graph learns of the read.
+        entry.table.part_for_read(entry.key)  # The dataflow graph learns of the read.
     for send in effects.sends:
         send()
     for table, key, row in effects.writes.values():
-        table.part_for_write().write_row(key, row)
+        table.part_for_write(key).write_row(key, row)

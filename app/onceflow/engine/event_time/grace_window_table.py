@@ -136,7 +136,7 @@ class GraceWindowSet(WindowSet):
         """Change the key's value in every open window that the record falls into."""
         wrapper: Any = self.wrapper
         try:
-            part: TablePartition = wrapper.table.part_for_write()
+            part: TablePartition = wrapper.table.part_for_write(self.key)
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
         for cell in wrapper.select_open_cells(part, self.key, event or self.event):
@@ -239,14 +239,14 @@ class GraceWindowWrapper(WindowWrapper):
 
     @callable_from_any_thread
     def _write_open_windows(self, key: Any, value: Any) -> None:
-        part = self.table.part_for_write()
+        part = self.table.part_for_write(key)
         for cell in self.select_open_cells(part, key, current_record()):
             part.write(cell, value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
         table = self.table
-        part = cast("GraceWindowPartition", table.part_for_write())
+        part = cast("GraceWindowPartition", table.part_for_write(key))
         table.copies.on_write(key)
         for window_range in self.select_open_windows(part, current_record()):
             del table[(key, window_range)]

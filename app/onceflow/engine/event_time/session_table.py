@@ -426,7 +426,7 @@ class SessionWindowSet(MergedWindowSet):
     @callable_from_any_thread
     def close(self) -> bool:
         table, record = self.table, current_record()
-        part = cast("SessionTablePartition", table.part_for_write())
+        part = cast("SessionTablePartition", table.part_for_write(self.key))
         if record is not None:
             check_write_has_single_record(table, record)
             _warn_if_unsorted(table, record)
@@ -552,7 +552,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         """
         table: StoredTable = self.table  # pyright: ignore[reportAssignmentType]
         try:
-            part: SessionTablePartition = table.part_for_write()  # pyright: ignore[reportAssignmentType] - cast() would cost a call
+            part: SessionTablePartition = table.part_for_write(key)  # pyright: ignore[reportAssignmentType] - cast() would cost a call
         except WrongThreadError as wrong:
             wrong.loop.call(self.change, key, event, op, operand)
             return
@@ -625,7 +625,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         it would start a new session. ``timestamp`` is in seconds.
         """
         table = cast("StoredTable", self.table)
-        part = cast("SessionTablePartition | None", table.part_for_read())
+        part = cast("SessionTablePartition | None", table.part_for_read(key))
         at_ms = round(timestamp * 1000)
         if part is not None:
             return part.merge_sessions(part.find_touched_sessions(part.cell_to_read(key), at_ms))
@@ -650,7 +650,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
-        part = cast("SessionTablePartition", cast("StoredTable", self.table).part_for_write())
+        part = cast("SessionTablePartition", cast("StoredTable", self.table).part_for_write(key))
         cell = part.get_timer_or_session_cell(key)
         cast("StoredTable", self.table).copies.on_write(key)
         touched = part.find_touched_sessions(cell, round(self.get_timestamp() * 1000))

@@ -364,7 +364,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         Mutable values are still encoded, as `EncodedValue` objects.
         """
         table = self.table
-        part = cast("SlidingTablePartition | None", table.part_for_read())
+        part = cast("SlidingTablePartition | None", table.part_for_read(key))
         read = (
             _create_committed_block_reader(table, key)
             if part is None
@@ -393,7 +393,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         """
         table = self.table
         try:
-            part = cast("SlidingTablePartition", table.part_for_write())
+            part = cast("SlidingTablePartition", table.part_for_write(key))
         except WrongThreadError as wrong:
             wrong.loop.call(self.change, key, event, op, operand)
             return

@@ -43,7 +43,6 @@ from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.engine.stores.window_type import WindowRowFormat
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.state.restore import StoreKeyLayout
@@ -327,7 +326,7 @@ class WindowSet(FaustWindowSet[Any, V]):
         wrapper: Any = self.wrapper
         table: StoredTable = wrapper.table
         try:
-            part: TablePartition = table.part_for_write()
+            part: TablePartition = table.part_for_write(self.key)
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
         record: Any = event or self.event
@@ -426,8 +425,6 @@ class WindowSet(FaustWindowSet[Any, V]):
         wrapper: Any = self.wrapper
         wrapper.last_reader = self.event
         table, value = wrapper.table, self._get_value_at_time(timestamp)
-        if table.updates.is_watching:  # The value may be a default.
-            table.updates.on_read(_locate(wrapper, self.key, timestamp), value, is_missing=True)
         return table.copies.watch(self.key, value)
 
     def _get_value_at_time(self, timestamp: float) -> Any:
@@ -435,7 +432,7 @@ class WindowSet(FaustWindowSet[Any, V]):
         wrapper: Any = self.wrapper
         key = self.key
         try:
-            part: TablePartition | None = table.part_for_read() if wrapper.is_tumbling else None
+            part: TablePartition | None = table.part_for_read(key) if wrapper.is_tumbling else None
         except WrongThreadError as wrong:
             return wrong.loop.call(self._get_value_at_time, timestamp)
         if part is not None:
@@ -446,24 +443,6 @@ class WindowSet(FaustWindowSet[Any, V]):
         place = (key, wrapper.find_window_of_key(key, timestamp))
         value = table.found(place)
         return table.__missing__(place) if value is ABSENT else value
-
-
-def _locate(wrapper: Any, key: object, timestamp: float) -> tuple[object, object]:
-    """Return a key with its window, or with ``timestamp`` if the table has sessions."""
-    is_fixed = isinstance(wrapper, WindowWrapper)
-    return key, wrapper.find_latest_window(timestamp) if is_fixed else timestamp
-
-
-def _check_overwrite(wrapper: Any, key: object, value: object) -> None:
-    table = wrapper.table
-    # An assignment to sliding windows replaces only the value at the record's own time.
-    if table.updates.has_reads() and table.kind.window_type.row_format is not WindowRowFormat.BLOCK:
-        at_s, is_fixed = wrapper.get_timestamp(), isinstance(wrapper, WindowWrapper)
-
-        def find(place: object) -> object:
-            return table.found(place) if is_fixed else wrapper.at(key, at_s)
-
-        table.updates.check_overwrite(_locate(wrapper, key, at_s), value, find)
 
 
 def admit_assignment(wrapper: Any, key: object, value: object, *, overlaps: bool) -> bool:
@@ -478,8 +457,6 @@ def admit_assignment(wrapper: Any, key: object, value: object, *, overlaps: bool
         return False
     if table.copies.watched:
         table.copies.on_write(key, value)
-    if table.updates.is_watching:
-        _check_overwrite(wrapper, key, value)
     if overlaps and wrapper.last_reader is not None and wrapper.last_reader is current_record():
         window_diagnostics.check_assignment_after_read(table, value)
     return True
@@ -705,7 +682,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             return
         table = self.table
         try:
-            part = table.part_for_write()
+            part = table.part_for_write(key)
         except WrongThreadError as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return

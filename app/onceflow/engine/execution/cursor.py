@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.merge_protocol import MergeParticipant
     from onceflow.engine.execution.record_selection import RecordSelection
+    from onceflow.engine.execution.record_turns import SubscriptionTurns
     from onceflow.kafka.records import RecordRun
 
 
@@ -146,6 +147,7 @@ class SubscriptionCursor:
         unfinished_merges: the merges that were left while another task of the agent still had a
             record in progress. Their readers are woken again when no record is in progress.
         selection: the topic's ``select=``, if it has one.
+        turns: set if the records may have to wait for others; see `record_turns`.
     """
 
     gate: RecordDeliveryGate
@@ -176,6 +178,7 @@ class SubscriptionCursor:
     unfinished_merges: dict[MergeParticipant, None] = field(default_factory=dict[Any, None])
     decode_key: Callable[[RecordRun, int], Any] = lambda run, index: run.keys[index]
     selection: RecordSelection | None = None
+    turns: SubscriptionTurns | None = None
 
     @property
     def is_working(self) -> bool:
@@ -295,10 +298,10 @@ class SubscriptionCursor:
         - Processing is paused for a commit (``gate.closed``).
 
         But if a commit is waiting for records in the batch, the batch can always be read. A batch
-        of a merged or paced input also waits for its turn.
+        of a merged or paced input, or of a subscription with ``turns``, also waits for its turn.
         """
         only, closed = self.gate.only, self.gate.closed
-        takes_turns = self.gate.has_merges or self.gate.pacer.paces
+        takes_turns = self.gate.has_merges or self.gate.pacer.paces or self.turns
         if only is None and not closed and not self.paused and not takes_turns:
             return self.batches.pop_first()
         for batch in self.batches.iter_heads():
@@ -320,6 +323,8 @@ class SubscriptionCursor:
 
     def _try_turn(self, batch: InFlightBatch) -> bool:
         start, pacer = self.begun.get(batch, 0), self.gate.pacer
+        if self.turns is not None and not self.turns.try_read(batch, start):
+            return False
         if pacer.paces and not (
             self.gate.closed or self._is_reply_awaited(batch) or pacer.try_admit(batch)
         ):
@@ -490,6 +495,8 @@ class SubscriptionCursor:
             if self.gate.oversized:
                 self.gate.hooks.check_oversized()
             self.in_progress -= 1
+            if self.turns is not None:
+                self.turns.on_ack()
             self.gate.signal_progress()
 
     def reset(self) -> None:
@@ -501,6 +508,8 @@ class SubscriptionCursor:
         self.unacknowledged.clear()
         self.paused.clear()
         self.in_progress = 0
+        if self.turns is not None:
+            self.turns.reset()
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
         """Forget the batches and positions of partitions."""

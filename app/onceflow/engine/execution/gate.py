@@ -39,6 +39,7 @@ from onceflow.engine.execution.cursor import (
 )
 from onceflow.engine.execution.oversized_entries import OversizedEntries
 from onceflow.engine.execution.reader_pacing import ReaderPacer
+from onceflow.engine.execution.record_turns import lend_turn
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
     InFlightBatch,
@@ -220,7 +221,8 @@ class RecordDeliveryGate:
         self.awaited_topics[topic] = self.awaited_topics.get(topic, 0) + 1
         self._recompute_drain_limits(topic)
         try:
-            yield
+            with lend_turn():
+                yield
         finally:
             self.awaited_topics[topic] -= 1
             if not self.awaited_topics[topic]:
@@ -236,8 +238,11 @@ class RecordDeliveryGate:
             self.opened.clear()
             self.signal_progress()
         may_wait = self.closed or self.has_merges or self.pacer.paces
-        for cursor in self.cursors if may_wait else ():
-            cursor.waiters.wake_all()
+        for cursor in self.cursors:
+            if cursor.turns is not None:
+                cursor.turns.drop_claims()
+            elif may_wait:
+                cursor.waiters.wake_all()
 
     def restrict_reading(self, only: frozenset[Partition] | None) -> None:
         """Allow records to be read only from the given partitions; None allows all partitions.
@@ -266,7 +271,8 @@ class RecordDeliveryGate:
 
     def mark_reader_idle(self, cursor: SubscriptionCursor) -> None:
         """Record that a reader has nothing left to read."""
-        cursor.was_idle |= not (cursor.batches and (self.has_merges or self.pacer.paces))
+        may_wait = self.has_merges or self.pacer.paces or cursor.turns
+        cursor.was_idle |= not (cursor.batches and may_wait)
         self.progress.set()
         self.hooks.on_reader_idle(cursor)
 

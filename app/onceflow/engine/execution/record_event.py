@@ -24,6 +24,7 @@ from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
+from onceflow.engine.execution.record_turns import Turn
 from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
 from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
@@ -102,7 +103,7 @@ class RecordEvent(Event, Generic[V_co]):
         when the agent asks for the next record.
         ``has_effects`` is set by `admit_send_or_write`; see `has_no_sends_or_writes` and
         `RecordUndoLog`. ``missed_lookups`` is kept only if the application has merged inputs.
-        ``table_reads`` has what the `LostUpdateDetector` of each table remembers of the record.
+        ``turn`` is set if the record can overlap with others; see `record_turns`.
         ``closed_count`` is the number of sessions that the record has closed.
     """
 
@@ -124,7 +125,7 @@ class RecordEvent(Event, Generic[V_co]):
     index: int
     live: bool | None
     missed_lookups: list[MissedLookup] | None = None
-    table_reads: dict[str, Any] | None = None
+    turn: Turn | None = None
     value: V_co
 
     def __init__(

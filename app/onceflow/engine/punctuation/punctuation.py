@@ -94,8 +94,8 @@ The value is a fraction of the processing timeout, ``record_timeout_s``.
 _CONCURRENT_EVERY: Final = 16
 """For an agent with concurrency, the watermark is updated once per this many records.
 
-Each update is costly, because it inspects every instance of the agent. Skipping updates is safe,
-because concurrent records have no defined order.
+Each update is costly, because it inspects every instance of the agent. An agent that keeps its
+order skips updates only while nothing is due by the record's time.
 """
 
 
@@ -176,6 +176,15 @@ class _TaskCallbackSchedule:
             if due_ms is not None and (first is None or due_ms < first[0]):
                 first = due_ms, rank
         return first
+
+    def has_entry_due_by(self, time_ms: int) -> bool:
+        """Return whether anything could be due once the watermarks have reached ``time_ms``."""
+        time_ms = min(time_ms, self.limit_ms)
+        return any(
+            each.queue.first_due_ms(max(each.watermark_ms, time_ms)) is not None
+            for each in self.tables
+            if each.queue is not None
+        )
 
     def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
         """Return whether a callback is waiting only for slower readers of ``partition``.
@@ -338,9 +347,34 @@ class DueCallbackPunctuator:
         is_due = (
             self._due is not None
             or (self._priority is not None and self._should_yield_to_priority_readers(cursor))
+            or (cursor.turns is not None and self._must_await_task(cursor, batch.run, index))
             or self._is_callback_due_before_record(cursor, batch.run, index)
         )
         return is_due and not self._must_skip_pause(batch)
+
+    def has_entry_due_by(self, partition: Partition, time_ms: int) -> bool:
+        """Return whether a callback may have to precede a record of ``partition`` at that time."""
+        schedule = self._get_task_schedule(partition)
+        return schedule is not None and schedule.has_entry_due_by(time_ms)
+
+    def _may_follow_callback(self, cursor: SubscriptionCursor, run: RecordRun, index: int) -> bool:
+        """Return whether a concurrent record keeps its order, and a callback may precede it."""
+        return (
+            cursor.turns is not None
+            and cursor.turns.keeps_order
+            and (
+                bool(self.gate.closed_sessions.closers)
+                or self.has_entry_due_by(run.partition, run.event_times[index])
+            )
+        )
+
+    def _must_await_task(self, cursor: SubscriptionCursor, run: RecordRun, index: int) -> bool:
+        """Return whether the task's unfinished records decide which callbacks precede a record."""
+        is_busy = cursor.turns is not None and cursor.turns.is_busy(run.number)
+        return is_busy and self._may_follow_callback(cursor, run, index)
+
+    def _may_skip_check(self, cursor: SubscriptionCursor, run: RecordRun, index: int) -> bool:
+        return bool(index % _CONCURRENT_EVERY) and not self._may_follow_callback(cursor, run, index)
 
     def _schedule_closed_sessions(self, partition: Partition) -> None:
         """Make the callbacks of closed sessions due, once their records have finished.
@@ -366,12 +400,12 @@ class DueCallbackPunctuator:
         - A callback would be due, but slower readers of the partition hold back the watermark.
           These readers are woken, so that they catch up.
 
-        While the agent is processing other records concurrently, the check runs only once per
-        `_CONCURRENT_EVERY` records.
+        While the agent is processing other records concurrently, the check may be skipped; see
+        `_CONCURRENT_EVERY`.
         """
         partition = run.partition
         schedule = self._get_task_schedule(partition)
-        if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
+        if schedule is None or (cursor.in_progress and self._may_skip_check(cursor, run, index)):
             return False
         closers = self.gate.closed_sessions.closers
         if closers and any(task_id == schedule.task.id for _, task_id in closers):

@@ -45,6 +45,7 @@ from onceflow.engine.output.sender import get_sender
 from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
+from onceflow.engine.stores.access_conflicts import ALL_KEYS, ConflictDetector
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
@@ -58,7 +59,6 @@ from onceflow.engine.stores.key_mismatch_warnings import (
     warn_if_keys_in_wrong_partition,
 )
 from onceflow.engine.stores.lookup_timing import LookupTimingDetector
-from onceflow.engine.stores.lost_updates import LostUpdateDetector
 from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
@@ -276,7 +276,9 @@ class StoredTable(TableMapping[K, V]):
         diagnostics = self.context.diagnostics
         diagnostics.record_declaration(self.name)
         self.copies = ChangedCopyWatcher(self.name, self.context, self.gate)
-        self.updates = LostUpdateDetector(self.name, self.context, self.gate)
+        self.conflicts = ConflictDetector(
+            self.name, lambda: self.layout is not StoreKeyLayout.PLAIN
+        )
         self.unknown_fields = UnknownFieldKeeper(
             self.name, diagnostics, partial(get_current_ref, None)
         )
@@ -431,7 +433,7 @@ class StoredTable(TableMapping[K, V]):
 
     # -- partition selection --
 
-    def part_for_write(self) -> TablePartition:
+    def part_for_write(self, key: Any = ALL_KEYS) -> TablePartition:
         """Return the table partition for the record being processed, in order to write it.
 
         Raise an error if writing is not allowed now, for example outside an agent.
@@ -450,12 +452,12 @@ class StoredTable(TableMapping[K, V]):
             ):
                 record.has_effects = True
                 part: Any = self.parts.get(batch.number)
-                if self.updates.is_watching:
-                    self.updates.on_write(part)
+                if self.conflicts.is_watching:
+                    self.conflicts.on_access(record, key, is_write=True)
                 return part
-        return self._admit_write(record)
+        return self._admit_write(record, key)
 
-    def _admit_write(self, record: Any) -> TablePartition:
+    def _admit_write(self, record: Any, key: Any) -> TablePartition:
         """Return the partition for a write that no grant covers, after all checks."""
         if record.__class__ is not RecordEvent:
             if record.__class__ is DetachedEvent:
@@ -485,8 +487,8 @@ class StoredTable(TableMapping[K, V]):
         # The partition is missing only if it was revoked, and then the write is rejected.
         part: Any = self.parts.get(batch.number)
         admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_rollback_point)
-        if self.updates.is_watching:
-            self.updates.on_write(part)
+        if self.conflicts.is_watching:
+            self.conflicts.on_access(record, key, is_write=True)
         return part
 
     def check_copartitioned(self, topic: str) -> int:
@@ -534,7 +536,7 @@ class StoredTable(TableMapping[K, V]):
                 "that the table follows, or store it in another table."
             )
 
-    def part_for_read(self) -> TablePartition | None:
+    def part_for_read(self, key: Any = ALL_KEYS) -> TablePartition | None:
         """Return the table partition for the record being processed; None without a record.
 
         Raises:
@@ -551,6 +553,8 @@ class StoredTable(TableMapping[K, V]):
                 raise WrongThreadError(f"A read of table {self.name}", loop)
             if self.name not in record.channel.used_tables:
                 self.on_first_read(record)
+            if self.conflicts.is_watching:
+                self.conflicts.on_access(record, key, is_write=False)
             return self.parts.get(record.batch.number)
         if record.__class__ is DetachedEvent:
             return get_detached_part(self, record, is_write=False)
@@ -584,6 +588,8 @@ class StoredTable(TableMapping[K, V]):
         ):
             part = self.parts.get(record.batch.number)
             if part is not None and part.is_plain and get_ident() == self.gate.loop.thread_id:
+                if self.conflicts.is_watching:
+                    self.conflicts.on_access(record, key, is_write=False)
                 cell = part.cells.get(key) or part.cell_to_read(key)
                 if part.__class__ is not TablePartition and cell.row:  # It may have expired.
                     value = part.get_value(key)
@@ -614,6 +620,7 @@ class StoredTable(TableMapping[K, V]):
                 type(part) is TablePartition
                 and (cell := part.cells.get(key)) is not None
                 and cell.value is not ABSENT
+                and not self.conflicts.is_watching
                 and self.name in record.channel.used_tables
                 and not (
                     part.check_below_ms
@@ -621,17 +628,12 @@ class StoredTable(TableMapping[K, V]):
                 )
             ):
                 if cell.fresh:
-                    found = cell.value
-                    if self.updates.is_watching:
-                        self.updates.on_read(key, found, is_missing=False)
-                    return found
+                    return cell.value
                 if cell.row is not None and get_ident() == self.gate.loop.thread_id:
                     found = part.decode_cell(cell)
         if found is ABSENT:
             found = self.found(key)
         value = self.__missing__(key) if found is ABSENT else found
-        if self.updates.is_watching:
-            self.updates.on_read(key, value, is_missing=found is ABSENT)
         return self.copies.watch(key, value)
 
     def _relative_event(self, event: Any = None) -> float:
@@ -673,11 +675,6 @@ class StoredTable(TableMapping[K, V]):
         part.oversized = None if self.materialized_topics else self.gate.oversized
         part.result_size_checks = self.result_size_checks
         self.copies.is_enabled = not self.materialized_topics and self.callback != "on_due"
-        if not self.parts:
-            self.updates.on_first_partition(
-                is_written=not self.materialized_topics,
-                may_expire=self.kind.time_source is not None,
-            )
         self.parts[number] = part
         self._unchecked_partitions.add(number)
         return part
@@ -770,7 +767,7 @@ class StoredTable(TableMapping[K, V]):
         Also report the diagnostics that the transaction's reads and writes show.
         """
         self.copies.check()
-        self.updates.on_seal()
+        self.conflicts.clear()
         numbers = self.context.visited_numbers
         parts, is_sweep = self.select_parts(numbers), numbers is None
         if is_sweep and self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
@@ -826,7 +823,7 @@ class StoredTable(TableMapping[K, V]):
     def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
         self.copies.watched.clear()
-        self.updates.on_abort()
+        self.conflicts.clear()
         self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_abort()

@@ -14,9 +14,9 @@ from onceflow.engine.execution.cross_thread_calls import WrongThreadError, calla
 from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.engine.stores.access_conflicts import ALL_KEYS, ConflictDetector
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
-from onceflow.engine.stores.lost_updates import LostUpdateDetector
 from onceflow.engine.stores.table_partition import TablePartition
 
 _MISSED_LOOKUPS_MAX: Final = 64
@@ -28,18 +28,19 @@ class TableMapping(FaustTable[K, V]):
 
     parts: dict[int, TablePartition]
     copies: ChangedCopyWatcher
-    updates: LostUpdateDetector
+    conflicts: ConflictDetector
     gate: RecordDeliveryGate
 
     @abstractmethod
-    def part_for_write(self) -> TablePartition:
+    def part_for_write(self, key: Any = ALL_KEYS) -> TablePartition:
         """Return the table partition to write to while the current record is being processed.
 
-        Raise an error if writing is not allowed now.
+        ``key`` is the only key that the caller will use; see `ConflictDetector`. Raise an error if
+        writing is not allowed now.
         """
 
     @abstractmethod
-    def part_for_read(self) -> TablePartition | None:
+    def part_for_read(self, key: Any = ALL_KEYS) -> TablePartition | None:
         """Return the table partition of the current record; None if no record is in progress."""
 
     @abstractmethod
@@ -49,7 +50,7 @@ class TableMapping(FaustTable[K, V]):
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
         try:
-            part = self.part_for_read()
+            part = self.part_for_read(key)
         except WrongThreadError as wrong:
             return wrong.loop.call(self.found, key)
         value = part.get_value(key) if part is not None else self.committed(key)
@@ -82,10 +83,8 @@ class TableMapping(FaustTable[K, V]):
         return cell.value is ABSENT or (expired_row is not None and cell.row == expired_row)
 
     def __setitem__(self, key: K, value: V) -> None:
-        if self.updates.is_watching:
-            self.updates.check_overwrite(key, value, self.found)
         try:
-            part = self.part_for_write()
+            part = self.part_for_write(key)
         except WrongThreadError as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return
@@ -95,15 +94,10 @@ class TableMapping(FaustTable[K, V]):
         part.write(cell or part.cell_to_write(key), value)
 
     def __delitem__(self, key: K) -> None:
-        if self.updates.is_watching:
-            self.updates.check_overwrite(key, ABSENT, self.found)
         self._remove(key)
 
     def __contains__(self, key: object) -> bool:
-        is_missing = self.found(key) is ABSENT
-        if is_missing and self.updates.is_watching:
-            self.updates.on_read(key, None, is_missing=True)
-        return not is_missing
+        return self.found(key) is not ABSENT
 
     def committed(self, key: Any) -> Any:
         """Return the committed value of ``key`` in this worker's partitions, or ABSENT."""
@@ -119,7 +113,6 @@ class TableMapping(FaustTable[K, V]):
             yield from part.iter_pairs(part.iter_committed_rows())
 
     def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
-        self.updates.forget()
         try:
             self.part_for_read()
         except WrongThreadError as wrong:
@@ -148,8 +141,6 @@ class TableMapping(FaustTable[K, V]):
             value = default
         elif self.default is not None:
             value = self.copies.watch(key, self.default())
-        if self.updates.is_watching:
-            self.updates.on_read(key, value, is_missing=found is ABSENT)
         return value
 
     def pop(self, key: K, *default: Any) -> V | MaybeNone:
@@ -163,11 +154,9 @@ class TableMapping(FaustTable[K, V]):
 
     @callable_from_any_thread
     def _remove(self, key: K, *default: Any) -> Any:
-        part = self.part_for_write()
+        part = self.part_for_write(key)
         cell = part.cell_to_write(key)
         self.copies.on_write(key)
-        if self.updates.is_watching:
-            self.updates.forget(key)
         value = cell.value if cell.fresh else part.decode_cell(cell)
         if value is ABSENT:
             self.note_missed_lookup(key)
@@ -187,8 +176,6 @@ class TableMapping(FaustTable[K, V]):
         if key in self:
             return self[key]
         self[key] = cast("V", default)
-        if self.updates.is_watching:
-            self.updates.on_read(key, default, is_missing=False)
         return self.copies.watch(key, default)
 
     def update(self, *args: Any, **kwargs: Any) -> None:
@@ -206,7 +193,6 @@ class TableMapping(FaustTable[K, V]):
     def clear(self) -> None:
         """Delete all keys in the partition of the current record."""
         part = self.part_for_write()
-        self.updates.forget()
         for key, _ in list(part.items()):
             self.copies.on_write(key)
             part.delete(part.cell_to_write(key))

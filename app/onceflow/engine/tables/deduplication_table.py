@@ -180,7 +180,7 @@ class DeduplicationTable(Table[bytes, int]):
                 self._count_late_record(event, now_ms - at_ms, at_ms + interval.grace_ms)
             # Without a topic for late records, a late record is passed on to the agent too.
             if not is_late or (self.late is None and expiry_ms > now_ms):
-                self.part_for_write()
+                self.part_for_write(key)
                 latest_ms = _read_unless_purgeable(part, key) if latest_ms is ABSENT else latest_ms
                 if latest_ms is not ABSENT:
                     earlier_ms, at_ms = sorted([at_ms, latest_ms])

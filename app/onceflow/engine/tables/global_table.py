@@ -100,7 +100,7 @@ class ReplicatedTable(Table[K, V]):
     def found(self, key: Any) -> Any:
         """Return the value of ``key`` from any partition, or ABSENT."""
         try:
-            part = self.part_for_read()
+            part = self.part_for_read(key)
         except WrongThreadError as wrong:
             return wrong.loop.call(self.found, key)
         if part is None:
@@ -192,9 +192,7 @@ class ReplicatedTable(Table[K, V]):
 
     @callable_from_any_thread
     def __setitem__(self, key: Any, value: Any) -> None:
-        if self.updates.is_watching:
-            self.updates.check_overwrite(key, value, self.found)
-        part = self.part_for_write()
+        part = self.part_for_write(key)
         cell = part.cell_to_write(key)
         if not self._has_warned_conflict and cell.fresh and cell.value is ABSENT:
             self._warn_if_key_in_other_partition(part, key)

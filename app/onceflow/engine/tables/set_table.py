@@ -377,7 +377,7 @@ class TableBackedSet(MutableSet[V]):
         return repr(set(self))
 
     def _get_member_cell(self, member: Any) -> tuple[TablePartition, TableCacheEntry]:
-        part = self._table.part_for_write()
+        part = self._table.part_for_write(self._key)
         return part, part.cell_to_write((self._key, member))
 
     @callable_from_any_thread
@@ -466,7 +466,7 @@ class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[
     def _apply_set_operation(self, op: str, element: Any, event: Any = None) -> None:
         wrapper: Any = self.wrapper
         table = self.table
-        part = table.part_for_write()
+        part = table.part_for_write(self.key)
         timestamp = wrapper.get_timestamp(event or self.event)
         for window_range in wrapper.find_windows(timestamp):
             getattr(table[(self.key, window_range)], op)(element)
@@ -532,14 +532,14 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         return [
             codec.decode_key(row)[1]
             for prefix in prefixes
-            for row in self._member_store_keys(prefix)
+            for row in self._member_store_keys(key, prefix)
         ]
 
     @callable_from_any_thread
     def count_members(self, key: Any) -> int:
-        part, prefixes = self.part_for_read(), self._find_set_prefixes(key)
+        part, prefixes = self.part_for_read(key), self._find_set_prefixes(key)
         if part is None or isinstance(self, ReplicatedTable):
-            return sum(1 for prefix in prefixes for _ in self._member_store_keys(prefix))
+            return sum(1 for prefix in prefixes for _ in self._member_store_keys(key, prefix))
         return sum(map(cast("SetTablePartition", part).count_members, prefixes))
 
     def _find_set_prefixes(self, key: Any) -> Iterable[bytes]:
@@ -548,7 +548,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         There can be several for two reasons. Equal keys, such as 1 and 1.0, have different
         encodings. And a ``bytes`` key may be embedded unchanged, or as its repr.
         """
-        own = self.part_for_read()
+        own = self.part_for_read(key)
         parts = self.parts.values() if own is None or isinstance(self, ReplicatedTable) else [own]
         prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))
         for part in cast("Iterable[SetTablePartition]", parts):
@@ -558,8 +558,8 @@ class _SetTable(Table[K, Any], Generic[K, V]):
             prefixes |= dict.fromkeys(part.find_equal_prefixes(key, seek))
         return prefixes
 
-    def _member_store_keys(self, prefix: bytes) -> Iterable[bytes]:
-        part = self.part_for_read()
+    def _member_store_keys(self, key: Any, prefix: bytes) -> Iterable[bytes]:
+        part = self.part_for_read(key)
         if part is not None:
             return cast("SetTablePartition", part).iter_member_keys(prefix)
         return [
@@ -582,7 +582,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
 
     def __contains__(self, key: object) -> bool:
         prefixes = self._find_set_prefixes(key)
-        if any(True for prefix in prefixes for _ in self._member_store_keys(prefix)):
+        if any(True for prefix in prefixes for _ in self._member_store_keys(key, prefix)):
             return True
         self.note_missed_lookup(key, has_cell=False)
         return False
@@ -648,9 +648,9 @@ class SetGlobalTable(  # pyright: ignore[reportIncompatibleMethodOverride, repor
     The set of a key is the union of its members in all partitions.
     """
 
-    def _member_store_keys(self, prefix: bytes) -> Iterable[bytes]:
+    def _member_store_keys(self, key: Any, prefix: bytes) -> Iterable[bytes]:
         rows: dict[bytes, None] = {}
-        part = self.part_for_read()
+        part = self.part_for_read(key)
         stop = build_set_key_range_end(prefix)
         for each in self.parts.values():
             if part is None:

@@ -240,9 +240,7 @@ class Timers(Table[K, Timer[V]]):
                 f"Timers {self.name}: {at!r} is not a valid time. The timer was not set. Pass a "
                 "Unix timestamp in seconds, or a datetime."
             )
-        if self.updates.is_watching:
-            self.updates.check_overwrite(key, Timer(at_s, value), self.found)
-        part = cast("TimerPartition", self.part_for_write())
+        part = cast("TimerPartition", self.part_for_write(key))
         at_ms = round(at_s * 1000)
         cell = part.get_timer_or_session_cell(key, at_ms)
         timer = self._build_stored_timer(part, at_ms, value)
@@ -254,7 +252,7 @@ class Timers(Table[K, Timer[V]]):
 
     def set_first_timer_of_key(self, key: Any, at_ms: int, value: Any) -> None:
         """Set the timer of a key that never had one, without reading the store."""
-        part = cast("TimerPartition", self.part_for_write())
+        part = cast("TimerPartition", self.part_for_write(key))
         part.store_first_timer_or_session(key, self._build_stored_timer(part, at_ms, value))
 
     def _build_stored_timer(self, part: TimerPartition, at_ms: int, value: Any) -> TimerOrSession:
@@ -268,7 +266,7 @@ class Timers(Table[K, Timer[V]]):
         Args:
             key: The key of the timer.
         """
-        part = cast("TimerPartition", self.part_for_write())
+        part = cast("TimerPartition", self.part_for_write(key))
         part.store_timers_or_sessions(part.get_timer_or_session_cell(key), ())
 
 
