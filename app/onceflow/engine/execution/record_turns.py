@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -35,6 +35,9 @@ next_sequence: Final = count(1).__next__
 """Returns a position in the serial order that is later than all before."""
 
 _Key = bytes | None
+
+_EVERY_KEY: Final[Collection[_Key]] = [None]
+"""By its identity, stands for the keys of a record that waits for its whole task."""
 
 
 class TurnScope(IntEnum):
@@ -120,6 +123,7 @@ class SubscriptionTurns:
     _held: dict[int, _HeldTurns] = field(default_factory=dict[int, _HeldTurns])
     _claims: dict[Partition, _Claim] = field(default_factory=dict[Any, _Claim])
     _unacknowledged: dict[Turn, Sequence[Any]] = field(default_factory=dict[Turn, Any])
+    _deferred: set[tuple[Partition, int]] = field(default_factory=set[Any])
 
     def is_busy(self, number: int) -> bool:
         """Return whether this subscription holds a turn in a task."""
@@ -133,7 +137,24 @@ class SubscriptionTurns:
         """Return whether a reader can do anything with a batch from ``index`` on."""
         if self.reads_lists:
             return not self.is_waiting(batch.partition)
+        if self._deferred and (batch.partition, batch.run.offsets[index]) in self._deferred:
+            return self.try_admit(batch.partition, _EVERY_KEY)
         return self.try_admit(batch.partition, (batch.run.keys[index],))
+
+    def try_defer(self, record: Any, committed: Mapping[Partition, int]) -> bool:
+        """Let a failed record wait for all earlier ones next time, if it has overtaken any.
+
+        Return whether it had. It may then have failed for lack of their writes.
+        """
+        held, turn = self._held.get(record.batch.number), record.turn
+        place = record.batch.partition, record.offset
+        if not (self.keeps_order and turn and held) or place in self._deferred:
+            return False
+        if all(each.sequence >= turn.sequence for each in held.turns):
+            return False
+        kept = {each for each in self._deferred if each[1] >= committed.get(each[0], math.inf)}
+        self._deferred = kept | {place}
+        return True
 
     def try_admit(self, partition: Partition, keys: Collection[_Key]) -> bool:
         """Return whether records may begin now. If not, a reader is woken when they may."""
@@ -178,7 +199,7 @@ class SubscriptionTurns:
     ) -> Iterator[Turn]:
         if (held := self._held.get(number)) is None:
             return
-        if scope is TurnScope.TASK:
+        if scope is TurnScope.TASK or keys is _EVERY_KEY:
             yield from held.turns
             return
         for key in keys:

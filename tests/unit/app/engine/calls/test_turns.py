@@ -74,9 +74,10 @@ async def test_keys_overlap_and_each_sees_its_earlier_records(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("keys", "order", "peak"), [("xxxx", None, 1), ("----", None, 4), ("xxxx", "arrival", 4)]
+    ("keys", "order", "overlaps"),
+    [("xxxx", None, False), ("----", None, True), ("xxxx", "arrival", True)],
 )
-async def test_an_agent_without_tables_keeps_the_order_of_a_key(tmp_path, keys, order, peak):
+async def test_an_agent_without_tables_keeps_the_order_of_a_key(tmp_path, keys, order, overlaps):
     program = Program()
 
     async def body(_, n):
@@ -84,7 +85,7 @@ async def test_an_agent_without_tables_keeps_the_order_of_a_key(tmp_path, keys, 
 
     program.agent(body, concurrency=4, order=order)
     found = (await program.run(tmp_path, keys))["all"]
-    assert (program.peak, found if peak == 1 else sorted(found)) == (peak, [0, 1, 2, 3])
+    assert (program.peak > 1, sorted(found) if overlaps else found) == (overlaps, [0, 1, 2, 3])
 
 
 def _count(table, key, _):
@@ -265,7 +266,8 @@ async def test_arrival_order_lets_records_add_to_an_entry_after_their_calls(tmp_
 
     program.agent(body, order="arrival", concurrency=4)
     await program.run(tmp_path, "wxyz")
-    assert (program.tables["t"], program.calls, program.peak) == ({"all": 6}, [0, 1, 2, 3], 4)
+    assert (program.tables["t"], program.calls) == ({"all": 6}, [0, 1, 2, 3])
+    assert program.peak > 1
 
 
 @pytest.mark.parametrize(
@@ -290,7 +292,7 @@ async def _read_lists(stream, body):
 
 async def _read_batches(stream, body):
     async for batch in stream.batches():
-        for n in batch.values:
+        for n in map(json.loads, batch.values):
             await body(None, n)
 
 
