@@ -38,6 +38,7 @@ from onceflow.engine.adapter.repartition import Repartitioner, derive_repartitio
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
 from onceflow.engine.adapter.stream_selection import limit_to_selection, report_undecoded
 from onceflow.engine.adapter.stream_take import TakeBuffer
+from onceflow.engine.adapter.stream_turns import begin_turn, end_turn
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Duration, V_co
 from onceflow.engine.execution.cursor import SubscriptionCursor
@@ -106,12 +107,6 @@ async def wait_until_cancelled() -> None:
     one. The old instance waits here, so that it processes nothing more in the meantime.
     """
     await asyncio.get_running_loop().create_future()
-
-
-def _end_turn(events: Sequence[RecordEvent]) -> None:
-    """End the turn of records that were delivered together, if they have one."""
-    if events and (turn := events[-1].turn) and (turns := events[-1].channel.cursor.turns):
-        turns.end(turn, events[-1].batch, events)
 
 
 class Stream(faust.Stream[V_co]):
@@ -254,15 +249,14 @@ class Stream(faust.Stream[V_co]):
             self.channel.set_owner(self.reader.agent)
             get_runtime(self.app).context.topology.on_agent_started(self.reader.agent)
             self.channel.cursor.readers.append(self.reader)
-            self.channel.cursor.is_ordered = is_ordered and self.concurrency_index is None
-            self.channel.cursor.is_sequential = is_single and self.channel.cursor.is_ordered
-            self.channel.cursor.is_starting = False
+            cursor, is_alone = self.channel.cursor, self.concurrency_index is None
             get_runtime(self.app).turns.on_reader_started(
-                self.channel,
-                acks,
-                is_concurrent=self.concurrency_index is not None,
-                reads_lists=is_list,
+                self.channel, acks, is_concurrent=not is_alone, reads_lists=is_list
             )
+            keeps_order = is_alone or (cursor.turns is not None and cursor.turns.keeps_order)
+            cursor.is_ordered = is_ordered and keeps_order
+            cursor.is_sequential = is_single and is_ordered and is_alone
+            cursor.is_starting = False
             if get_runtime(self.app).inbox.is_running:
                 get_runtime(self.app).intake.merged.reset()
             if not self.reader.is_restarted:
@@ -282,7 +276,7 @@ class Stream(faust.Stream[V_co]):
         if self._opened and self._handovers == channel.handovers and get_task_exception(task):
             self._opened.keep(channel)  # The agent may see the failure only after this loop's end.
         get_runtime(self.app).failures.on_reader_exit(channel.cursor, self.reader, held, acks, task)
-        _end_turn(held)
+        end_turn(held)
 
     async def _stop_reading(self, channel: Topic, *, started_here: bool) -> None:
         if self.reader in channel.cursor.readers:
@@ -342,8 +336,7 @@ class Stream(faust.Stream[V_co]):
                     event.value, event.live, self.current_event = value, True, event
                     set_current(CurrentRecordWeakRef(event))
                     if turns:
-                        run = batch.run
-                        event.turn = turns.begin(batch, (run.keys[index],), run.event_times[index])
+                        begin_turn(turns, event, index + 1)
                     if hooks:
                         hooks.on_records_in([event])
                     if processors:
@@ -363,7 +356,7 @@ class Stream(faust.Stream[V_co]):
                         event.live = False
                         cursor.in_progress -= 1
                     if turns:
-                        _end_turn([event])
+                        end_turn([event])
                     if not index % _RECORDS_PER_TIME_CHECK and env.monotonic() > self._turn_ends_s:
                         await self._yield_to_event_loop()
                 self.current_event = None
@@ -472,9 +465,8 @@ class Stream(faust.Stream[V_co]):
                 stop, made = process(event, stop)
                 self._set_failure_offset_range(event, stop)
                 channel.cursor.advance_to(batch, stop)
-                if (turns := channel.cursor.turns) is not None:
-                    keys, times_ms = batch.run.keys[start:stop], batch.run.event_times[start:stop]
-                    event.turn = turns.begin(batch, {*keys}, max(times_ms, default=0))
+                if channel.cursor.turns is not None:
+                    begin_turn(channel.cursor.turns, event, stop)
                 self.events_total += stop - start
                 if hooks:
                     hooks.on_records_in(
@@ -550,7 +542,7 @@ class Stream(faust.Stream[V_co]):
             return
         self.reader.delivered_range = None
         event.ack()
-        _end_turn([event])
+        end_turn([event])
         if env.monotonic() > self._turn_ends_s:
             await self._yield_to_event_loop()
 
@@ -698,7 +690,7 @@ class Stream(faust.Stream[V_co]):
                     buffer.ack_events(events)
                 else:
                     buffer.defer_acks(events)
-                _end_turn(events)
+                end_turn(events)
                 self.reader.delivered_range = None
                 if env.monotonic() > self._turn_ends_s:
                     await self._yield_to_event_loop()

@@ -139,8 +139,8 @@ class SubscriptionCursor:
             has read its queued records; see `reader_lockstep.make_readers_wait_for_priority`.
         is_awaited: whether another reader is waiting for the records that ``take()`` has
             buffered.
-        is_ordered: whether the reader finishes each record before the next, as a merge needs.
-        is_sequential: whether the reader is ordered, and gets single records.
+        is_ordered: whether records take effect one after another, as a merge needs.
+        is_sequential: whether there is one ordered reader, which gets single records.
         is_starting: whether records may have to wait for the agent's set-up; see `set_up_hold`.
         has_delayed_commit: whether a commit has just timed out waiting for that set-up.
         merge: the merge in which the current or last batch takes part, if any.

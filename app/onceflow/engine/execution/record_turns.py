@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -63,6 +63,7 @@ class Turn:
         sequence: That place; see `stores.access_conflicts`.
         is_passed: Whether the reader has gone on to other records.
         requests: How many replies of ``ask()`` the record is waiting for.
+        sort_place: The place of its outputs in sorted topics; see `SortKeyWriter.reserve_place`.
     """
 
     is_movable: bool
@@ -70,6 +71,7 @@ class Turn:
     keys: Collection[_Key] = ()
     is_passed: bool = False
     requests: int = 0
+    sort_place: tuple[bytes, Mapping[Hashable, bytes]] | None = None
 
 
 @dataclass(slots=True, eq=False)

@@ -180,7 +180,7 @@ class MergeReader:
         self.free_until = 0
         """The index up to which the last successful `wait` holds."""
         self._rival: tuple[SubscriptionCursor, Partition, int] | None = None
-        if merged.cursors == [cursor] and len(merged.peers) == 1:
+        if merged.cursors == [cursor] and len(merged.peers) == 1 and cursor.turns is None:
             [(peer, precedence)] = merged.peers
             if len(peer.cursors) == 1:
                 self._rival = peer.cursors[0], peer.partition, precedence
@@ -202,7 +202,8 @@ class MergeReader:
         if cursor not in merged.cursors:
             return stop if cursor.gate.closed else self._find_trailing_stop(batch, start, stop)
         if len(merged.cursors) > 1:
-            if (found := merged.find_next()) is not None and found[0] is not cursor:
+            is_busy = cursor.turns is not None and cursor.turns.is_busy(batch.number)
+            if is_busy or ((found := merged.find_next()) is not None and found[0] is not cursor):
                 return start
             stop = start + 1
         elif merged.is_overtaking:
@@ -252,7 +253,8 @@ class MergeReader:
         if found is not None and found[0] is cursor:
             found = self._input.find_limit(batch.run.arrived_s)[1].find_next()
         rival, theirs, _ = found or (cursor, None, 0)
-        if theirs is None or rival.in_progress or cursor not in self._input.cursors:
+        # A subscription with turns may have several readers, and only one could park.
+        if theirs is None or rival.in_progress or cursor.turns or cursor not in self._input.cursors:
             cursor.set_batch_aside()
             return _NoWait()
         if rival.batch is not theirs:

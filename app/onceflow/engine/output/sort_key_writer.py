@@ -7,7 +7,7 @@ of that record's partition, because readers take the watermark as a bound.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING
 
@@ -144,18 +144,27 @@ class SortKeyWriter(EpochListener):
             return [*others, headers[0]]
         return [*others, (SORT_HEADER, self._build_key(topic, record))]
 
+    def reserve_place(self, record: RecordEvent) -> tuple[bytes, Mapping[Hashable, bytes]]:
+        """Return a record's key and the senders' last keys, before later records can raise them."""
+        sender, index = record.channel.cursor.owner, record.index
+        [key] = self._build_rising_keys((None, sender), record.batch.run, index, index + 1)
+        return key, {**self._pending_keys}
+
     def _build_key(self, topic: str, record: RecordEvent) -> bytes:
         run, index = record.batch.run, record.index
         agent = record.channel.cursor.owner if record.channel.is_read else ""
+        pending: Mapping[Hashable, bytes] = self._pending_keys
         if (due_ms := getattr(record.batch, "due_ms", None)) is not None:
             key = pack_sort_key(max(0, min(due_ms, self._context.get_order_limits_ms()[0])), 0, 0)
         elif topic in self._plan.origins:
             return self._build_keys(topic, run, index, index + 1)[0]
+        elif record.turn is not None and record.turn.sort_place is not None:
+            key, pending = record.turn.sort_place
         else:
             [key] = self._build_rising_keys((topic, agent), run, index, index + 1)
         route = topic, self._plan.find_sender_group(topic, run.topic, agent), run.number
-        last = self._pending_keys.get(route) or self._committed_keys.get(route, NO_KEY)
-        key = self._pending_keys[route] = max(key, last)
+        key = max(key, pending.get(route) or self._committed_keys.get(route, NO_KEY))
+        self._pending_keys[route] = max(key, self._pending_keys.get(route, NO_KEY))
         if self.rescale is None or due_ms is not None:
             return key
         return self._raise_keys(self.rescale, run, index, [key])[0]

@@ -98,7 +98,9 @@ class OrderPlanner:
 
     def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:
         calls = _BATCH_CALLS - {"batches"} if splits_batches else _BATCH_CALLS
-        return self._agents[agent].concurrency > 1 or bool(self.find_names(agent) & calls)
+        own = self._agents[agent]
+        is_mixed = own.concurrency > 1 and own.order is RecordOrder.ARRIVAL
+        return is_mixed or bool(self.find_names(agent) & calls)
 
     def _is_send(self, edge: Edge, origin: EdgeOrigin) -> bool:
         """An agent that opens streams may name a topic in order to read it."""

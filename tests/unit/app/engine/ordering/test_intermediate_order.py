@@ -159,7 +159,7 @@ async def test_a_rekeyed_global_table_ends_with_the_latest_change(tmp_path):
 
 GAPS = {
     f"{GLOBAL}; app.agent(a)(look_up)": "unsorted",
-    "app.agent(a, concurrency=2)(look_up); app.agent(b, order='time')(update)": "batches",
+    "app.agent(a, concurrency=2)(look_up); app.agent(b, order='time')(update)": None,
     "app.agent(table.follow(a).join(app.Table('b').follow(b)), order='time')(emit)": "callback",
     "app.agent(a)(forward); app.agent(mid)(emit)": None,
     "table.follow(b); app.agent(a)(forward); app.agent(mid)(look_up)": "unsorted",
