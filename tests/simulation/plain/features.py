@@ -494,8 +494,6 @@ def concurrency(program, random):
     program.loop = "concurrency"
     program.route = program.route.replace("stream.", "app.")
     program.awaits = True
-    if program.uses_event_time:
-        program.add_mistake("event time with concurrency", "handle", *program.state)
 
 
 @feature("loop", weight=2)
