@@ -108,6 +108,8 @@ class TurnPlanner:
             own.can_overlap = True
             own.turns.keeps_order = agent is not None and agent.order is not RecordOrder.ARRIVAL
             self._plan()
+        for name in sorted(channel.used_tables):  # A new subscription does not report them again.
+            self._try_add_user(own, name)
 
     def on_first_access(self, record: RecordEvent, name: str) -> None:
         """Note that ``record`` is about to use a table, perhaps as its subscription's first."""
@@ -115,14 +117,17 @@ class TurnPlanner:
         if not (channel.is_read and is_in_flight(self.gate, record)):
             return
         own = self._get_subscription(channel)
+        if self._try_add_user(own, name) and own.tables[name].conflicts.is_exclusive:
+            self._repeat(f"A record has used table {name} without waiting for its turn.")
+
+    def _try_add_user(self, own: _Subscription, name: str) -> bool:
         table = next((each for each in self.list_tables() if each.name == name), None)
         # The engine alone writes the other tables.
         if table is None or table.materialized_topics or table.fed_by or name in own.tables:
-            return
+            return False
         own.tables[name] = table
         self._plan()
-        if table.conflicts.is_exclusive:
-            self._repeat(f"A record has used table {name} without waiting for its turn.")
+        return True
 
     def _get_subscription(self, channel: Any) -> _Subscription:
         if (cursor := channel.cursor) not in self._subscriptions:

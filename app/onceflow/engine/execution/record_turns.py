@@ -288,10 +288,11 @@ class SubscriptionTurns:
         self.cursor.waiters.wake_all()
 
     def reset(self) -> None:
-        """Forget all turns, because their transaction was aborted."""
+        """Forget all turns, because their transaction was aborted or the subscription ended."""
         self._held.clear()
         self._unacknowledged.clear()
-        self.drop_claims()
+        for each in (self, *self.rivals):
+            each.drop_claims()
 
 
 def _excludes(scope: TurnScope, keys: Collection[_Key], others: Collection[_Key]) -> bool:
