@@ -46,6 +46,7 @@ INTERNAL: tuple[str, ...] = (
     "onceflow.*.is_faust_kind",
     "onceflow.Agent.may_ignore_key_order",
     "onceflow.Agent.settle_key_order_by_history()",
+    "onceflow.RecordEvent.table_reads",
     "onceflow.settings.KeptBehavior*",
     "onceflow.settings.Settings.with_kept_defaults()",
     "onceflow.settings.resolve_aliases*",

@@ -40,6 +40,7 @@ from onceflow.engine.adapter.stream_selection import limit_to_selection, report_
 from onceflow.engine.adapter.stream_take import TakeBuffer
 from onceflow.engine.adapter.stream_turns import begin_turn, end_turn
 from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.adapter.unsupported_joins import UnsupportedJoinsMixin
 from onceflow.engine.api_types import Duration, V_co
 from onceflow.engine.execution.cursor import SubscriptionCursor
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
@@ -65,7 +66,6 @@ from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers
 from onceflow.environment import env
 from onceflow.errors import ConfigError
-from onceflow.public_names import get_public_name
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.consumer import Conductor
@@ -109,7 +109,7 @@ async def wait_until_cancelled() -> None:
     await asyncio.get_running_loop().create_future()
 
 
-class Stream(faust.Stream[V_co]):
+class Stream(UnsupportedJoinsMixin[V_co]):
     """The records of an agent's input, as an async iterator of decoded values.
 
     Each agent receives a stream as its argument; programs use this class only in type annotations.
@@ -270,13 +270,19 @@ class Stream(faust.Stream[V_co]):
         return AckMode.AUTOMATIC if self.enable_acks else AckMode.MANUAL
 
     def _report_reader_exit(
-        self, held: list[RecordEvent], acks: AckMode, task: asyncio.Task[Any] | None
+        self,
+        held: list[RecordEvent],
+        acks: AckMode,
+        task: asyncio.Task[Any] | None,
+        hooks: SensorHooks | None,
     ) -> None:
         channel = cast("Topic", self.channel)
         if self._opened and self._handovers == channel.handovers and get_task_exception(task):
             self._opened.keep(channel)  # The agent may see the failure only after this loop's end.
         get_runtime(self.app).failures.on_reader_exit(channel.cursor, self.reader, held, acks, task)
         end_turn(held)
+        if hooks:
+            hooks.on_loop_exit(is_done=all(event.acked for event in held))
 
     async def _stop_reading(self, channel: Topic, *, started_here: bool) -> None:
         if self.reader in channel.cursor.readers:
@@ -295,16 +301,12 @@ class Stream(faust.Stream[V_co]):
         decode, values_of = channel.reading()
         processors, set_current, new = self._processors, current_event_ref.set, object.__new__
         event: RecordEvent | None = None
-        started_here = await self._start_reading(
-            self._ack_mode, is_ordered=self.enable_acks, is_single=True
-        )
+        batch: InFlightBatch | None = None
+        acks = self._ack_mode
+        started_here = await self._start_reading(acks, is_ordered=self.enable_acks, is_single=True)
         hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         try:
-            while not self.should_stop:
-                batch = await cursor.next_batch()
-                repartitioner = None if cursor.turns else self._repartitioner
-                if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
-                    continue
+            while (batch := await self._next_batch(cursor, batch)) is not None:
                 values, punctuator = values_of(batch.run), get_punctuator(app)
                 count, merge, closers = len(values), cursor.merge, gate.closed_sessions.closers
                 while cursor.batch is batch:
@@ -359,17 +361,27 @@ class Stream(faust.Stream[V_co]):
                         end_turn([event])
                     if not index % _RECORDS_PER_TIME_CHECK and env.monotonic() > self._turn_ends_s:
                         await self._yield_to_event_loop()
-                self.current_event = None
-                gate.signal_progress()
-                if env.monotonic() > self._turn_ends_s:
-                    await self._yield_to_event_loop()
         except StopAsyncIteration:
             return
         finally:
-            self._report_reader_exit([event] if event is not None else [], self._ack_mode, task)
-            if hooks:
-                hooks.on_loop_exit(is_done=event is None or event.acked)
+            self._report_reader_exit([event] if event is not None else [], acks, task, hooks)
             await self._stop_reading(channel, started_here=started_here)
+
+    async def _next_batch(
+        self, cursor: SubscriptionCursor, previous: InFlightBatch | None
+    ) -> InFlightBatch | None:
+        """Return the next batch to read record by record, or None if the stream is stopping."""
+        if previous is not None:
+            self.current_event = None
+            cursor.gate.signal_progress()
+            if env.monotonic() > self._turn_ends_s:
+                await self._yield_to_event_loop()
+        while not self.should_stop:
+            batch = await cursor.next_batch()
+            repartitioner = None if cursor.turns else self._repartitioner
+            if not (repartitioner and await self._repartition_in_bulk(repartitioner, batch)):
+                return batch
+        return None
 
     async def processed(self, value: Any) -> Any:
         """Pass a value through the stream's processors, and return the result.
@@ -479,9 +491,8 @@ class Stream(faust.Stream[V_co]):
         except StopAsyncIteration:
             return
         finally:
-            self._report_reader_exit([event] if event is not None else [], AckMode.AUTOMATIC, task)
-            if hooks:
-                hooks.on_loop_exit(is_done=event is None or event.acked)
+            held = [event] if event is not None else []
+            self._report_reader_exit(held, AckMode.AUTOMATIC, task, hooks)
             await self._stop_reading(channel, started_here=started_here)
 
     def _set_failure_offset_range(self, event: RecordEvent, stop: int) -> None:
@@ -552,37 +563,6 @@ class Stream(faust.Stream[V_co]):
         if env.monotonic() > self._turn_ends_s:
             await asyncio.sleep(0)
             self._turn_ends_s = env.monotonic() + TURN_S
-
-    # -- joins, which Faust declares but does not implement; `App.join` does it --
-
-    def _join(self, join_strategy: Any) -> StreamT:
-        raise self._unsupported_join_error(get_public_name(type(join_strategy)))
-
-    def combine(self, *nodes: Any, **options: Any) -> StreamT:
-        """Not supported. Use `App.join` instead.
-
-        The operator `&` and the join methods of streams are not supported either.
-
-        Args:
-            *nodes: Ignored.
-            **options: Ignored.
-
-        Raises:
-            ConfigError: Always.
-        """
-        del nodes, options
-        raise self._unsupported_join_error("combine")
-
-    def _unsupported_join_error(self, operation: str) -> ConfigError:
-        return ConfigError(
-            f"{operation} on {self} is not supported: Faust does not implement it, and a "
-            "stream-stream join needs a time interval. No records were processed. For a "
-            "stream-stream join, call app.join(orders, payments, within=(0, 900)) on the topics "
-            "and read the result with an agent. To join the latest values of two topics, "
-            "materialize them with table.follow() and use a table-table join: "
-            "orders.join(customers). To look up the latest value of a key, keep it in a Table or "
-            "GlobalTable. See 'onceflow docs joins'."
-        )
 
     def _missing_events_error(self, operation: str) -> ConfigError:
         """Return the error for calling ``operation``, which needs events, on this stream.
@@ -697,9 +677,7 @@ class Stream(faust.Stream[V_co]):
         except StopAsyncIteration:
             return
         finally:
-            self._report_reader_exit(handed_out, acks, task)
-            if hooks:
-                hooks.on_loop_exit(is_done=all(event.acked for event in handed_out))
+            self._report_reader_exit(handed_out, acks, task, hooks)
             await self._stop_reading(channel, started_here=started_here)
 
     def echo(self, *channels: str | ChannelT[Any]) -> Stream[V_co]:

@@ -366,7 +366,7 @@ class FailureHandler(EpochListener):
 
         The transaction is aborted only if that cannot be avoided.
         """
-        if self._try_repeat_in_turn(record):
+        if self.skipper.try_repeat_in_turn(record):
             return
         held = identify_failure_suspects(record, reader)
         fault = AgentRecordFailure(narrow_to_failed_record(held, error), record, error)
@@ -390,25 +390,6 @@ class FailureHandler(EpochListener):
             self._abort_attempt(failure.partition, fault.suspected.attempt_id, AbortAndRetry())
         else:
             self._blame_unless_misled(fault, record)
-
-    def _try_repeat_in_turn(self, record: RecordEvent) -> bool:
-        """Repeat a record that has overtaken others and used a table, unless a retry would."""
-        cursor = record.channel.cursor
-        if (
-            cursor.turns is None
-            or not record.channel.used_tables
-            or self.policy.get_options(cursor.owner).retries_max
-            or record.batch.attempt_id is not self.gate.attempt_id
-            or not cursor.turns.try_defer(record, self.inbox.machine.committed_offsets)
-        ):
-            return False
-        error = StaleAttempt(
-            "A record failed while earlier ones were unfinished. The transaction is repeated, and "
-            "the record then waits for them. No action is needed."
-        )
-        mark_attempt_uncommittable(self.gate, error)
-        self.inbox.on_send_rejected(error)
-        return True
 
     def _can_retry_without_abort(self, fault: AgentRecordFailure) -> bool:
         # An epoch that must reach a suspect would retry the record without its backoff.

@@ -16,6 +16,7 @@ from faust.exceptions import DecodeError
 from onceflow.decisions.error_policy import FailureKind, FailurePolicy, RecordFailure
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.cursor import has_handled_later_record
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
     InFlightBatch,
@@ -30,6 +31,7 @@ from onceflow.errors import (
     RecordError,
     RowsRefused,
     SerializationError,
+    StaleAttempt,
 )
 from onceflow.ids import Offset
 from onceflow.public_names import get_public_name
@@ -185,6 +187,25 @@ class FailedRecordSkipper:
                 if each is not record.channel.cursor
             )
         )
+
+    def try_repeat_in_turn(self, record: RecordEvent) -> bool:
+        """Repeat a record that has overtaken others and used a table, unless a retry would."""
+        cursor = record.channel.cursor
+        if (
+            cursor.turns is None
+            or not record.channel.used_tables
+            or self.policy.get_options(cursor.owner).retries_max
+            or record.batch.attempt_id is not self.gate.attempt_id
+            or not cursor.turns.try_defer(record, self.inbox.machine.committed_offsets)
+        ):
+            return False
+        error = StaleAttempt(
+            "A record failed while earlier ones were unfinished. The transaction is repeated, and "
+            "the record then waits for them. No action is needed."
+        )
+        mark_attempt_uncommittable(self.gate, error)
+        self.inbox.on_send_rejected(error)
+        return True
 
     def requeue_batch_skipping_failed_record(
         self, fault: AgentRecordFailure, held: FailureOffsetRange
