@@ -43,6 +43,8 @@ class AppTopology:
         joins: Descriptions of all joins, for display.
         repartition_topics: The internal topics whose records are deleted once they are
             processed.
+        original_topics: The topic that the records of an internal topic were first read from. It
+            is None if there are several; see `original_topics`.
         late_topics: The topics that get late records.
         idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
         selectively_timed_topics: The topics in which only selected records have an event time.
@@ -71,6 +73,7 @@ class AppTopology:
         self.joined_ms: dict[str, int] = {}
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()
+        self.original_topics: dict[str, str | None] = {}
         self.late_topics: set[str] = set()
         self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
         self.selectively_timed_topics: set[str] = set()

@@ -409,12 +409,31 @@ class DiagnosticKind(StrEnum):
 
     SINK_KEY_SPLIT = _Row(
         "sink_key_split",
-        Severity.ADVICE,
-        "Repartition the input by the sink's key with ``app.group_by()``, and give the agent "
-        '``order="time"``. If the order of a key\'s rows does not matter, silence the advice.',
+        Severity.ERROR,
+        "Repartition the input by the sink's key with ``app.group_by()``. If any of a key's rows "
+        "may win, or they have different columns, list the sink in ``ignore_diagnostics``.",
     )
-    """Several partitions write the same key of ``sink``. There is no order between partitions, so
-    an older row can replace a newer one, and workers wait for each other's locks."""
+    """Two partitions write the same row of ``sink``. There is no order between partitions, so an
+    older row could replace a newer one. A worker compares each row with its last 50,000 keys, and
+    with the keys that other workers have published."""
+
+    GROUP_KEY_SPLIT = _Row(
+        "group_key_split",
+        Severity.ERROR,
+        "Make the key function return each key in one form, for example with "
+        "``Decimal.normalize()``, ``float()`` or ``astimezone(UTC)``. Choose the form that the "
+        "stored keys have, or rebuild the state.",
+    )
+    """The key function of ``group_by()`` has returned equal keys with different bytes, such as 1.5
+    and 1.50. They go to different partitions of ``topic``, so their state would be split."""
+
+    VALUE_TYPE_MISSING = _Row(
+        "value_type_missing",
+        Severity.ERROR,
+        "Declare the table with a ``value_type=`` that names the class, or assign plain data.",
+    )
+    """A value that was assigned to ``table`` would be read back unequal. Unless ``value_type``
+    names its class, an enum member comes back as its value, and a dataclass as a dict."""
 
     TABLE_KEY_ELSEWHERE = _Row(
         "table_key_elsewhere",
@@ -483,7 +502,7 @@ class DiagnosticKind(StrEnum):
 
     KEY_FORMAT_MISMATCH = _Row(
         "key_format_mismatch",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Declare the topics with the same ``key_type`` and ``key_serializer``, or repartition one "
         "of them with ``group_by()``.",
     )

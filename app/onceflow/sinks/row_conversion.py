@@ -182,19 +182,29 @@ class KeyedSink:
 
     _key: tuple[str, ...] = ()
 
-    def _iter_keys(self, rows: Sequence[object]) -> Iterator[bytes]:
-        for row in to_rows_or_deletions(rows) if self._key else ():
-            if isinstance(row, Delete):
-                values = extract_key_values(row, self._key, "")
-            else:
-                values = [row[name] for name in self._key]
-            yield msgspec.json.encode(values, enc_hook=_to_json_or_str)
+
+def get_upsert_key(sink: Any) -> tuple[str, ...]:
+    """Return the key columns of a sink that upserts, unless the application encodes its rows."""
+    is_known = isinstance(sink, KeyedSink) and cast("Any", sink).encode.__module__.startswith(
+        "onceflow."
+    )
+    return sink._key if is_known else ()  # noqa: SLF001 - a sink's other attributes are public
 
 
-def iter_row_keys(sink: Any, rows: Sequence[object]) -> Iterator[bytes]:
-    """Yield the keys of a `KeyedSink`'s rows, unless the application encodes them itself."""
-    if sink.encode.__module__.startswith("onceflow."):
-        yield from sink._iter_keys(rows)  # noqa: SLF001 - a sink's other methods are public
+def list_row_keys(value: Any, key: Sequence[str]) -> list[Sequence[object]]:
+    """Return the values of the ``key`` columns in each row of a yielded value."""
+    if value.__class__ is dict:
+        return [[*map(value.__getitem__, key)]]
+    return [
+        extract_key_values(row, key, "") if isinstance(row, Delete) else [row[e] for e in key]
+        for row in to_rows_or_deletions(
+            cast("Any", value).select([*key]) if is_columnar(value) else value
+        )
+    ]
+
+
+def encode_row_key(values: Sequence[object]) -> bytes:
+    return msgspec.json.encode(values, enc_hook=_to_json_or_str)
 
 
 def to_rows_or_deletions(value: object) -> Sequence[Row | Delete]:

@@ -33,6 +33,7 @@ from onceflow.decisions.order.sort_state import SORT_HEADER
 from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.context.run_mode import RunMode, build_test_mode
+from onceflow.engine.delivery.upsert_keys import find_delivered_records
 from onceflow.engine.execution.gate import release_lists
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.offline_kafka_sink import OfflineRecordSerializer
@@ -152,6 +153,7 @@ class TopologyDriver:
         self._failure: WorkerFailed | None = None
         self._pending_advance_ms = self._fed_ms = 0
         self._has_new_match = False
+        self._sink_topics = set[str]()
 
     # -- lifecycle --
 
@@ -173,7 +175,7 @@ class TopologyDriver:
         app.loop = app.topics.loop = None
         app.conf.datadir = self._directory
         if self._sinks == "records":
-            _replace_sinks_with_topics(app)
+            self._sink_topics = _replace_sinks_with_topics(app)
         runtime.set_mode(self._build_mode())
         runtime.clients.factories = create_client_factories(self._log)
         runtime.intake.poll = MemoryConsumer(self._log, runtime.intake, runtime.membership)
@@ -608,14 +610,22 @@ class TopologyDriver:
     def outputs(self, topic: str | Topic) -> list[Record]:
         """Return the committed records of a topic, ordered by partition and offset.
 
+        The rows in the topic `sink-...` of a sink are in the order in which the sink would apply
+        them, so the last row of a key is the one that stays.
+
         Args:
             topic: A topic or a topic name.
         """
+        name = str(topic)
+        if name in self._sink_topics:
+            records = [record for each, record in self._log.arrived(0) if each == name]
+        else:
+            records = self._log.records(name)
         return [
             each._replace(headers=each.headers[:-1])
             if each.headers and each.headers[-1][0] == SORT_HEADER
             else each
-            for each in self._log.records(str(topic))
+            for each in records
         ]
 
     def arrived(self, start: int = 0) -> list[tuple[str, Record]]:
@@ -644,8 +654,9 @@ class TopologyDriver:
         return dict(tables[name].items())
 
 
-def _replace_sinks_with_topics(app: Any) -> None:
-    """Replace the agents' sinks with in-memory topics, which receive the yielded rows."""
+def _replace_sinks_with_topics(app: Any) -> set[str]:
+    """Replace the agents' sinks with in-memory topics for their rows, and return those topics."""
+    topics = set[str]()
     rows = DisplayRowCodec()
     for agent in app.agents.values():
         replaced = [*agent.participants, *agent.outbox_sinks]
@@ -653,22 +664,27 @@ def _replace_sinks_with_topics(app: Any) -> None:
         agent.outbox_sinks.clear()
         for sink in replaced:
             name = f"sink-{sink.label or sink.name}"
+            topics.add(name)
             if isinstance(sink, sinks.Kafka):
                 agent.add_sink(_create_record_forwarder(app, sink, name))
             else:
                 agent.add_sink(app.topic(name, value_serializer=rows))
         if replaced:
             _watch_keys(agent, replaced)
+    return topics
 
 
 def _watch_keys(agent: Any, replaced: Sequence[Any]) -> None:
     """Check the keys of an agent's rows as if they still went to the ``replaced`` sinks."""
-    send, dispatcher = agent.send_to_faust_sinks, get_runtime(agent.app).sink_rows
+    send = agent.send_to_faust_sinks
+    upserts = get_runtime(agent.app).sink_rows.upserts
+    upserts.replaced[agent.name] = replaced
 
     async def send_and_watch(value: object, reader: Any = None) -> None:
         await send(value, reader)
         for sink in replaced:
-            dispatcher.watch_keys(sink, value, reader)
+            if (watch := upserts[sink.name]) is not None:
+                watch.add(value, reader.get_in_flight() if reader else find_delivered_records())
 
     agent.send_to_faust_sinks = send_and_watch
 

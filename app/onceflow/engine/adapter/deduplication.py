@@ -38,6 +38,7 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_SUFFIX,
     clear_declared_partition_counts,
 )
+from onceflow.engine.execution.original_topics import declare_original_topic
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.stores.table_base import parse_duration_ms, resolve_late_topic
 from onceflow.engine.tables.deduplication_table import (
@@ -158,6 +159,7 @@ def _declare_unique_topic(table: DeduplicationTable, source: Any) -> Any:
     unique = source.derive(topics=[name], internal=True, config=REPARTITION_CONFIG)
     clear_declared_partition_counts(source.app, [name], like=source.topics)
     table.context.topology.repartition_topics.add(name)
+    declare_original_topic(source, name)
     get_dataflow_graph(source.app).sortable.add(name)
     return unique
 

@@ -33,6 +33,7 @@ from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.joins.key_formats import JoinKeyFormats
 from onceflow.engine.output.oversized_records import find_size_errors
 from onceflow.engine.output.sender import can_send_batch
 from onceflow.engine.runtime.runtime import get_runtime
@@ -44,8 +45,6 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
 
 if TYPE_CHECKING:
@@ -355,7 +354,8 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
     pairs.inputs = DirectJoinInput(
         app, given=inputs, waiting=join_table, pairs=pairs, topics=[*inputs], root=pairs
     )
-    join_table.context.declaration_checks.append(partial(_check_key_formats, join_table, topics))
+    join_table.key_formats = JoinKeyFormats(join_table.context, name, topics)
+    join_table.context.declaration_checks.append(join_table.key_formats.check_declarations)
     left_nodes, right_nodes = (tuple([f"topic:{name}" for name in each.topics]) for each in topics)
     get_runtime(app).context.topology.joins.append(
         DeclaredJoin(
@@ -368,19 +368,6 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
         )
     )
     return pairs
-
-
-def _check_key_formats(table: StreamJoinBufferTable, topics: tuple[Topic, Topic]) -> None:
-    default = table.app.conf.key_serializer
-    serializers = [each.key_serializer or default for each in topics if each.key_type is str]
-    if "raw" in serializers and any(map(is_json_serializer, serializers)):
-        table.context.diagnostics.report(
-            DiagnosticKind.KEY_FORMAT_MISMATCH,
-            table=table.name,
-            meaning="one side of the join has plain string keys and the other JSON strings, so "
-            "no records match",
-            action="use one key_serializer for both, or repartition one with app.group_by()",
-        )
 
 
 def _resolve_topic(app: AppT, source: Any) -> Topic:

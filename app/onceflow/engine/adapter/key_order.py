@@ -34,6 +34,7 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     clear_declared_partition_counts,
 )
+from onceflow.engine.execution.original_topics import declare_original_topic, needs_topic_header
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.runtime.runtime import get_runtime
@@ -88,6 +89,7 @@ class KeyOrder:
             app, [*names, self.finished.changelog_topic], like=self.source.topics
         )
         runtime.context.topology.repartition_topics.update(names)
+        declare_original_topic(self.source, names[0])
         runtime.graph.add_forwarding_edges(names, self.source.topics)
         self._declare_forwarder(names[0])
 
@@ -263,7 +265,7 @@ async def _copy_records(event: RecordEvent, stop: int, target: str) -> None:
     # The pending topic keeps its partition count if the input grows.
     number = run.number % sender.topic_creator.partition_counts[target]
     selection = event.channel.selection
-    if run.headers is not None or selection is not None:
+    if run.headers is not None or selection is not None or needs_topic_header(event.app, target):
         for index in range(start, stop):
             if selection is not None and selection.excludes(run, index):
                 continue

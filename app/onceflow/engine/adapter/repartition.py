@@ -27,12 +27,20 @@ from faust.types import ModelT
 from faust.types.models import FieldDescriptorT
 from mode.utils.futures import maybe_async
 
+from onceflow.engine.adapter.key_forms import get_key_form_watch
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     REPARTITION_SUFFIX,
     clear_declared_partition_counts,
     format_source_name,
+)
+from onceflow.engine.execution.original_topics import (
+    TOPIC_HEADER,
+    build_topic_header,
+    declare_original_topic,
+    find_original_topic,
+    needs_topic_header,
 )
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import (
@@ -47,13 +55,16 @@ from onceflow.engine.output.sender import get_sender
 from onceflow.engine.output.unsendable_record_errors import wrap_encoding_error
 from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_prefixes
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.serde.key_codecs import KEY_HEADER, RAW, build_key_header
+from onceflow.engine.serde.key_codecs import (
+    KEY_HEADER,
+    RAW,
+    build_key_header,
+    is_typed_key_without_serializer,
+)
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers, get_schema_aware_codec
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.errors import ProducerFull
-from onceflow.kafka.partitioner import partition_for
-from onceflow.limits import WATCHED_KEYS_MAX
 from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
 from onceflow.serialization.tables.key_equality import check_key_lossless, encode_canonical_key
 from onceflow.serialization.topics.flat_records import list_plain_record_fields
@@ -87,7 +98,7 @@ class RekeyedRecords(NamedTuple):
         stop: The index in the input batch after the last record that was handled.
         keys, values, times_ms: The new keys, the encoded values and the event times of the records
             to forward.
-        headers: Their sort keys, if the target is sorted.
+        headers: Their original topics and their sort keys, as far as the target needs them.
     """
 
     stop: int
@@ -133,7 +144,11 @@ class _RepartitionKeyEncoder:
         self._warnings = AmbiguousKeyWarnings(
             self._runtime.context.diagnostics, "topic", self._name
         )
-        self._spellings: dict[bytes, bytes] = {}
+        self._has_one_form = self._is_raw and not is_typed_key_without_serializer(
+            target.app.serializers, self._kind, serializer
+        )
+        """Whether the topic's codec writes equal keys alike, unless they are Faust's models."""
+        self._forms = get_key_form_watch(self._runtime, self._name, self._warnings)
 
     def encode_key(self, key: Any) -> tuple[bytes | None, tuple[str, bytes] | None]:
         """Encode a new key for the repartition topic, and return (bytes, header).
@@ -157,8 +172,8 @@ class _RepartitionKeyEncoder:
             )  # The order of strings in a set differs between processes.
         else:
             raw = cast("bytes", encode(key))
-        if cls is not str:
-            self._check_equal_keys_colocated(key, raw)
+        if cls is not str and (not self._has_one_form or isinstance(key, ModelT)):
+            self._forms.add(key, raw)
         return raw, None if self._decodes_without_header(key, raw) else build_key_header(
             self._name, key, self._warnings
         )
@@ -181,23 +196,6 @@ class _RepartitionKeyEncoder:
         was_written = isinstance(key, str) or not self._is_raw or self._kind not in _RAW_KEY_TYPES
         is_converted = not isinstance(found, str) or self._kind is str
         return self._runtime.context.facts.has_converted_keys and was_written and is_converted
-
-    def _check_equal_keys_colocated(self, key: Any, raw: bytes) -> None:
-        """Warn if an equal key was sent to a different partition before.
-
-        Equal keys can have different encodings, such as ``1`` and ``1.0``, and therefore different
-        hashes.
-        """
-        if len(self._spellings) > WATCHED_KEYS_MAX:
-            self._spellings.clear()
-        first = self._spellings.setdefault(
-            raw if key.__class__ is int else encode_canonical_key(key), raw
-        )
-        if first == raw:
-            return
-        count = self._runtime.topic_creator.partition_counts.get(self._name, 1)
-        if partition_for(first, count) != partition_for(raw, count):
-            self._warnings.warn_split(key, first)
 
     def encode_without_header(self, key: Any) -> Any:
         """Encode a repartition key for a bulk send, which cannot attach record headers.
@@ -243,6 +241,12 @@ class Repartitioner:
         is_own = str(target) in get_runtime(target.app).context.topology.repartition_topics
         return _RepartitionKeyEncoder(target) if is_own else None
 
+    @cached_property
+    def _names_topics(self) -> bool:
+        """Whether each record needs a header with its original topic."""
+        target = self.target
+        return isinstance(target, Topic) and needs_topic_header(target.app, str(target))
+
     async def forward(self, event: Any, value: Any) -> None:
         """Forward one record to the target topic under its new key.
 
@@ -250,8 +254,10 @@ class Repartitioner:
         """
         key, new_keys = await maybe_async(self._key(value)), self._key_encoder
         at_s = get_inherited_time(event) if isinstance(event, RecordEvent) else None
+        named = [build_topic_header(event.message.topic)] if self._names_topics else []
         if new_keys is None:
-            await event.forward(self.target, key=key, timestamp=at_s)
+            options = {"headers": [*event.message.headers, *named]} if named else {}
+            await event.forward(self.target, key=key, timestamp=at_s, **options)
             return
         await self.target.resolve_key_quoting()
         await self.target.sender.topic_creator.ensure_topic(str(self.target))
@@ -259,11 +265,8 @@ class Repartitioner:
             raw, header = new_keys.encode_key(key)
         except (TypeError, ValueError) as error:
             raise wrap_encoding_error(str(self.target), key, value, error) from error
-        if header is None:
-            await event.forward(self.target, key=raw, timestamp=at_s)
-        else:
-            headers = [*(event.message.headers or ()), header]
-            await event.forward(self.target, key=raw, timestamp=at_s, headers=headers)
+        headers = [*(event.message.headers or ()), *([header] if header else ()), *named]
+        await event.forward(self.target, key=raw, timestamp=at_s, headers=headers)
 
     def can_forward_in_bulk(self, batch: InFlightBatch) -> bool:
         """Return whether the batch's values can be forwarded in bulk, without re-encoding them."""
@@ -295,6 +298,9 @@ class Repartitioner:
         values, times_ms = run.values[start:stop], run.event_times[start:stop]
         writer, name = self.target.sender.sort_keys, self.target.get_topic_name()
         headers = writer.build_headers(name, run, start, stop) if name in writer.topics else None
+        if self._names_topics and keys:  # Records without headers have the same original topic.
+            named = build_topic_header(find_original_topic(self.target.app, run, start))
+            headers = [[named, *each] for each in headers] if headers else [[named]] * len(keys)
         if _SKIPPED not in keys:
             return RekeyedRecords(stop, keys, values, times_ms, headers)
         is_forwarded = [key is not _SKIPPED for key in keys]
@@ -511,6 +517,7 @@ def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefi
         clear_declared_partition_counts(app, derived.topics)
     get_runtime(app).context.topology.repartition_topics.update(derived.topics)
     get_runtime(app).graph.sortable.update(derived.topics)
+    declare_original_topic(source, str(derived))
     return derived
 
 
@@ -580,13 +587,19 @@ def readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
 
     A repartitioned record may have a `KEY_HEADER`, from which its exact key is restored. The
     header's value starts with a topic name, and is valid only in that topic. If the header
-    names the record's current topic, the name is replaced with ``target``.
+    names the record's current topic, the name is replaced with ``target``. The record also keeps
+    its original topic.
     """
     # The header that gives the key's type starts with the name of the topic in which it is valid.
     own, headers = f"{event.batch.run.topic} ".encode(), event.batch.run.headers
-    return [
+    found = [
         (name, f"{target} ".encode() + value.removeprefix(own))
         if name == KEY_HEADER and value and value.startswith(own)
         else (name, value)
         for name, value in (headers[event.index] if headers else None) or ()
     ]
+    if needs_topic_header(event.app, target):
+        original = find_original_topic(event.app, event.batch.run, event.index)
+        found = [each for each in found if each[0] != TOPIC_HEADER]
+        found.append(build_topic_header(original))
+    return found

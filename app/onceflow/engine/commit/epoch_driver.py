@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.savepoint_hold import SavepointHold
     from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
     from onceflow.engine.delivery.row_dispatch import RowDispatcher
+    from onceflow.engine.delivery.sighting_exchange import SightingExchange
     from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -109,6 +110,7 @@ class EpochDriver:
     failures: FailureHandler
     pending_effects: EffectApplier
     sink_rows: RowDispatcher
+    sightings: SightingExchange
     hold: SavepointHold
     take_over: Callable[[fx.BeginPartitionTakeover], PartitionTakeoverDriver]
     replace_incarnation: Callable[[], Awaitable[None]]
@@ -595,7 +597,7 @@ class EpochDriver:
                 await self._produce_epoch_output(effect)
 
         may_wait = self.work.may_run_user_callbacks() or self.sender.unacknowledged
-        may_wait = may_wait or self.context.topology.patterns
+        may_wait = may_wait or self.context.topology.patterns or self.sightings.has_keys
         if may_wait or self.sink_rows.provisional or self.context.topology.has_event_time:
             # A separate task lets a partition revocation cancel the callbacks and the wait.
             self._wait_task = self.inbox.spawn(produce())
@@ -613,6 +615,7 @@ class EpochDriver:
                 await self.work.close_due_windows_and_timers()
                 and await self._wait_for_at_least_once_sends(effect.commit_epoch)
                 and await self.sink_rows.verify_rejections()
+                and await self.sightings.check_epoch(effect.commit_epoch)
             ):
                 abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)

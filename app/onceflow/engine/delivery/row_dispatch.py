@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, NoReturn, TypeAlias, cast
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
 from onceflow.engine.delivery.column_loads import ColumnLoader
-from onceflow.engine.delivery.split_sink_keys import SplitSinkKeyDetector
 from onceflow.engine.delivery.two_phase_participants import (
     ColumnKnowledge,
     TwoPhaseSinkSet,
@@ -44,6 +43,7 @@ from onceflow.sinks.sql_table import RefreshNeededError, SqlTableSink
 if TYPE_CHECKING:
     from onceflow.engine.delivery.callback_pausing import CallbackPauser
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
+    from onceflow.engine.delivery.upsert_keys import UpsertKeys
     from onceflow.engine.execution.input_partition import InputPartition
     from onceflow.engine.intake.record_intake import RecordIntake
 
@@ -59,7 +59,9 @@ class RowDispatcher(EpochListener):
         outboxes: OutboxSinks,
         intake: RecordIntake,
         pauser: CallbackPauser,
+        upserts: UpsertKeys,
     ) -> None:
+        self.upserts = upserts
         self.pauser = pauser
         self.provisional: dict[ColumnLoader, int] = {}
         """The loaders with provisional rejections, and their ``changes`` at the first one."""
@@ -69,7 +71,6 @@ class RowDispatcher(EpochListener):
         self._turn = asyncio.Lock()
         self._waiting = 0
         self._loaders: dict[str, ColumnLoader] = {}
-        self._split_keys: dict[str, SplitSinkKeyDetector] = {}
 
     def try_add(
         self, sinks: Sequence[_Sink], value: object, reader: StreamReader
@@ -133,15 +134,8 @@ class RowDispatcher(EpochListener):
             self._participants.rows.add(sink, value, reader, columns)
         else:
             self._outboxes.send_rows(sink, value, reader, columns)
-        self.watch_keys(sink, value, reader)
-
-    def watch_keys(self, sink: _Sink, value: object, reader: StreamReader | None = None) -> None:
-        """Check a sample of a sink's values for keys that several partitions write."""
-        if (keys := self._split_keys.get(sink.name)) is None:
-            keys = self._split_keys[sink.name] = SplitSinkKeyDetector(sink, self._intake.context)
-        keys.values_to_skip -= 1
-        if keys.values_to_skip < 0:
-            keys.add(value, reader)
+        if (watch := self.upserts[sink.name]) is not None:
+            watch.add(value, reader.get_in_flight())
 
     def _try_confirm(self, loader: ColumnLoader, reader: StreamReader, *, skips: bool) -> bool:
         """Return whether a load that began before a value was yielded confirms its rejection."""
@@ -227,8 +221,6 @@ class RowDispatcher(EpochListener):
         return True
 
     def on_commit(self, ended: EpochEnded) -> None:
-        for keys in self._split_keys.values():
-            keys.on_commit()
         self.on_abort(ended)
         for loader in self._loaders.values():
             loader.release_holds()
@@ -236,5 +228,4 @@ class RowDispatcher(EpochListener):
     def on_abort(self, ended: EpochEnded) -> None:
         del ended
         self.provisional.clear()
-        for keys in self._split_keys.values():
-            keys.on_abort()
+        self.upserts.discard_rows()

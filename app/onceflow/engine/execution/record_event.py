@@ -23,6 +23,7 @@ from onceflow.engine.api_types import V_co
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.execution.missed_lookups import MissedLookup
+from onceflow.engine.execution.original_topics import TOPIC_HEADER
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
 from onceflow.engine.execution.record_turns import Turn
 from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
@@ -65,6 +66,7 @@ _NOT_INHERITED = (
     KEY_HEADER,
     ORIGIN_HEADER,
     RESTORE_HEADER,
+    TOPIC_HEADER,
     EVENT_TIME,
 )
 """The headers that are not copied from an input record to its output records.
@@ -89,6 +91,7 @@ class RecordEvent(Event, Generic[V_co]):
         offset: The record's offset in its partition; in a sorted topic, its position in that order.
         log_offset: The offset at which Kafka stores the record, also in a sorted topic.
         message: Faust's message object, with `topic`, `partition` and the encoded key and value.
+            Behind `group_by()`, `topic` is the original topic, and `tp` the repartition topic.
 
     Inherited from Faust:
         forward(channel, key=..., value=..., ...): Sends the record to another topic without
@@ -161,7 +164,9 @@ class RecordEvent(Event, Generic[V_co]):
     def headers(self) -> dict[str, Any]:
         """Return the record's headers as a mapping."""
         headers = self.batch.run.headers
-        return dict(headers[self.index] or ()) if headers is not None else {}
+        found = dict(headers[self.index] or ()) if headers is not None else {}
+        found.pop(TOPIC_HEADER, None)
+        return found
 
     @property
     def timestamp(self) -> float:

@@ -35,6 +35,7 @@ from onceflow.engine.metadata.values import (
     Hold,
     IdleNotice,
     PatternTopic,
+    PublishedSightings,
     SinkBaseline,
     StartRejection,
     StateCorrection,
@@ -310,6 +311,12 @@ DIRECT_ROWS = Kind(
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
 """The incarnation whose callbacks bypass a partition of a rows topic; see `callback_routes`."""
+
+SIGHTINGS = Kind(
+    "sightings ", keys.NUMBERED, values.json(PublishedSightings),
+    Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.DELETED,
+)
+"""The partitions of some keys of a sink or repartition topic; see `sighting_exchange`."""
 
 # -- upgrades --
 

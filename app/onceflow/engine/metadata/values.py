@@ -39,6 +39,15 @@ class Hold(Struct, frozen=True):
     length_ms: int
 
 
+class PublishedSightings(Struct, frozen=True):
+    """The packed `KeySightings` of one worker at the Unix time ``at_ms``."""
+
+    incarnation: str
+    layout: str
+    at_ms: int
+    sightings: bytes
+
+
 class SinkKey(NamedTuple):
     """Identifies a two-phase sink or an outbox sink."""
 

@@ -140,8 +140,9 @@ class SortKeyWriter(EpochListener):
     def add_header(self, topic: str, record: RecordEvent, headers: Headers | None) -> Headers:
         """Return ``headers`` with a sort key as the last one, which is where readers look."""
         others = [each for each in headers or () if each[0] != SORT_HEADER]
-        if headers and headers[0][0] == SORT_HEADER:  # The record is part of a bulk send.
-            return [*others, headers[0]]
+        for each in (headers or ())[:2]:  # In a bulk send, at most the original topic precedes it.
+            if each[0] == SORT_HEADER:
+                return [*others, each]
         return [*others, (SORT_HEADER, self._build_key(topic, record))]
 
     def reserve_place(self, record: RecordEvent) -> tuple[bytes, Mapping[Hashable, bytes]]:

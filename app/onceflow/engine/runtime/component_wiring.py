@@ -48,10 +48,12 @@ from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
 from onceflow.engine.delivery.row_dispatch import RowDispatcher
+from onceflow.engine.delivery.sighting_exchange import SightingExchange
 from onceflow.engine.delivery.sink_baselines import SinkBaselines
 from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
 from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
+from onceflow.engine.delivery.upsert_keys import UpsertKeys
 from onceflow.engine.event_time.session_table import SessionCloseListener
 from onceflow.engine.event_time.window_and_timer_callbacks import FailedCallbackTracker
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
@@ -445,7 +447,11 @@ class EngineComponents:
             self.inbox,
             self.outbox_sinks,
         )
-        self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks, self.intake, pauser)
+        self.sightings = SightingExchange(self.clients, self.offset_backup, self.intake)
+        upserts = UpsertKeys(self.context, self.graph, self.intake.gate, self.sightings)
+        self.sink_rows = RowDispatcher(
+            self.participants, self.outbox_sinks, self.intake, pauser, upserts
+        )
         self.callback_rows = CallbackRowWriter(
             self.sink_rows, self.failures, self.punctuator.skipped, pauser
         )
@@ -669,6 +675,7 @@ class EngineComponents:
             failures=self.failures,
             pending_effects=self.pending_effects,
             sink_rows=self.sink_rows,
+            sightings=self.sightings,
             hold=SavepointHold(self.offset_backup, self.inbox),
             take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import orjson
@@ -14,15 +15,19 @@ from faust.exceptions import ValueDecodeError
 from faust.serializers.registry import Registry
 from faust.types import ModelT
 
-from onceflow.engine.context.worker_context import get_stored_facts
+from onceflow.engine.context.worker_context import get_context, get_stored_facts
 from onceflow.engine.serde.topic_codecs import build_value_decoder
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.json_parsing import parse_strict_json, read_json
 from onceflow.serialization.models.model_decoding import ModelDataOrigin, has_fields
 from onceflow.serialization.stored_value import (
+    BY_ROW,
     has_type_hint,
+    read_state_hint,
     read_trailing_hint,
     strip_write_time,
 )
+from onceflow.serialization.tables.changed_parts import find_changed_part, has_unlisted_part
 from onceflow.serialization.tables.key_equality import encode_canonical_key
 from onceflow.serialization.tables.object_attribute_access import get_instance_state_accessor
 from onceflow.serialization.tables.structured_value_codec import TypedValueCodec, create_typed_codec
@@ -79,6 +84,7 @@ class ValueCodec:
     def __init__(self, table: Table) -> None:
         registry, serializer = table.app.serializers, table.value_serializer
         self._registry, self._value_serializer = registry, serializer
+        self._table = table
         self.annotation: Any = table.value_type
         self.value_type = _faust_decodable_type(table.value_type)
         self._json_values = is_json_serializer(serializer)
@@ -98,7 +104,7 @@ class ValueCodec:
             self.stable = frozenset[type[Any]]()
             self._encode_any, self._decode_any = self.encode_json, self.decode_json
         elif is_untyped:
-            self._encode_any = encode_typed_value
+            self._encode_any = partial(encode_typed_value, on_hinted=self._check_read_back)
             self._decode_any = decode_typed_value
         else:
             self._decode = build_value_decoder(
@@ -159,7 +165,7 @@ class ValueCodec:
         """Encode a value with the `declared` codec, or else as in a table without a type."""
         declared = self.declared
         if declared is None:
-            return encode_typed_value(value)
+            return encode_typed_value(value, None, self._check_read_back)
         return self._unknown_fields.encode(declared.encode_with_copy, value)
 
     def decode_json(self, row: bytes) -> Any:
@@ -191,7 +197,26 @@ class ValueCodec:
         return b"null" if encoded is None else encoded, None
 
     def _encode_model(self, value: Any) -> tuple[bytes, Any]:
-        return encode_typed_value(value, self.value_type)
+        return encode_typed_value(value, self.value_type, self._check_read_back)
+
+    def _check_read_back(self, value: Any, row: bytes) -> None:
+        """Refuse a value with a part that would be read back unequal."""
+        has_state = isinstance(value, Record) and read_state_hint(row, BY_ROW) is not None
+        if has_state or not has_unlisted_part(value):
+            return
+        table = self._table
+        diagnostics = get_context(table.app).diagnostics
+        if diagnostics.is_silenced(DiagnosticKind.VALUE_TYPE_MISSING, table.name):
+            return
+        found = decode_typed_value(row, self._model if isinstance(value, ModelT) else None)
+        if (change := find_changed_part(value, found)) is not None:
+            part, returned = (type(each).__qualname__ for each in change)
+            diagnostics.refuse(
+                DiagnosticKind.VALUE_TYPE_MISSING,
+                table=table.name,
+                meaning=f"the table's value_type= does not name the class {part}, so a value of "
+                f"that class would be read back as an unequal {returned}",
+            )
 
     def _decode_model(self, row: bytes) -> Any:
         return decode_typed_value(row, self.value_type)

@@ -35,6 +35,7 @@ from onceflow.engine.joins.join_buffer import (
     build_join_side_spec,
     is_row_full,
 )
+from onceflow.engine.joins.key_formats import JoinKeyFormats
 from onceflow.engine.joins.restored_join_records import RestoredJoinRecords
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_large_records
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
@@ -157,6 +158,7 @@ class StreamJoinBufferTable(Table):
     """
 
     former_timers: Callable[[], Timers]
+    key_formats: JoinKeyFormats
 
     def __init__(
         self,
@@ -238,6 +240,7 @@ class StreamJoinBufferTable(Table):
         """
         part = cast("JoinBufferPartition", self.part_for_write())
         run, index, results = event.batch.run, event.index, StreamJoinResults()
+        self.key_formats.check_keys(run)
         stop = min(stop, index + _RECORDS_PER_STEP)
         unmatchable = {*_find_unmatchable_records(run, index, stop, part.late.late_before_s)}
         if part.floors is not None:

@@ -56,13 +56,12 @@ class AmbiguousKeyWarnings:
             "of the fields as the key",
         )
 
-    def warn_split(self, key: Any, other: bytes) -> None:
+    def warn_split(self, key: Any) -> None:
         self._warn(
             key,
-            "an equal key went to another partition, so any state of this key is split",
+            "an equal key went to another partition, so their records are not in order",
             "make the key function return one form, for example with Decimal.quantize(), "
             "astimezone(UTC) or tuple(sorted(...))",
-            other.decode(),
         )
 
     def _warn(self, key: Any, meaning: str, action: str, other: object = None) -> None:

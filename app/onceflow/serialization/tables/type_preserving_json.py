@@ -36,7 +36,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache, lru_cache
 from itertools import chain, groupby, repeat
-from typing import Any, cast
+from typing import Any, TypeAlias, cast
 from uuid import UUID
 
 import orjson
@@ -90,6 +90,8 @@ from onceflow.serialization.topics.json_codec import (
     has_own_init,
     write_table_json,
 )
+
+HintedRowCheck: TypeAlias = Callable[[Any, bytes], None]
 
 _STRICT = (
     orjson.OPT_PASSTHROUGH_SUBCLASS
@@ -160,11 +162,14 @@ _READERS: dict[str, Callable[[Any], Any]] = {
 """Maps each stored type name to the function that restores such a value from JSON."""
 
 
-def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]:
+def encode_typed_value(
+    value: Any, given: type[Any] | None = None, on_hinted: HintedRowCheck | None = None
+) -> tuple[bytes, Any]:
     """Encode a table value as JSON, plus hints that preserve its Python types.
 
     ``given`` is the Faust model that the table declares for its values. If it is None, a model
-    is identified by the ``__faust`` field in its JSON.
+    is identified by the ``__faust`` field in its JSON. ``on_hinted`` gets each value that is more
+    than plain JSON, and its bytes.
 
     Returns:
         A pair (bytes, copy). ``copy`` equals what `decode_typed_value` returns for the bytes,
@@ -192,7 +197,7 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
         except ValueError:
             return _write_with_hints(value, given), None
     if given is not None and current_keeper.get() is not None:
-        return _write_with_hints(value, given), None  # It may have unknown fields.
+        return _write_and_check(value, given, on_hinted), None  # It may have unknown fields.
     encode_flat = None if cls in _BUILT_IN else get_flat_record_encoder(cls)
     row = None if encode_flat is None else encode_flat(value)
     if row is not None and (
@@ -200,7 +205,7 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
         or (given is None and _includes_class_metadata(value) and row.count(_MODEL_BYTES) == 1)
     ):
         return row, None
-    return _write_with_round_trip(value, given)
+    return _write_with_round_trip(value, given, on_hinted)
 
 
 @lru_cache(CLASSES_CACHED_MAX)
@@ -214,7 +219,9 @@ def get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
     return None if encode is None or _get_defaulted_fields(cls) is None else encode
 
 
-def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
+def _write_with_round_trip(
+    value: Any, given: type[Any] | None, on_hinted: HintedRowCheck | None
+) -> tuple[bytes, Any]:
     """Encode a table value as JSON, and decode it again to check that nothing is lost.
 
     For example, a tuple comes back as a list. In such a case, hints that restore the value
@@ -230,7 +237,7 @@ def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, 
     try:
         row = copy_bytes_to_free_spare_buffer(orjson.dumps(plain, None, _STRICT))
     except TypeError:
-        return _write_with_hints(value, given), None
+        return _write_and_check(value, given, on_hinted), None
     if cls is float and plain - plain == 0.0:
         return row, None
     # orjson also writes tuples, UUIDs and NaN, but they are read back as something else.
@@ -244,7 +251,14 @@ def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, 
         )
         if is_named and not _is_altered_by_faust_decoding(value):
             return row, None
-    return _write_with_hints(value, given), None
+    return _write_and_check(value, given, on_hinted), None
+
+
+def _write_and_check(value: Any, given: type[Any] | None, check: HintedRowCheck | None) -> bytes:
+    row = _write_with_hints(value, given)
+    if check is not None:
+        check(value, row)
+    return row
 
 
 def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:

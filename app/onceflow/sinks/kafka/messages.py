@@ -85,12 +85,6 @@ def serialize_record(item: object, encoders: RecordEncoders) -> SerializedRecord
     )
 
 
-def serialize_key(item: object, encoders: RecordEncoders) -> bytes | None:
-    """Serialize only the key of what `serialize_record` takes."""
-    key = item.key if isinstance(item, KafkaRecord | Delete) else None
-    return _serialize(key, encoders.key, "key")
-
-
 def _serialize(data: object, encode: Callable[[Any], object], part: str) -> bytes | None:
     if data is None or isinstance(data, bytes):
         return data

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Literal, TypeVar, cast
@@ -42,7 +42,6 @@ from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.kafka.messages import (
     RecordEncoders,
     decode_message,
-    serialize_key,
     serialize_record,
 )
 from onceflow.sinks.kafka.progress_log import ProgressLog
@@ -59,7 +58,6 @@ from onceflow.sinks.outbox import (
 )
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
-    KeyedSink,
     build_sink_not_open_error,
     is_row_collection,
     to_rows_or_deletions,
@@ -86,7 +84,7 @@ class _StoredProgress(msgspec.Struct):
     target_topic_id: str
 
 
-class Kafka(OutboxSink, SteppedSink, AdvisingSink, KeyedSink):
+class Kafka(OutboxSink, SteppedSink, AdvisingSink):
     """Writes the values that an agent yields to a topic of another Kafka cluster, exactly once.
 
     An agent yields a value, a `KafkaRecord`, a `Delete` for a tombstone, or a list of these. The
@@ -173,10 +171,6 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink, KeyedSink):
         except Exception as error:
             raise SerializationError(f"cannot encode a record for {self.where}: {error}") from error
         return EncodedRows(len(messages), sum(map(len, messages)), messages)
-
-    def _iter_keys(self, rows: Sequence[object]) -> Iterator[bytes]:
-        if not is_columnar(rows):
-            yield from filter(None, (serialize_key(each, self.encoders) for each in rows))
 
     def _check_size(self, message: bytes) -> bytes:
         if len(message) > self._message_bytes_max:

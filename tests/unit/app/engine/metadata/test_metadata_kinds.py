@@ -77,6 +77,7 @@ EXAMPLES = {
     "EDGE": (EDGE.key, EDGE),
     "HORIZON": ((WatermarkLink("my table", "a"), 3), 5),
     "CLOSE_DELAY": (("t", 1), CloseDelay(2, 1, 500, 9)),
+    "SIGHTINGS": (("a sink rows", 1), values.PublishedSightings("i", "ab", 5, bytes(16))),
     "OTHER_KEYS": ("t", 1),
     "CLOSED_ON_REQUEST": ("t", 1),
     "RESUMED_EMPTY": (P, 5),

@@ -1,0 +1,208 @@
+"""Refuses an upsert if two partitions write its row, so that any of their rows could win.
+
+A row whose key contains its record's key belongs to that record's partition. As long as a sink has
+one input and only such rows, nothing is tracked. Any other key, such as an order id in a topic
+that is keyed by customer, is usually right too. So only evidence refuses it; see `KeySightings`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Sequence
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any
+from zlib import crc32
+
+from onceflow.decisions.dataflow import AGENT
+from onceflow.decisions.key_sightings import NO_ORIGIN, KeySightings, SplitKey
+from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
+from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
+from onceflow.engine.execution.detached_event import current_detached_record
+from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.stream_reader import DeliveredRecords, find_delivered_range
+from onceflow.errors import SerializationError
+from onceflow.kafka.partitioner import partition_for
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.sinks.row_conversion import encode_row_key, get_upsert_key, list_row_keys
+from onceflow.state.window_key_codec import to_record_key
+
+if TYPE_CHECKING:
+    from onceflow.engine.context.worker_context import WorkerContext
+    from onceflow.engine.delivery.sighting_exchange import SightingExchange
+    from onceflow.engine.execution.gate import RecordDeliveryGate
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
+
+
+class UpsertKeyWatch:
+    """Collects the row keys of one sink that another partition could write too."""
+
+    def __init__(
+        self, sink: Any, agents: Collection[str], graph: DataflowGraph, owner: UpsertKeys
+    ) -> None:
+        self.rows: list[tuple[object, int, int, list[bytes]]] = []
+        """The record, partition number, origin and keys of each value in the transaction."""
+        self._name: str = sink.name
+        self._table: str = sink.label or sink.name
+        self._columns = get_upsert_key(sink)
+        self._agents = agents
+        self._graph = graph
+        self._gate = owner.gate
+        self._context = owner.context
+        self._position: int | None = None
+        """Which key column holds the record's key, once a row has shown that."""
+        self._run_keys: tuple[object, set[bytes]] = None, set()
+        self._is_tracking = False
+        self._has_grown = False
+        self._sightings = KeySightings("")
+        self._follow_layout()
+
+    def _follow_layout(self) -> None:
+        """Forget all sightings if the inputs or their partition counts have changed."""
+        topology = self._context.topology
+        topics = {e for agent in self._agents for e in self._graph.find_final_inputs(AGENT + agent)}
+        counts = sorted((each, topology.partition_counts.get(each, 0)) for each in topics)
+        layout = blake2b(repr((self._name, self._columns, counts)).encode(), digest_size=8)
+        if layout.hexdigest() != self._sightings.layout:
+            self._sightings = KeySightings(layout.hexdigest())
+        inputs = [each for each in topics if not each.endswith(ROWS_SUFFIX)]
+        self._has_grown = not topology.earlier_counts.keys().isdisjoint(inputs)
+        self._is_tracking |= (
+            len(inputs) > 1
+            or len({count for _, count in counts}) > 1
+            or not topology.patterns.keys().isdisjoint(inputs)
+        )
+
+    def add(self, value: object, records: DeliveredRecords | None) -> None:
+        """Note the keys of a value that has joined the transaction."""
+        if records is None:
+            return
+        try:
+            keys = list_row_keys(value, self._columns)
+            is_local = not self._is_tracking and self._belong_to_partition(keys, records)
+            if is_local or not keys or (origin := self._find_origin(records)) is None:
+                return
+            encoded = [*map(encode_row_key, keys)]
+        except (LookupError, TypeError, ValueError, SerializationError):
+            return  # The database assigns the key, or the sink rejects the value.
+        self._is_tracking = True
+        self.rows.append((records.record, records.batch.number, origin, encoded))
+
+    def _belong_to_partition(self, keys: list[Sequence[object]], records: DeliveredRecords) -> bool:
+        """Return whether each row key has a key of ``records``, always in the same column."""
+        batch = records.batch
+        own = batch.run.keys[records.record.index]
+        if records.culprits.records > 1:
+            if self._run_keys[0] is not batch.run:
+                self._run_keys = batch.run, {*map(to_record_key, filter(None, batch.run.keys))}
+            known: Container[bytes] = self._run_keys[1]
+        elif own is None:
+            return self._position is not None  # One record's fault must not stop the worker.
+        else:
+            known = (to_record_key(own),)
+            # A table can have the same key in several partitions.
+            if isinstance(batch, CallbackRowBatch) and batch.number != partition_for(
+                known[0], batch.callback.table.partition_count
+            ):
+                return False
+        for values in keys:
+            if self._position is None:
+                found = (n for n, each in enumerate(values) if _to_text(each) in known)
+                self._position = next(found, None)
+            if self._position is None or _to_text(values[self._position]) not in known:
+                return False
+        return True
+
+    def _find_origin(self, records: DeliveredRecords) -> int | None:
+        """Return what has chosen the partition of ``records``; None if that partition is moot."""
+        run = records.batch.run
+        if isinstance(records.batch, CallbackRowBatch):
+            return NO_ORIGIN
+        if run.topic.endswith(ROWS_SUFFIX) and run.topic in self._internal_topics:
+            return None  # The row of a callback has come back, as a dead letter does.
+        if records.culprits.records > 1:
+            return None if self._has_grown else NO_ORIGIN
+        if (key := run.keys[records.record.index]) is None:
+            return NO_ORIGIN
+        return crc32(key, 1 if self._has_grown else crc32(run.topic.encode()))
+
+    @property
+    def _internal_topics(self) -> Container[str]:
+        return self._context.topology.repartition_topics
+
+    @property
+    def has_keys(self) -> bool:
+        return bool(self.rows)
+
+    def collect(self) -> KeySightings:
+        self._follow_layout()
+        add = self._sightings.add
+        for record, number, origin, keys in self.rows:
+            if record not in self._gate.excluded_records:
+                for key in keys:
+                    add(key, number, origin)
+        self.rows.clear()
+        return self._sightings
+
+    def report(self, split: SplitKey) -> None:
+        first, second = sorted(split.partitions)
+        self._context.diagnostics.report(
+            DiagnosticKind.SINK_KEY_SPLIT,
+            sink=self._name,
+            key=split.key and split.key.decode(errors="backslashreplace"),
+            meaning=f"the partitions {first} and {second} write the same row of {self._table}, "
+            f"whose key is {', '.join(self._columns)}. There is no order between partitions, so "
+            "an older row could replace a newer one",
+        )
+
+
+class UpsertKeys(dict[str, UpsertKeyWatch | None]):
+    """Has the watch of each sink by its name, or None if the sink needs none.
+
+    Attributes:
+        replaced: The sinks of each agent that the test driver has replaced with topics.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        graph: DataflowGraph,
+        gate: RecordDeliveryGate,
+        exchange: SightingExchange,
+    ) -> None:
+        super().__init__()
+        self.context = context
+        self.gate = gate
+        self.replaced: dict[str, Sequence[Any]] = {}
+        self._graph = graph
+        self._exchange = exchange
+
+    def __missing__(self, name: str) -> UpsertKeyWatch | None:
+        agents: Any = self.context.app.agents
+        sinks = {
+            agent: sink
+            for agent, each in agents.items()
+            for sink in (*each.participants, *each.outbox_sinks, *self.replaced.get(agent, ()))
+            if sink.name == name and get_upsert_key(sink)
+        }
+        watch = None
+        if sinks and not self.context.diagnostics.is_silenced(DiagnosticKind.SINK_KEY_SPLIT, name):
+            watch = UpsertKeyWatch(sinks[min(sinks)], [*sinks], self._graph, self)
+            self._exchange.watches[f"sink {name}"] = watch
+        self[name] = watch
+        return watch
+
+    def discard_rows(self) -> None:
+        for watch in filter(None, self.values()):
+            watch.rows.clear()
+
+
+def find_delivered_records() -> DeliveredRecords | None:
+    """Return the records that the running task is processing."""
+    if (record := current_record() or current_detached_record()) is None:
+        return None
+    readers = record.channel.cursor.readers if record.channel.is_read else []
+    culprits = find_delivered_range(readers, record.batch, record.offset)
+    return DeliveredRecords(record.batch, culprits, is_finished=False, record=record)
+
+
+def _to_text(value: object) -> bytes:
+    return value if isinstance(value, bytes) else str(value).encode()
