@@ -207,7 +207,7 @@ def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
         EVERYTHING, empties_tables=empties_tables, is_standby=is_standby
     )
     deleted = list_kinds(EVERYTHING) - list_kinds(EVERYTHING.with_records(tombstones))
-    assert deleted == {"TOPIC", "FIRST_OFFSET", "SINK_COMMITS", *also.split()}
+    assert deleted == {"TOPIC", "FIRST_OFFSET", "SINK_COMMITS", "SIGHTINGS", *also.split()}
 
 
 def test_a_standby_inherits_only_the_corrections_of_copied_tables():

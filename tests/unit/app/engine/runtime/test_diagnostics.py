@@ -3,6 +3,7 @@
 import json
 import runpy
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 from textwrap import indent
 
@@ -12,6 +13,7 @@ from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.stores.changed_copies import FIRST_READS, SAMPLING_INTERVAL
 from onceflow.errors import ConfigError
 from onceflow.http.status_page import render_status_page
+from onceflow.observe.diagnostic_kinds import DiagnosticKind, Severity
 from onceflow.testing import TopologyDriver
 
 NOON = 1_766_232_000
@@ -116,9 +118,12 @@ MISTAKES = {
 
 @pytest.mark.parametrize(("name", "program"), [(n, each) for n in MISTAKES for each in MISTAKES[n]])
 async def test_a_mistake_is_reported_once_with_its_line(tmp_path, name, program):
-    async with TopologyDriver(create(tmp_path, *program), tmp_path) as driver:
-        await feed(driver)
-        found, *others = driver.diagnostics
+    driver = TopologyDriver(create(tmp_path, *program), tmp_path)
+    is_error = DiagnosticKind(name).severity is Severity.ERROR
+    with pytest.raises(ConfigError, match=name) if is_error else nullcontext():
+        async with driver:
+            await feed(driver)
+    found, *others = driver.diagnostics
     assert found not in driver.advice
     assert {each.name for each in others} <= {"table_rows_elsewhere"} - {name}
     line = (tmp_path / "shop.py").read_text().partition("#!")[0].count("\n") + 1
