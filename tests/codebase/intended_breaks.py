@@ -11,11 +11,15 @@ _EVENTS = (
     "compatibility_differs",
     "compatibility_kept",
     "entry_overwritten",
+    "global_lookup_stale",
     "grace_shortened",
     "key_order_ignored",
     "local_time_guessed",
+    "lookup_saw_future",
+    "lookup_without_wait",
     "producer_cluster_ignored",
     "sink_time_suspicious",
+    "table_begins_late",
     "update_lost",
 )
 
@@ -24,6 +28,7 @@ ANNOUNCED: dict[str, tuple[str, ...]] = {
     "record_bound_s": ("*record_bound_s*",),
     "revoke_bound_s": ("*revoke_bound_s*",),
     "call_bound_s": ("onceflow.App.agent(call_bound_s=None)",),
+    "wait=": ("onceflow.App.agent(wait=5)",),
     "keep_past": ("*keep_past*",),
     "verify_past": ("*verify_past*",),
     "silent_calls": (

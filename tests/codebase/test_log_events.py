@@ -28,14 +28,14 @@ LEVELS_KEPT = {
     "warning": """
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced sink_table_changed
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
-        sensor_failed table_read_ahead tls_not_used fetch_stalled agent_starts_late
+        sensor_failed tls_not_used fetch_stalled agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced record_skipped record_passed_on
         dead_letters_not_counted data_file_damaged
         window_bounds_kept records_reordered retry_overtaken
         retry_blocks_table partition_waiting partitions_lost partitions_settling
         store_rebuilt open_files_few changelog_truncated
         broker_feature_missing authentication_failed token_refresh_failed
-        rows_in_clear changelog_config table_wait_over table_begins_late
+        rows_in_clear changelog_config
         positions_recalled positions_not_kept watermark_behind markers_not_passed rules_changed
         producer_cluster_unknown memory_budget_shrinks_fetches memory_limit_unknown past_not_kept
         memory_budget_low state_memory_low timestamp_near_retention timestamp_replaced

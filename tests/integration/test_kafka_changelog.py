@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict
-from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
 from harness.kafka.topics import fill, produce
 from onceflow import limits
-from onceflow.engine.execution.input_partition import InputPartitions
-from onceflow.engine.tasks.table_backfill import BackfillRange, TableBackfill
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START, ChangelogReader, SkipToLogStart
@@ -68,19 +63,6 @@ async def drain(reader, left=0):
     return runs
 
 
-class Seen:
-    """A table that keeps what it is to begin with."""
-
-    def __init__(self):
-        self.name, self.seen, self.parts = "seen", [], {0: None}
-        follower = SimpleNamespace(channel=SimpleNamespace(selection=None))
-        self.app = SimpleNamespace(agents=defaultdict(lambda: follower))
-
-    def apply_changes(self, _, batch):
-        """Take a batch."""
-        self.seen += batch.values
-
-
 async def opened(config, positions):
     return await asyncio.to_thread(ChangelogReader, config, positions)
 
@@ -107,12 +89,6 @@ async def test_control_records_at_the_end_do_not_hide_that_it_has_caught_up(
     assert values(runs) == [b"0"] * 10 + [b"1"] * 10 + [b"2"] * 10
     # 30 records and 3 commit markers, 7 aborted ones and their marker.
     assert reader.high_watermarks[partition] == 41
-    for until, wanted in ((41, 30), (15, 14), (11, 10)):
-        table = Seen()
-        earlier = TableBackfill(partial(ChangelogReader, config), {}, "app", InputPartitions())
-        await earlier.read_missed_records({partition: BackfillRange([table], 0, until)})
-        await earlier.write_to_tables()
-        assert table.seen == values(runs)[:wanted]
     assert reader.position(partition) == 41
     reader.close()
 

@@ -324,14 +324,6 @@ class DiagnosticKind(StrEnum):
     """Of two topics that ``send()`` connects, only one has ``idle_after=``. That time has passed,
     but windows or timers still wait for the estimated idle timeout of the other, ``topic``."""
 
-    LOOKUP_WITHOUT_WAIT = _Row(
-        "lookup_without_wait",
-        Severity.SUSPICION,
-        'Give the agent ``after=[table]``, or ``order="arrival"`` if a stale value is acceptable.',
-    )
-    """An agent reads a versioned table without waiting for it, so a record can overtake the version
-    that it needs."""
-
     EVENT_TIME_CYCLE = _Row(
         "event_time_cycle",
         Severity.ADVICE,
@@ -351,25 +343,31 @@ class DiagnosticKind(StrEnum):
     Its results have the time of the partition's newest record at the commit, so in a backlog they
     count for later windows."""
 
-    LOOKUP_SAW_FUTURE = _Row(
-        "lookup_saw_future",
-        Severity.ADVICE,
-        "If you want the latest value, silence the diagnostic. Otherwise use a temporal join: a "
-        "new table with ``history=``, ``after=[table]`` on the agent, and ``table[key].value()``. "
-        "Only a reset corrects the earlier results.",
+    EARLIER_RECORDS_SKIPPED = _Row(
+        "earlier_records_skipped",
+        Severity.WARNING,
+        "If the table needs their keys, send these changes again.",
     )
-    """A lookup in a table that follows a topic saw a change that is newer than its record, although
-    the key had an earlier value. This happens after the table's initial load, for a record that
-    arrives late, and in a backlog that is not merged with the table."""
+    """A table was added for a topic that the application had already consumed, and some of the
+    earlier records cannot be deserialized, or fail in ``time=`` or ``select=``. The table lacks
+    them."""
 
-    GLOBAL_LOOKUP_STALE = _Row(
-        "global_lookup_stale",
+    TABLE_WAIT_OVER = _Row(
+        "table_wait_over",
         Severity.ADVICE,
-        "Give the agent ``after=[table]``, so that each record waits for the changes that are in "
-        "the topic. If a stale value is acceptable, silence the diagnostic.",
+        "Find out what delays the tables' topics, or raise or remove ``wait=``.",
     )
-    """A lookup in a global table that follows a topic missed a change that is older than its
-    record."""
+    """Records were processed although a table had not caught up, because their agent's ``wait=``
+    had passed. ``onceflow_waits_given_up_total`` counts these records."""
+
+    TABLE_READ_AHEAD = _Row(
+        "table_read_ahead",
+        Severity.ADVICE,
+        "Unless it is a global table of reference data, read the table in the agent or with "
+        "``lookup()``.",
+    )
+    """An ``ahead=`` function reads a table. It sees only committed entries, and unless the table is
+    global, only those of its own worker. A repeated call may see newer entries."""
 
     ORDER_NOT_GUARANTEED = _Row(
         "order_not_guaranteed",

@@ -287,15 +287,6 @@ class LogEvent(StrEnum):
 
     Action: Raise ``state_memory_bytes`` to the value in ``action``, or add workers."""
 
-    TABLE_BEGINS_LATE = "table_begins_late"
-    """warning: A table that is materialized from a topic lacks some of the topic's earlier
-    records. If ``offset`` is logged, the application had consumed the topic up to that offset
-    before the table existed. Otherwise, some records could not be deserialized, and ``records``
-    is their number.
-
-    Action: If the table needs these records, reprocess the topic from its beginning.
-    """
-
     WATERMARK_BEHIND = "watermark_behind"
     """warning: A table has open windows or timers, and its watermark is more than ten minutes
     behind the wall clock and not catching up. ``topic`` and ``partition`` name the partition that
@@ -359,13 +350,6 @@ class LogEvent(StrEnum):
 
     Action: Restart the producers that still use the old partition count.
     """
-
-    TABLE_WAIT_OVER = "table_wait_over"
-    """warning: Records were processed although the tables in their agent's ``after=`` had not
-    caught up, because the timeout ``wait=`` expired. ``onceflow_waits_given_up_total`` counts these
-    records.
-
-    Action: Find out what delays the topics in ``waited_for``, or raise ``wait=``."""
 
     WINDOW_BOUNDS_KEPT = "window_bounds_kept"
     """warning: The calendar windows in a partition of ``table`` were computed with another time
@@ -521,15 +505,6 @@ class LogEvent(StrEnum):
 
     Action: To continue where the application stopped, do nothing. To start from scratch, use
     ``onceflow reset``.
-    """
-
-    TABLE_READ_AHEAD = "table_read_ahead"
-    """warning: An ``ahead=`` function (async I/O) reads ``table`` for records of ``topic``.
-    The function sees only committed entries. Unless the table is global, the function also
-    misses the entries on other workers. A repeated call may see newer entries.
-
-    Action: None if the table is a global table of reference data. Otherwise read the table in
-    the agent, or use ``await table.lookup(key)``.
     """
 
     TLS_NOT_USED = "tls_not_used"

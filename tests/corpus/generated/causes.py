@@ -35,26 +35,7 @@ def _has_two_callers_of_a_topic(design, part, topic):
     return is_direct and part.neighbour == "input" and topic == f"{part.name}-input"
 
 
-def _loads_changes_before_older_records(design, part, table):
-    """Return whether a table without history gets its later changes before a record is read."""
-    is_delayed = part.traffic == "burst" and (part.route is not None or part.call == "key order")
-    lagging = design.hold_up.target if design.hold_up.kind == "lag" else None
-    if lagging == f"{part.name}-input":
-        return part.reference in {"plain", "rekeyed"}
-    # The input is merged with the refunds, so a burst waits while its changes are applied.
-    is_delayed |= part.traffic == "burst" and lagging == f"{part.name}-refunds"
-    # In key order, an outage holds back the pending topic, but not the table's changes.
-    called = {f"{part.name}-service", *[f"{part.name}-results"] * (part.output == "function")}
-    is_down = design.hold_up.kind == "outage" and design.hold_up.target in called
-    is_delayed |= part.is_in_key_order and is_down
-    # After a slow load, all changes are applied while the records still pass through().
-    is_loading = (design.hold_up.kind, design.hold_up.target) == ("load", f"{part.name}-reference")
-    is_delayed |= is_loading and part.route == "through" and not part.is_ordered
-    return part.reference == "plain" and (part.traffic == "backlog" or is_delayed)
-
-
 CAUSES = {
-    "lookup_saw_future": _loads_changes_before_older_records,
     "idempotency_key_shared": _has_two_callers_of_a_topic,
     "outage_not_awaited": _gives_up_records_in_an_outage,
     "concurrency_ignored": _asks_for_impossible_concurrency,

@@ -25,6 +25,7 @@ from onceflow.decisions.dataflow import (
     find_transitive_closure,
 )
 from onceflow.decisions.order.wait_graph import WaitGraph
+from onceflow.decisions.progress.implied_waits import ImpliedWait
 
 MERGE_GRACE_MS: Final = 1_000
 """How far an unsorted input of a merge may be out of order without a warning."""
@@ -71,8 +72,9 @@ class OrderPlan:
         batch_agents: The agents that may work on several records at a time.
         unmerged_agents: Those of them that cannot take turns with other agents.
         bypassed: The topics of the joins with ``at_once()``.
-        waits: Maps the input topics of agents with ``after=`` to the topics that the tables follow.
-        versioned_waits: The same for versioned tables alone.
+        waits: Maps topics to the followed topics that they wait for, with or without ``after=``.
+        implied_waits: The waits without ``after=``, also those for global tables.
+        versioned_waits: The waits of ``after=`` for versioned tables.
         sortable: The internal topics of ``group_by`` and ``deduplicate``.
         deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
         unique_topics: The results of ``deduplicate``, which must merge as their sources would.
@@ -92,6 +94,7 @@ class OrderPlan:
     unmerged_agents: Collection[str]
     bypassed: Collection[str]
     waits: Mapping[str, Collection[str]]
+    implied_waits: frozenset[ImpliedWait]
     versioned_waits: Mapping[str, Collection[str]]
     sortable: frozenset[str]
     deduplicated: Mapping[str, str]

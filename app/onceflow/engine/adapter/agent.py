@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
 from copy import deepcopy
@@ -201,7 +202,7 @@ class Agent(KeyOrderMixin):
         retries_max: int | None = None,
         retry_backoff_ms: int | None = None,
         after: Any = (),
-        wait: Any = 0,
+        wait: Any = math.inf,
         ahead: AsyncCallSpec | None = None,
         in_order: str | None = None,
         call_timeout_s: float | None = None,

@@ -6,6 +6,7 @@ The app also accepts onceflow's settings as keyword arguments.
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, cast, overload
@@ -339,7 +340,7 @@ class App(faust.App):
         uses: Iterable[object] | None = None,
         order: Literal["time", "arrival"] | None = None,
         after: Any = (),
-        wait: Duration = 5,
+        wait: Duration = math.inf,
         ahead: Any = None,
         at_once: int = 100,
         batch: int | None = None,
@@ -372,12 +373,14 @@ class App(faust.App):
                 joins. `"arrival"` neither sorts the input nor merges it with others. None merges
                 inputs that share a table, and sorts repartitions for timers, TTL, sliding windows
                 and deduplication.
-            after: For a stream-table join, a table that is materialized with `Table.follow`, or a
-                list of such tables. Each record waits until these tables have read their topics up
-                to the record's event time, or to the end.
-            wait: The longest time that a record waits for the tables in `after`, in seconds or as a
-                `timedelta`. After a worker starts, records wait longer if necessary, until the
-                tables have read the changes that existed at the start.
+            after: A table that follows a topic, or a list of such tables. Each record waits until
+                they have read their topics up to the record's event time, or to the end. Agents
+                wait for the tables that they read anyway, so this is needed only with
+                `order="arrival"`, or to wait for the open transactions of a table's producer.
+            wait: The longest time that a record waits for a versioned or global table, or for those
+                in `after`, in seconds or as a `timedelta`. It is then processed with the table as
+                it is. After a worker starts, records wait longer if necessary, until the tables
+                have read the changes that existed at the start.
             ahead: For async I/O, an `async` function that is called with each record's value before
                 the agent receives the record. Calls run concurrently, and the stream yields
                 `(value, result)` pairs in the order of the partition. The function must not send

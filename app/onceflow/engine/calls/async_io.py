@@ -67,15 +67,12 @@ from onceflow.kafka.backlog import find_origin
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.calls.async_call_manager import AsyncCallManager
     from onceflow.engine.execution.cursor import SubscriptionCursor
     from onceflow.engine.execution.topic_subscription import SubscribedTopic
-
-log = EventLogger(__name__)
 
 
 class AsyncCallSpec(NamedTuple):
@@ -648,8 +645,8 @@ class AgentAsyncCallRunner:
             self.scheduler.is_holding_keys(each.partition) for each in cursor.collected
         ):
             self._may_hold_keys = False
-            log.warning(
-                LogEvent.TABLE_READ_AHEAD,
+            self._manager.context.diagnostics.report(
+                DiagnosticKind.TABLE_READ_AHEAD,
                 table=", ".join(sorted(self.looked_up_tables)),
                 topic=", ".join(self._channel.topics),
                 meaning=f"{cursor.owner} collects records with take(), so lookup() in the ahead= "

@@ -131,8 +131,13 @@ class EdgeGuard:
         if self.graph.order.merges != order.merges:
             self._refuse_if_merged_late(record, processor, target)
         self._warn_of_new_waits(order, processor, target)
-        if self.graph.order.graph.has_new_loads(order.graph):
+        if self._has_new_table_waits(order):
             self._abort(_REPEATED)  # The record must not act on a table that is still loading.
+
+    def _has_new_table_waits(self, before: OrderPlan) -> bool:
+        now = self.graph.order
+        is_implied = not now.implied_waits <= before.implied_waits
+        return is_implied or now.graph.has_new_loads(before.graph)
 
     def _warn_of_new_waits(self, before: OrderPlan, processor: str, target: str) -> None:
         for topic in self.graph.order.graph.list_new_waits(before.graph):
@@ -170,7 +175,7 @@ class EdgeGuard:
         is_affected = not after.has_same_callback_order(before) or (
             self._merges is not None and self._merges != self.graph.order.merges
         )
-        is_affected |= self.graph.order.graph.has_new_loads(order.graph)
+        is_affected |= self._has_new_table_waits(order)
         # Nobody reads a new send before the commit, but another worker may have committed one.
         is_affected |= after.sources != before.sources and not self._has_all_partitions
         if self._watermarks.closing is not None and after.links != before.links:

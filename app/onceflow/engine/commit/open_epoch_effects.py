@@ -85,6 +85,7 @@ class OpenEpoch:
         self.edges.on_epoch_opened()
         self.punctuator.reset()
         self.membership.on_gate_opened()
+        self.tasks.backfill.on_epoch_opened()
         self.intake.on_epoch_opened()
 
     def has_effects(self) -> bool:
@@ -264,8 +265,6 @@ class OpenEpoch:
         for cursor in self.gate.cursors:
             cursor.reset()
         self.intake.requeue_uncommitted()
-        with self._store_failures.abandon_if_damaged():
-            await self.tasks.backfill.write_to_tables()
         await self.membership.hooks.replace_actors()
 
     def rewind_cursors(

@@ -36,7 +36,7 @@ from onceflow.engine.joins.table_join import restart_stale_backfills
 from onceflow.engine.metadata import kinds
 from onceflow.engine.punctuation.overdue_windows import restore_resume_times
 from onceflow.engine.tables.global_table import list_non_global_changelogs
-from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
+from onceflow.engine.tasks.table_backfill import BackfillRange
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Offset, Partition
@@ -318,13 +318,7 @@ class PartitionTakeoverDriver:
         starts: Mapping[Partition, ev.PartitionStartPosition],
         backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
-        """Fill newly added tables with the input records that they missed.
-
-        A table that is materialized from a topic may be added after the app has already consumed
-        part of that topic. This method reads those earlier records again and writes them to the
-        table. If a table cannot be filled, for example because it missed too many records, a
-        warning is logged.
-        """
+        """Find the records that were consumed before a table followed their topic."""
         materialized = sorted(
             [each for each in starts if each.topic in self.state_registry.materialized_topics]
         )
@@ -334,30 +328,13 @@ class PartitionTakeoverDriver:
             each: starts[each] for each in materialized if starts[each].offset != marks[each].low
         }
         missed: dict[Partition, BackfillRange] = {}
-        budget = BACKFILL_RECORDS_MAX
         for partition, start in passed.items():
-            since, topic = marks[partition].low, partition.topic
             complete = backups[partition].tables if partition in backups else None
-            tables = self.tasks.find_tables_to_backfill(partition, complete)
-            if not tables:
-                continue
-            records = (start.offset - since) * len(tables)
-            if records <= budget and topic not in self.topic_registry.schema_topics:
-                budget -= records
+            if tables := self.tasks.find_tables_to_backfill(partition, complete):
                 sort = self._markers[partition].sort_state  # Later offsets may be done too.
-                missed[partition] = BackfillRange(tables, since, sort.end if sort else start.offset)
-                continue
-            for table in tables:
-                log.warning(
-                    LogEvent.TABLE_BEGINS_LATE,
-                    table=table.name,
-                    partition=f"{topic}-{partition.number}",
-                    offset=start.offset,
-                    meaning="the table lacks the records before this offset, which the "
-                    "application consumed before the table was materialized from this topic",
-                )
-        await self.tasks.backfill.read_missed_records(missed)
-        await self.tasks.backfill.write_to_tables()
+                offsets = range(marks[partition].low, sort.end if sort else start.offset)
+                missed[partition] = BackfillRange(tables, offsets, sort)
+        await self.tasks.backfill.take_over(missed)
 
     async def _read_offset_backups(
         self, starts: Mapping[Partition, ev.PartitionStartPosition]

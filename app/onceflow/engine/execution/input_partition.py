@@ -19,7 +19,6 @@ from onceflow.decisions.progress.tracker import PartitionProgress, ProgressTrack
 from onceflow.engine.execution.async_io_results import PartitionAsyncCalls
 from onceflow.engine.execution.missed_records import MissedRecords
 from onceflow.engine.execution.uncommitted_records import (
-    BackfillRecords,
     UncommittedEventTimes,
     UncommittedRecords,
 )
@@ -114,8 +113,6 @@ class InputPartition:
         withheld_ms: the highest event time that has not been applied to the watermark yet.
             An agent that has not started may still repartition records into this topic. So
             event times are withheld until all such agents have started.
-        missed: earlier records that are needed to backfill newly declared tables. The records
-            are kept until the backfill is committed.
         undelivered: the records that a stream would lack if it were opened now.
         moved: the progress of other partitions that this partition waits for, as the sum of
             their committed offsets. As long as the sum keeps changing, this partition is not
@@ -143,7 +140,6 @@ class InputPartition:
     event_ms: int | None = None
     event_times: UncommittedEventTimes = field(default_factory=UncommittedEventTimes)
     withheld_ms: int | None = None
-    missed: BackfillRecords | None = None
     undelivered: MissedRecords = field(default_factory=MissedRecords)
     moved: int | None = None
 
@@ -169,13 +165,16 @@ class InputPartitions(dict[Partition, InputPartition]):
 
     Fields:
         busy: the partitions with uncommitted records, for fast iteration.
+        backfilling: the partitions whose tables lack records that were consumed before; each with
+            whether one of these tables is global.
     """
 
-    __slots__ = ("busy", "tracker")
+    __slots__ = ("backfilling", "busy", "tracker")
 
     def __init__(self) -> None:
         super().__init__()
         self.busy: dict[InputPartition, None] = {}
+        self.backfilling: dict[Partition, bool] = {}
         self.tracker = ProgressTracker()
 
     def __missing__(self, partition: Partition) -> InputPartition:
@@ -208,3 +207,4 @@ class InputPartitions(dict[Partition, InputPartition]):
                 del self.tracker.partitions[partition]
                 at.cancel_retry_timer()
                 self.busy.pop(at, None)
+                self.backfilling.pop(partition, None)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from typing import Any, NamedTuple
 
-from onceflow.columns.record_batch import RecordBatch
 from onceflow.decisions.event_time.watermarks import EventTimeSummary, summarize_timestamps
 from onceflow.decisions.order.sort_state import get_key_time_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run, split_record_run
@@ -84,32 +82,6 @@ class UncommittedRecords:
             self._records -= first - self._first
             self._first, self.committed_ms = first, runs[0].event_times[first - 1]
         return before - self._records
-
-
-class BackfillChunk(NamedTuple):
-    """Consecutive input records that are read again to fill a newly declared table.
-
-    Fields:
-        only: the agents that should receive the records. An empty set means all agents. A
-            replayed dead letter, for example, is meant only for certain agents.
-        batch: the records.
-        untimed: the number of records that were left out of ``batch`` because they have no
-            event time.
-    """
-
-    only: frozenset[str]
-    batch: RecordBatch
-    untimed: int
-
-
-class BackfillRecords(NamedTuple):
-    """Already consumed records that are read again to fill newly declared tables.
-
-    ``tables`` lists the new tables, and ``pieces`` holds the records.
-    """
-
-    tables: list[Any]
-    pieces: list[BackfillChunk]
 
 
 class UncommittedEventTimes:

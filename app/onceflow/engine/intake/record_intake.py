@@ -161,7 +161,7 @@ class RecordIntake(EpochListener):
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
         poller = ProgressPoller(context, clients, graph, inbox, self.inputs, self._on_polled)
         self.poller = poller
-        loads = InitialLoads(clients, offset_backup, poller, self.inputs)
+        loads = InitialLoads(context, clients, offset_backup, poller, self.inputs, graph)
         self.sorted = SortedInputs(self, graph)
         self.merged = MergedInputs(self, self.sorted, graph, loads)
         self.waits = TableWaitTracker(
@@ -171,8 +171,9 @@ class RecordIntake(EpochListener):
             self.sorted,
             self.merged,
             GlobalTableProgress(context, inbox, poller, catch_up_replicas),
-            self.get_cursors,
-            self._on_table_progress,
+            cursors=self.get_cursors,
+            changed=self._on_table_progress,
+            gate=gate,
         )
         self.schemas = SchemaPrefetcher(
             context,

@@ -101,6 +101,37 @@ def iter_schema_uses(
                 yield part, uses
 
 
+def _find_missing_schemas(
+    context: WorkerContext, codecs: RegistryCodecs | None, run: RecordRun
+) -> set[bytes]:
+    lacking: set[bytes] = set()
+    if codecs is None:
+        return lacking
+    columns = ((codecs.keys, run.keys, KEY_HEADER), (codecs.values, run.values, VALUE_HEADER))
+    for codec, column, header in columns:
+        if codec is None:
+            continue
+        if run.headers is not None:
+            prepend_header_schema_ids(column, run.headers, header)
+        lacking |= context.schemas.find_unknown_schema_prefixes(codec.iter_schema_payloads(column))
+    return lacking
+
+
+async def fetch_missing_schemas(
+    context: WorkerContext, codecs: Mapping[str, RegistryCodecs], run: RecordRun
+) -> None:
+    """Fetch the unknown schemas of records that pass no queue. Wait out a registry's outage."""
+    lacking = sorted(_find_missing_schemas(context, codecs.get(run.topic), run))
+    while lacking:
+        try:
+            await asyncio.to_thread(context.schemas.fetch_schema, lacking[-1])
+        except OnceflowError as error:
+            context.transient_errors.record(error)
+            await asyncio.sleep(RETRY_S)
+        else:
+            lacking.pop()
+
+
 class SchemaPrefetcher:
     """Fetches schemas from the Schema Registry in the background, before records are decoded.
 
@@ -172,19 +203,7 @@ class SchemaPrefetcher:
 
     def request_missing_schemas(self, run: RecordRun) -> set[bytes]:
         """Start fetching the unknown schemas that these records need, and return their ids."""
-        codecs = self._codecs.get(run.topic)
-        if codecs is None:
-            return set()
-        lacking: set[bytes] = set()
-        columns = ((codecs.keys, run.keys, KEY_HEADER), (codecs.values, run.values, VALUE_HEADER))
-        for codec, column, header in columns:
-            if codec is None:
-                continue
-            if run.headers is not None:
-                prepend_header_schema_ids(column, run.headers, header)
-            lacking |= self._context.schemas.find_unknown_schema_prefixes(
-                codec.iter_schema_payloads(column)
-            )
+        lacking = _find_missing_schemas(self._context, self._codecs.get(run.topic), run)
         for prefix in lacking - self._fetching:
             self._fetching.add(prefix)
             self._inbox.spawn(self._fetch_schema(prefix))

@@ -268,6 +268,15 @@ LOAD_SOURCES = Kind(
 )
 """`InitialLoad.source_ends`, which matters only until the load is finished."""
 
+FIRST_VALUES = Kind(
+    "manifest first values ", keys.PARTITION, values.json(list[int]),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_offset,
+)
+"""Is empty while `InitialLoad.needs_first_values`. Then it has the start and end of the load.
+
+A replay needs these offsets to give the keys the same first values.
+"""
+
 # -- sinks --
 
 SINK_COMMITS = Kind(

@@ -119,6 +119,11 @@ class MetadataStore:
         record = kind.encode(key, value)
         self._puts = {**self._puts, record.key: record}
 
+    def withdraw(self, kind: Kind[K, V], key: K) -> None:
+        """Stop writing the value of an earlier `put`, because another worker may own the key."""
+        withdrawn = kind.encode(key, None).key
+        self._puts = {each: record for each, record in self._puts.items() if each != withdrawn}
+
     def has_put(self, kind: Kind[K, V], key: K) -> bool:
         """Return whether this worker has called `put` for the key."""
         return kind.encode(key, None).key in self._puts

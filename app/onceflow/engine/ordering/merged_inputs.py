@@ -151,7 +151,7 @@ class MergedInputs:
     def _find_undelivered_ms(self, partition: Partition, arrived_s: float) -> float:
         intake = self._intake
         at, committed = intake.inputs[partition], intake.inbox.machine.committed_offsets
-        if partition not in committed:
+        if partition not in committed or self.loads.find_awaited_table(partition):
             return UNKNOWN_HEAD_MS
         done = [each.done.get(partition, MIN_OFFSET) for each in intake.get_cursors(partition)]
         position = at.queue[0].run.offsets[0] if at.queue else max([committed[partition], *done])
@@ -184,13 +184,16 @@ class MergedInputs:
         run, merged, load = at.queue[0].run, self.find_input(at.partition), at.progress.load
         if load.is_undecided and load.first_ms is None:
             load.first_ms = self._get_times(run)[0]
-        if merged is None or run.topic in self._intake.gate.awaited_topics:
+        if run.topic in self._intake.gate.awaited_topics:
             return len(run)
-        if run.topic not in self._graph.followed_topics and not all(
+        is_decided = run.topic in self._graph.followed_topics or all(
             self.loads.try_decide(peer, self._get_times(run)[0], run.arrived_s)
-            for peer, _ in merged.peers
-        ):
+            for peer, _ in (merged.peers if merged else ())
+        )
+        if not is_decided or self.loads.find_awaited_table(at.partition):
             return 0
+        if merged is None:
+            return len(run)
         return merged.find_stop(run, 0, len(run)) if self._intake.isolation.is_needed else len(run)
 
     def count_records_before_table(self, run: RecordRun, partition: Partition, agent: str) -> int:
@@ -238,6 +241,9 @@ class MergedInputs:
 
     def find_awaited_partition(self, at: InputPartition) -> Partition | None:
         """Return the input that the next record of ``at`` waits for, if any."""
+        is_held = at.held_by is DeliveryWaitReason.ORDER
+        if is_held and (table := self.loads.find_awaited_table(at.partition)):
+            return table
         if (merged := self.find_input(at.partition)) is None:
             return None
         _, batch, index = merged.find_next() or (None, None, 0)
@@ -275,7 +281,7 @@ def _compute_merge_times(
     """Return the event times of a run, corrected so that no record blocks its partition."""
     if max(times_ms) > min(cap_ms, plausible_ms) or min(times_ms) < 0:
         times_ms = [min(ms, cap_ms) if 0 <= ms <= plausible_ms else AT_ONCE_MS for ms in times_ms]
-    if load.extends_to(run.offsets[0]):
+    if load.is_applied_at_once(run.offsets[0]):
         is_loaded = map(load.includes, run.offsets, run.sort_keys or repeat(NO_KEY))
         times_ms = [AT_ONCE_MS if e else ms for e, ms in zip(is_loaded, times_ms, strict=True)]
     if run.headers is not None or _REQUEST_CLASS in b"".join(filter(None, run.values)):

@@ -1,15 +1,16 @@
-"""Delays an agent's records until the tables in its ``after=`` option have caught up.
+"""Delays an agent's records until its tables have caught up: those in ``after=``, and implied ones.
 
 The records wait in the queues of `RecordIntake`, and `decisions.table_catch_up_wait` decides when
 they are delivered. The agent cannot do the waiting itself. It would keep the transaction open, and
 the table updates that it needs could not arrive.
 
-A global table is also waited for without ``after=``, but only by a partition's first record.
+A partition's first record waits for a global table even if its agents accept arrival order.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import deepcopy
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.event_time.watermarks import summarize_timestamps
@@ -28,26 +29,28 @@ from onceflow.errors import TopologyError
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from faust.types import AppT
 
+    from onceflow.decisions.order.order_plan import OrderPlan
     from onceflow.engine.execution.cursor import SubscriptionCursor
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.ordering.global_table_wait import GlobalTableProgress
     from onceflow.engine.ordering.merged_inputs import MergedInputs
     from onceflow.engine.ordering.progress_poller import ProgressPoller
     from onceflow.engine.ordering.sorted_inputs import SortedInputs
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
-log = EventLogger(__name__)
-
 _POLL_MS: Final = 2_000
 """The time in which polls show that a table without lag has caught up."""
 
 _COMMIT_MS_MAX: Final = 1_000
 """How much of one commit counts towards a timeout. No table can catch up during a commit."""
+
+_ASKED_WAIT_S: Final = 1.0
+"""How long a request of ``ask()`` waits while its sender holds up a commit, and so the table."""
 
 
 class TableWaitRule(NamedTuple):
@@ -63,14 +66,35 @@ class TableWaitRule(NamedTuple):
     wait_ms: float
 
 
-class TableWaitTracker:
-    """Holds back an agent's records until the tables in its ``after=`` have caught up.
+class _WaitRules:
+    """The waits of all topics.
 
-    Fields:
-        waits: maps each topic to the rule that says which tables its records wait for.
+    Attributes:
+        local: Maps each topic to the tables of its task that it waits for.
+        global_ms: Maps topics to those of the global tables that they wait for, with the timeouts.
     """
 
-    def __init__(
+    def __init__(self) -> None:
+        self.local: dict[str, TableWaitRule] = {}
+        self.global_ms: dict[str, dict[str, float]] = {}
+
+    def add_local(self, topic: str, rule: TableWaitRule) -> None:
+        """If the topic has a rule already, unite the tables, and keep the longer timeout."""
+        known = self.local.get(topic, TableWaitRule({}, 0))
+        materializers = {**known.materializers}
+        for followed, agents in rule.materializers.items():
+            materializers[followed] = agents.union(materializers.get(followed, ()))
+        self.local[topic] = TableWaitRule(materializers, max(rule.wait_ms, known.wait_ms))
+
+    def add_global(self, topic: str, followed: str, wait_ms: float) -> None:
+        known = self.global_ms.setdefault(topic, {})
+        known[followed] = max(wait_ms, known.get(followed, 0))
+
+
+class TableWaitTracker:
+    """Holds back an agent's records until the tables that it waits for have caught up."""
+
+    def __init__(  # noqa: PLR0913 - collaborators
         self,
         context: WorkerContext,
         graph: DataflowGraph,
@@ -78,19 +102,21 @@ class TableWaitTracker:
         sorts: SortedInputs,
         merges: MergedInputs,
         global_tables: GlobalTableProgress,
+        *,
         cursors: Callable[[Partition], list[SubscriptionCursor]],
         changed: Callable[[], None],
+        gate: RecordDeliveryGate,
     ) -> None:
         """Create the tracker for records that wait until a table has caught up (``after=``).
 
         ``changed`` is called whenever such a table has applied more records from its topic,
         because waiting records may then be ready for delivery.
         """
-        self.waits: dict[str, TableWaitRule] = {}
+        self._declared = _WaitRules()
+        self._planned: tuple[OrderPlan, _WaitRules] | None = None
+        self._gate = gate
         self._paused_ms: int | None = None
         self._uncounted_ms = 0
-        self.global_waits: dict[str, dict[str, float]] = {}
-        """Maps topics to those of the global tables in ``after=``, each with the timeout."""
         self._sorted, self._merged, self._global_tables = sorts, merges, global_tables
         self._context = context
         self._graph, self._poller = graph, poller
@@ -99,31 +125,44 @@ class TableWaitTracker:
         self._progress = poller.tracker.partitions
         self._first_asked: dict[Partition, ArrivalTime] = {}
         self._timed_out_s: dict[Partition, float] = {}
-        self._warned_topics: set[str] = set()
 
     def add_wait_rule(
-        self, topic: str, materializers: Mapping[str, frozenset[str]], wait_ms: float
+        self,
+        topic: str,
+        materializers: Mapping[str, frozenset[str]],
+        global_topics: Iterable[str],
+        wait_ms: float,
     ) -> None:
-        """Make the records of ``topic`` wait until certain tables have caught up (``after=``).
+        """Make the records of ``topic`` wait for the tables of an ``after=``.
 
-        Each of these tables is filled from a source topic. ``materializers`` maps each source
-        topic to the agents that write it into a table. The wait times out after ``wait_ms``.
-        Even then, the tables must first read the changes that existed when the worker started.
-
-        If ``topic`` already has a `TableWaitRule`, the new tables are added to that rule, and
-        the longer of the two timeouts applies.
+        ``materializers`` maps the topics of the local tables to the agents that fill them.
         """
-        known = self.waits.get(topic)
-        if known is not None:
-            names = {*known.materializers, *materializers}
-            none = frozenset[str]()
-            materializers = {
-                each: known.materializers.get(each, none) | materializers.get(each, none)
-                for each in names
-            }
-            wait_ms = max(wait_ms, known.wait_ms)
-        self.waits[topic] = TableWaitRule(materializers, wait_ms)
-        check_circular_waits({name: each.materializers.keys() for name, each in self.waits.items()})
+        declared = self._declared
+        self._planned = None
+        declared.add_local(topic, TableWaitRule(materializers, wait_ms))
+        for followed in sorted(global_topics):
+            declared.add_global(topic, followed, wait_ms)
+        check_circular_waits({name: e.materializers.keys() for name, e in declared.local.items()})
+
+    @property
+    def _rules(self) -> _WaitRules:
+        """The waits of ``after=``, and those that the current plan implies."""
+        plan = self._graph.order
+        if self._planned is None or self._planned[0] is not plan:
+            rules = deepcopy(self._declared)
+            for topic, followed, follower, is_global, wait_s in sorted(plan.implied_waits):
+                if is_global:
+                    rules.add_global(topic, followed, wait_s * 1000)
+                else:
+                    materializers = {followed: frozenset({follower})}
+                    rules.add_local(topic, TableWaitRule(materializers, wait_s * 1000))
+            self._planned = plan, rules
+        return self._planned[1]
+
+    @property
+    def waits(self) -> Mapping[str, TableWaitRule]:
+        """Maps each topic to the tables of its task that its records wait for."""
+        return self._rules.local
 
     def get_depth(self, topic: str) -> int:
         """Return the length of the longest chain of topics that ``topic`` waits for."""
@@ -132,8 +171,9 @@ class TableWaitTracker:
 
     @property
     def joined_topics(self) -> set[str]:
-        """The topics that wait for a table, and the topics of those tables."""
-        return {*self.waits}.union(*[each.materializers for each in self.waits.values()])
+        """The topics with ``after=``, and the topics of those tables."""
+        declared = self._declared.local
+        return {*declared}.union(*[each.materializers for each in declared.values()])
 
     def check_copartitioning(self, partition_counts: Mapping[str, int]) -> None:
         """Raise `TopologyError` if a stream-table join is not co-partitioned.
@@ -141,7 +181,7 @@ class TableWaitTracker:
         A topic's records may wait for a table that is materialized from another topic. The two
         topics must have the same partition count, or a key's entry could be on another worker.
         """
-        for topic, wait in self.waits.items():
+        for topic, wait in self._declared.local.items():
             for other in wait.materializers.keys() & partition_counts.keys():
                 here, there = partition_counts.get(topic), partition_counts[other]
                 if here is not None and here != there:
@@ -219,17 +259,24 @@ class TableWaitTracker:
         count = count_records(has_waited=False)
         if count == len(run) or not self._has_timed_out(run, arrival, wait.wait_ms):
             return count
-        late = count_records(has_waited=True) - count
+        late = (
+            len(run) if self._is_blocking_commit(run) else count_records(has_waited=True)
+        ) - count
         if late and wait.wait_ms:
-            self._report_timeout(run.topic, wait.materializers, wait.wait_ms, late)
+            self._report_timeout(run, wait.materializers, late)
         return count + late
+
+    def _is_blocking_commit(self, run: RecordRun) -> bool:
+        """Return whether a commit waits for an agent that has asked the reader of ``run``."""
+        is_asked = self._gate.closed and run.topic in self._gate.awaited_topics
+        return is_asked and env.monotonic() >= run.arrived_s + _ASKED_WAIT_S
 
     def _has_timed_out(self, run: RecordRun, arrival: ArrivalTime, wait_ms: float) -> bool:
         """A run may have spent its timeout behind others, so its first poll gets some time too."""
         asked, now_ms = self._first_asked.get(run.partition), self.process_ms()
         if asked is None or asked.monotonic_s < arrival.monotonic_s:
             asked = self._first_asked[run.partition] = self.get_arrival_time()
-        return now_ms >= max(
+        return self._is_blocking_commit(run) or now_ms >= max(
             arrival.process_ms + wait_ms, asked.process_ms + min(wait_ms, _POLL_MS)
         )
 
@@ -238,10 +285,12 @@ class TableWaitTracker:
     ) -> list[tuple[Partition, int, TableReadProgress]]:
         """Return each table's partition, how many records need not wait, and its progress."""
         wait = self.waits.get(run.topic)
+        counts = self._context.topology.partition_counts
         followers = [
             (Partition(topic, run.number), agent)
             for topic, agents in (wait.materializers.items() if wait else ())
             if self._context.upgrade.should_consume_topic(topic)  # else a standby copies the table
+            if counts.get(topic) == counts.get(run.topic)  # else the lookup itself is refused
             for agent in agents
         ]
         return [
@@ -263,7 +312,7 @@ class TableWaitTracker:
             return None
         has_input_at, waits_ms = (
             self._global_tables.has_input_at,
-            self.global_waits.get(run.topic, {}),
+            self._rules.global_ms.get(run.topic, {}),
         )
         first_s, late = self._progress[run.partition].first_arrival_s, list[str]()
         for topic in sorted(topics):
@@ -275,30 +324,19 @@ class TableWaitTracker:
                 late.append(topic)
         if late and self._timed_out_s.get(run.partition) != run.arrived_s:
             self._timed_out_s[run.partition] = run.arrived_s
-            self._report_timeout(run.topic, late, waits_ms[late[0]], len(run))
+            self._report_timeout(run, late, len(run))
         return None
 
-    def _report_timeout(
-        self, topic: str, tables: Iterable[str], wait_ms: float, records: int
-    ) -> None:
-        """Report that records have timed out while waiting for the ``after=`` tables.
-
-        ``records`` is the number of such records, and is added to a metric. The first timeout
-        of each topic also logs a warning.
-        """
-        self._context.metrics.update(metric_definitions.TABLE_WAITS_EXPIRED, records, topic)
-        if topic in self._warned_topics:
-            return
-        self._warned_topics.add(topic)
-        log.warning(
-            LogEvent.TABLE_WAIT_OVER,
-            topic=topic,
-            waited_for=sorted(tables),
-            waited_s=wait_ms / 1000,
-            meaning="the wait timed out, so records are processed although the tables in after= "
-            "may lack updates up to the records' event time",
-            action="find out what delays the tables' source topics, or increase wait=; "
-            "onceflow_waits_given_up_total counts the affected records",
+    def _report_timeout(self, run: RecordRun, followed: Iterable[str], records: int) -> None:
+        self._context.metrics.update(metric_definitions.TABLE_WAITS_EXPIRED, records, run.topic)
+        cause = "wait= has passed"
+        if self._is_blocking_commit(run):
+            cause = "the agent that has asked holds up the commit that the tables need"
+        self._context.diagnostics.report(
+            DiagnosticKind.TABLE_WAIT_OVER,
+            topic=run.topic,
+            meaning=f"records are processed although the tables of {', '.join(sorted(followed))} "
+            f"may lack changes up to their event time, because {cause}",
         )
 
     def _get_table_progress(

@@ -352,6 +352,7 @@ class EngineComponents:
             progress=self.intake.progress,
             sorts=self.intake.sorted,
             poller=self.intake.poller,
+            loads=self.intake.merged.loads,
         )
         self._paused = SinkPausedPartitions(self.intake.inputs, self.inbox.awake.set)
         self.punctuator = DueCallbackPunctuator(

@@ -357,10 +357,9 @@ class EngineRuntime(EngineComponents):
                 self.context.topology.pending_repartitions.add(name)
             if self.graph.may_subscribe_later(name):
                 self.context.topology.starting_agents.add(name)
-            if agent.after:
-                make_agent_wait_for_tables(
-                    agent, self.state_registry.list_state_sources(), self.intake.waits
-                )
+            make_agent_wait_for_tables(
+                agent, self.state_registry.list_state_sources(), self.intake.waits
+            )
             if agent.key_order is not None:
                 self.calls.add_runner(agent.key_order.create_runner(), agent.channel.topics)
             if agent.ahead is not None:

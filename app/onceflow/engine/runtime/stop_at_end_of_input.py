@@ -330,6 +330,7 @@ class BoundedRunDriver:
             joins = [
                 each.name for each in self.state_registry.table_joins if each.has_pending_output()
             ]
+            left |= {f"earlier records of {each.topic}": 1 for each in inputs.backfilling}
             return left | {f"join {name}": 1 for name in joins}
         except OnceflowError as error:
             self.context.transient_errors.record_or_raise(error)

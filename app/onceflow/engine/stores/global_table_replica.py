@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from faust.types import AppT
 
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.stores.lookup_timing import LookupTimingDetector
     from onceflow.engine.stores.store_manager import StoreManager
 
 log = EventLogger(__name__)
@@ -62,13 +61,12 @@ _CACHE_SHARE = 1 / 16
 
 
 class ReplicaSpec(NamedTuple):
-    """A global table's name, changelog topic and key layout, and the check of its lookups."""
+    """A global table's name, changelog topic and key layout."""
 
     name: str
     topic: str
     partition_count: int
     layout: StoreKeyLayout
-    lookup_timing: LookupTimingDetector | None = None
 
 
 class GlobalTableReplica:
@@ -157,9 +155,7 @@ class GlobalTableReplica:
         After each chunk, yield the changelog offset that the store has reached. Records that the
         store already has are skipped.
         """
-        loader, timing = self.loaders[run.number], self.spec.lookup_timing
-        if timing is not None and run.offsets[0] >= self.position(run.number):
-            timing.on_replica_changes(run, partial(self.store.get, str(run.number)))
+        loader = self.loaders[run.number]
         # Looked up for each piece: an epoch of this worker may be fed in between.
         while (start := bisect_left(run.offsets, self.position(run.number))) < len(run.offsets):
             pieces = loader.write_changelog_in_chunks(

@@ -13,10 +13,8 @@ from __future__ import annotations
 
 from onceflow.engine.execution.record_event import AheadEvent, TimestampExtractorEvent
 from onceflow.errors import ConfigError
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
-
-log = EventLogger(__name__)
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.observe.diagnostics import DiagnosticReporter
 
 
 class AsyncCallTableReadGuard:
@@ -27,8 +25,9 @@ class AsyncCallTableReadGuard:
     topic's ``ahead=`` function must not read a table that the same topic's records update.
     """
 
-    def __init__(self, table: str) -> None:
+    def __init__(self, table: str, diagnostics: DiagnosticReporter) -> None:
         self._table = table
+        self._diagnostics = diagnostics
         self._reading: set[str] = set()
         self.writing_topics: set[str] = set()
 
@@ -56,13 +55,11 @@ class AsyncCallTableReadGuard:
             raise self._build_stale_read_error(topic)
         if topic not in self._reading:
             self._reading.add(topic)
-            log.warning(
-                LogEvent.TABLE_READ_AHEAD,
+            self._diagnostics.report(
+                DiagnosticKind.TABLE_READ_AHEAD,
                 table=self._table,
                 topic=topic,
                 meaning="the ahead= function sees only the committed entries that this worker has",
-                action="unless it is a global table of reference data, read it in the agent or "
-                "with lookup()",
             )
 
     def check_write(self, topic: str) -> None:

@@ -58,7 +58,6 @@ from onceflow.engine.stores.key_mismatch_warnings import (
     warn_if_key_type_changed,
     warn_if_keys_in_wrong_partition,
 )
-from onceflow.engine.stores.lookup_timing import LookupTimingDetector
 from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
@@ -212,7 +211,6 @@ class StoredTable(TableMapping[K, V]):
         follower: the name of the agent that materializes the table. No other agent may write the
             table.
         get_source_codecs: returns the codecs of the materialized topics.
-        lookup_timing: checks the lookups of a materialized table, unless it is versioned.
         apply_changes: writes a batch of records from a materialized topic into a partition.
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
         has_window_time_function: whether a function or a field gives the time of a window, as with
@@ -237,7 +235,6 @@ class StoredTable(TableMapping[K, V]):
     materialized_topics: frozenset[str] = frozenset()
     get_source_codecs: Callable[[], TopicCodecs]
     apply_changes: Callable[[Any, RecordBatch], None]
-    lookup_timing: LookupTimingDetector | None = None
     materialized_key_type: Any = None
     has_window_time_function: bool = False
     gets_results = is_joined = is_foreign_key_target = False
@@ -287,7 +284,7 @@ class StoredTable(TableMapping[K, V]):
         )
         self.misrouted_reads = MisroutedReadDetector(diagnostics)
         self._sampled_partitions: set[int] = set()
-        self._async_read_guard = AsyncCallTableReadGuard(self.name)
+        self._async_read_guard = AsyncCallTableReadGuard(self.name, diagnostics)
         self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
 
     def set_kind(self, kind: TableKindBehavior) -> None:
@@ -597,17 +594,8 @@ class StoredTable(TableMapping[K, V]):
                     value = cell.value if cell.fresh else part.decode_cell(cell)
                 if value is ABSENT and self.gate.has_merges:
                     self.note_missed_lookup(key)
-                if (
-                    part.check_below_ms
-                    and record.batch.run.event_times[record.index] < part.check_below_ms
-                ):
-                    self._check_lookup_time(part, key)
                 return value
         return super().found(key)
-
-    def _check_lookup_time(self, part: TablePartition, key: Any) -> None:
-        if self.lookup_timing is not None:
-            self.lookup_timing.on_lookup(part.codec, key)
 
     def __getitem__(self, key: K) -> V:
         # Fast path that skips `found`, for a cached entry.
@@ -622,10 +610,6 @@ class StoredTable(TableMapping[K, V]):
                 and cell.value is not ABSENT
                 and not self.conflicts.is_watching
                 and self.name in record.channel.used_tables
-                and not (
-                    part.check_below_ms
-                    and record.batch.run.event_times[record.index] < part.check_below_ms
-                )
             ):
                 if cell.fresh:
                     return cell.value
@@ -682,8 +666,6 @@ class StoredTable(TableMapping[K, V]):
     def close_part(self, number: int) -> None:
         """Remove a partition from the table's open partitions on this worker."""
         self.parts.pop(number, None)
-        if self.lookup_timing is not None:
-            self.lookup_timing.forget_partition(number)
 
     @property
     def expires(self) -> float:
@@ -817,8 +799,6 @@ class StoredTable(TableMapping[K, V]):
         self.unknown_fields.clear()
         for part in self.select_parts(self.context.visited_numbers).values():
             part.on_commit()
-        if self.lookup_timing is not None:
-            self.lookup_timing.on_commit()
 
     def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
@@ -827,5 +807,3 @@ class StoredTable(TableMapping[K, V]):
         self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_abort()
-        if self.lookup_timing is not None:
-            self.lookup_timing.on_abort()

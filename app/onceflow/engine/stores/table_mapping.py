@@ -43,10 +43,6 @@ class TableMapping(FaustTable[K, V]):
     def part_for_read(self, key: Any = ALL_KEYS) -> TablePartition | None:
         """Return the table partition of the current record; None if no record is in progress."""
 
-    @abstractmethod
-    def _check_lookup_time(self, part: TablePartition, key: Any) -> None:
-        """Report it if the entry of ``key`` is newer than the current record."""
-
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
         try:
@@ -54,8 +50,6 @@ class TableMapping(FaustTable[K, V]):
         except WrongThreadError as wrong:
             return wrong.loop.call(self.found, key)
         value = part.get_value(key) if part is not None else self.committed(key)
-        if isinstance(part, TablePartition) and part.check_below_ms:
-            self._check_lookup_time(part, key)
         if value is ABSENT:
             self.note_missed_lookup(key)
         return value

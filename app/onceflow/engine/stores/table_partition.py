@@ -141,7 +141,6 @@ class TablePartition(ExpiringPartition):
         stream_time: the largest event time written so far, in seconds; -inf before the first
             write.
         settled_time: the value of ``stream_time`` at the last commit.
-        check_below_ms: the lookups of older records go to the `LookupTimingDetector`.
         expiry: finds expired windows.
         expired: the keys of the expired windows that the current transaction deletes.
         head_bytes: the length of the prefix that precedes the table key in a store key.
@@ -201,7 +200,6 @@ class TablePartition(ExpiringPartition):
         "by_store_key",
         "cells",
         "changed_bytes",
-        "check_below_ms",
         "closed",
         "codec",
         "dirty",
@@ -250,7 +248,6 @@ class TablePartition(ExpiringPartition):
         self.expired = ExpiredRows()
         self.grace: Any = None
         self.floors = None
-        self.check_below_ms = 0
         self.closed: WindowCloseTimeStore | None = None
         self.size_limit = RecordSizeLimit(codec.name, {})
         self.oversized: OversizedEntries | None = None

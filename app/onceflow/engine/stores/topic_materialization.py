@@ -199,8 +199,6 @@ def write_latest_values(
             raise error.attribute_to(source, index, batch.offsets[index]) from None
         if times is not None:
             times.note_write(cell, before, index)
-    if table.lookup_timing is not None:
-        table.lookup_timing.on_changes(part, batch, codecs.decode_key)
 
 
 class _BatchChangeTimes:
@@ -251,6 +249,8 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
             f"Agent {agent.name}: wait={agent.wait_s!r} is not a valid duration. No records were "
             "processed. Pass seconds or a timedelta, or float('inf') to wait indefinitely."
         )
+    if not agent.after:
+        return
     connections = find_agent_connections(agent, sources)
     followers: dict[str, frozenset[str]] = {}
     global_topics: set[str] = set()
@@ -277,9 +277,6 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
             }
 
     def add_waits(topic: str) -> None:
-        if global_topics:
-            known = waits.global_waits.setdefault(topic, {})
-            known |= {e: max(known.get(e, 0), agent.wait_s * 1000) for e in sorted(global_topics)}
-        waits.add_wait_rule(topic, followers, agent.wait_s * 1000)
+        waits.add_wait_rule(topic, followers, global_topics, agent.wait_s * 1000)
 
     for_each_topic(agent.channel.topics if connections.reads else (), add_waits)

@@ -77,7 +77,7 @@ class ReplicatedTable(Table[K, V]):
     @property
     def replica_spec(self) -> ReplicaSpec:
         topic, count = self.changelog_topic_name, self.partition_count
-        return ReplicaSpec(self.name, topic, count, self.layout, self.lookup_timing)
+        return ReplicaSpec(self.name, topic, count, self.layout)
 
     @property
     def replica(self) -> GlobalTableReplica | None:
@@ -111,8 +111,6 @@ class ReplicatedTable(Table[K, V]):
                 value = self._find_in_local_partitions(part, key)
         if value is ABSENT and (value := self._find_in_replica(key)) is ABSENT:
             self.note_missed_lookup(key)
-        if self.lookup_timing is not None and self.lookup_timing.checks_left:
-            self.lookup_timing.on_lookup(self.shared_codec, key)
         return value
 
     def _find_in_local_partitions(self, part: TablePartition, key: Any) -> Any:

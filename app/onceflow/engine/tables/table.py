@@ -29,7 +29,6 @@ from onceflow.engine.event_time.windowed_table import (
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
-from onceflow.engine.stores.lookup_timing import LookupTimingDetector
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior, parse_duration_ms
 from onceflow.engine.stores.table_lookup import LookupMixin
 from onceflow.engine.stores.table_partition import TablePartition
@@ -327,7 +326,6 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             ```
         """
         materialize_topic(self, topic, write_latest_values)
-        self.lookup_timing = LookupTimingDetector(self, self.context.diagnostics)
         return self
 
     @overload

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, cast
 from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
-from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, find_transitive_closure
 from onceflow.decisions.event_time.versioned_values import (
     NO_VERSION,
     TOMBSTONE_LEVEL,
@@ -31,7 +30,6 @@ from onceflow.decisions.event_time.versioned_values import (
     VersionTreeWriter,
     find_version_at,
 )
-from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.context.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
@@ -44,7 +42,7 @@ from onceflow.engine.event_time.windowed_table import (
     to_unix_seconds,
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
-from onceflow.engine.execution.record_event import RecordEvent, current_record, is_part_of_batch
+from onceflow.engine.execution.record_event import current_record, is_part_of_batch
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
@@ -53,11 +51,8 @@ from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
 from onceflow.engine.tables.table import Table
-from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import metric_definitions
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.observe.source_lines import find_calling_line
 from onceflow.state.versioned_table_codec import (
     HEADS_FROM,
     build_version_node_key,
@@ -497,43 +492,6 @@ class VersionedTable(Table[K, V]):
         """
         materialize_topic(self, topic, write_versions)
         return self
-
-    def on_first_read(self, record: RecordEvent) -> None:
-        super().on_first_read(record)
-        channel = record.channel
-        if isinstance(record.batch, CallbackBatch):
-            self._check_callback_read(record.batch.table.name)
-        elif channel.is_read and self._may_overtake(channel.cursor.owner):
-            self.context.diagnostics.report(
-                DiagnosticKind.LOOKUP_WITHOUT_WAIT,
-                table=self.name,
-                code=find_calling_line(),
-                meaning=f"{channel.cursor.owner} does not wait for the table, so a record can "
-                "overtake the version that it needs",
-            )
-
-    def _check_callback_read(self, table: str) -> None:
-        """Report the agents whose records can make a table's callback overtake a version."""
-        flow = get_dataflow_graph(self.app).flow
-        users = {CALLBACK + each: flow.get_processors(Access.USES, each) for each in flow.tables}
-        names = (e.removeprefix(AGENT) for e in find_transitive_closure({CALLBACK + table}, users))
-        name = min(filter(self._may_overtake, names), default="")
-        if name and self.materialized_topics:
-            self.context.diagnostics.report(
-                DiagnosticKind.ORDER_NOT_GUARANTEED,
-                topic=min(self.materialized_topics),
-                cause="versioned",
-                code=find_calling_line(),
-                meaning=f"{name} does not wait for {self.name}, so the callback of {table} can "
-                "run before the version that it needs",
-                action=f'give {name} after=[table], or order="arrival" to accept stale values',
-            )
-
-    def _may_overtake(self, name: str) -> bool:
-        agent: Any = self.app.agents.get(name)
-        if agent is None or agent.order is RecordOrder.ARRIVAL:
-            return False
-        return all(each is not self for each in agent.after)
 
     def seal(self) -> dict[int, PartitionRowChanges]:
         self.misrouted_reads.check_missed_keys(

@@ -1,150 +1,287 @@
-"""Fills a new materialized table with records that were consumed before it existed.
+"""Prepares the tables that follow a topic, in as many transactions as that takes.
 
-All agents and tables that read a partition share one consumer offset. A table that is
-added to an existing application starts at that offset, and so misses the earlier records.
-A table that is removed and later added again misses records in the same way.
+A table can need two passes over a partition; see `tasks.table_passes`.
 
-When a worker is assigned the partition, it reads the missed records, and writes them all
-to the table in its first transaction. If that transaction aborts, the next one writes them
-again. `OffsetBackupRecord.tables` lists the tables that are complete and need no backfill.
+- All readers of a partition share one offset, so a table that is added to an application, or added
+  again, has *missed* the earlier records. `OffsetBackupRecord.tables` lists the complete tables.
+- At a table's first start, each key gets its *first value*; see `ordering.initial_loads`.
+
+A background job reads the records. They are written when an epoch opens, because no record is in
+flight then, and they stay in memory until that epoch has committed.
 """
 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from faust.exceptions import DecodeError
-
-from onceflow.columns.record_batch import RecordBatch
-from onceflow.engine.execution.batch_slicing import split_record_run
+from onceflow.decisions.order.sort_state import LAST_KEY, SortState
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
-from onceflow.engine.execution.uncommitted_records import BackfillChunk, BackfillRecords
-from onceflow.engine.failures.dead_letters import (
-    count_leading_same_recipients,
-    is_for_other_app,
-    pop_readers_header,
-)
-from onceflow.engine.stores.table_base import StoredTable
-from onceflow.engine.stores.topic_materialization import materializer_agent_name
+from onceflow.engine.intake.schema_prefetch import fetch_missing_schemas
+from onceflow.engine.ordering.sort_buffer import Row, SortBuffer, get_offset, to_rows, to_run
+from onceflow.engine.tasks.table_passes import FirstValuesPass, MissedRecordsPass, TablePass
 from onceflow.environment import Event, env
-from onceflow.errors import DeserializationError, SerializationError
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import RESTORE_POLL_RECORDS, RESTORE_POLL_S
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.input_partition import InputPartitions
-    from onceflow.engine.execution.timestamp_extraction import TimestampExtractor
-    from onceflow.engine.execution.topic_subscription import SubscribedTopic
-    from onceflow.kafka.changelog_reader import ChangelogReader
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.context.worker_context import WorkerContext
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.intake.topic_registry import TopicRegistry
+    from onceflow.engine.ordering.initial_loads import InitialLoads
+    from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
-log = EventLogger(__name__)
+STEP_RECORDS_MAX: Final = 200_000
+"""How many records are read at a time, and written in one transaction.
 
-BACKFILL_RECORDS_MAX: Final = 200_000
-"""The maximum number of records to backfill when a worker takes over partitions.
-
-The records are written in one transaction, and stay in memory until it commits. At the limit, that
-takes about 100 MB and two seconds.
+At the limit, that takes about 100 MB and two seconds.
 """
 
-_UNREADABLE: Final = (DecodeError, DeserializationError, SerializationError, TypeError, ValueError)
+_STEP_BYTES_MAX: Final = 64 << 20
+"""The same limit for large records."""
+
+_RUN_RECORDS_MAX: Final = 1_000
+"""How many records are written in one piece. Aborts can reduce a transaction to one piece."""
 
 
 class BackfillRange(NamedTuple):
-    """A range of input records that some tables have missed.
+    """The records of a partition that some tables have missed.
 
-    The range covers the offsets ``[since, until)`` of one input partition.
+    Fields:
+        sort_state: Says which of the ``offsets`` were consumed, if the partition is sorted.
     """
 
     tables: list[StoredTable]
-    since: int
-    until: int
+    offsets: range
+    sort_state: SortState | None
 
 
-def _split_into_backfill_chunks(run: RecordRun, until: int, app_id: str) -> Iterator[BackfillChunk]:
-    """Split the records of ``run`` below the offset ``until`` into chunks for a backfill.
-
-    A backfill reads earlier records again to fill a newly declared table. Each chunk holds
-    consecutive records that are addressed to the same agents. Records that are addressed to
-    an application other than ``app_id`` are skipped.
-    """
-    rest: RecordRun | None = run
-    while rest is not None:
-        run, rest = split_record_run(rest, count_leading_same_recipients(rest))
-        if is_for_other_app((app_id, ""), run):
-            continue
-        below = bisect_left(run.offsets, until)
-        timed = [index for index in range(below) if run.offsets[index] not in run.untimed]
-        batch = RecordBatch(
-            *run.partition,
-            [run.keys[index] for index in timed],
-            [run.values[index] for index in timed],
-            [run.offsets[index] for index in timed],
-            [run.event_times[index] for index in timed],
-            run.headers and [run.headers[index] for index in timed],
-        )
-        yield BackfillChunk(pop_readers_header(run), batch, below - len(timed))
-
-
+@dataclass(eq=False, kw_only=True)
 class TableBackfill(EpochListener):
-    """Fills a newly added materialized table with the records that it has missed.
+    """Runs the passes of a worker's partitions, one at a time for each partition.
 
-    These are the records that the application consumed before the table existed. They stay in
-    memory until a transaction commits them, so that they can be written again after an abort.
+    Fields:
+        list_tables: Returns the tables that follow a partition.
+        get_sort_state: Returns the committed state of a sorted partition.
     """
 
-    def __init__(
-        self,
-        open_reader: Callable[[Mapping[Partition, int]], ChangelogReader],
-        times: Mapping[str, TimestampExtractor],
-        app_id: str,
-        inputs: InputPartitions,
-    ) -> None:
-        """Create the backfill, without reading any records yet.
+    context: WorkerContext
+    clients: KafkaClients
+    topic_registry: TopicRegistry
+    graph: DataflowGraph
+    inbox: CommitEventInbox
+    loads: InitialLoads
+    list_tables: Callable[[Partition], list[StoredTable]]
+    get_sort_state: Callable[[Partition], SortState | None]
 
-        Args:
-            open_reader: Opens a Kafka reader at the given offsets.
-            times: Maps topic names to their timestamp extractors (`TopicRegistry.time_extractors`).
-            app_id: This application's id. Records addressed to other applications are skipped.
-            inputs: This worker's input partitions.
-        """
-        self._open_reader = open_reader
-        self._times = times
-        self._app_id = app_id
-        self._inputs = inputs
+    def __post_init__(self) -> None:
+        self._inputs = self.loads.inputs
+        self._passes: dict[Partition, TablePass] = {}
+        self._reading: asyncio.Task[None] | None = None
+        self._step_records = STEP_RECORDS_MAX
 
-    async def read_missed_records(self, missed: Mapping[Partition, BackfillRange]) -> None:
-        """Read into memory the records that new tables need for their backfill.
+    # -- beginning and end --
 
-        `write_to_tables` later writes the records to the tables.
-        """
-        found: dict[Partition, list[BackfillChunk]] = {partition: [] for partition in missed}
+    async def take_over(self, missed: Mapping[Partition, BackfillRange]) -> None:
+        """Read the first step, so that a table of usual size is complete in the first epoch."""
+        self._drop_lost_passes()
+        passes: list[TablePass] = [
+            MissedRecordsPass(
+                context=self.context,
+                at=self._inputs[partition],
+                tables=each.tables,
+                unread=each.offsets,
+                includes=each.sort_state.is_done if each.sort_state else lambda *_: True,
+                buffer=self._create_buffer(partition),
+            )
+            for partition, each in missed.items()
+        ]
+        await self._read_step(passes)
+        for each in passes:
+            self._passes[each.at.partition] = each
+            self._hold_records(each)
 
-        def collect(run: RecordRun) -> None:
-            assign_event_times(run, self._times)
-            until = missed[run.partition].until
-            found[run.partition] += _split_into_backfill_chunks(run, until, self._app_id)
+    def _hold_records(self, missed: TablePass) -> None:
+        is_global = any(table.is_global for table in missed.tables)
+        self._inputs.backfilling[missed.at.partition] = is_global
 
-        await self.read_ranges({p: range(at.since, at.until) for p, at in missed.items()}, collect)
-        for partition, each in missed.items():
-            self._inputs[partition].missed = BackfillRecords(each.tables, found[partition])
+    def _begin_first_values(self, partition: Partition) -> None:
+        at = self._inputs[partition]
+        load = at.progress.load
+        start = self.inbox.machine.committed_offsets[partition]
+        state = self.get_sort_state(partition) or SortState(start, start, ())
+        tables = [
+            each
+            for each in self.list_tables(partition)
+            if each.is_merged_if_shared and self.loads.is_looked_up(each.name)
+            if each.name not in self.context.upgrade_policy.frozen_tables
+        ]
+        self._passes[partition] = FirstValuesPass(
+            context=self.context,
+            at=at,
+            tables=tables,
+            unread=range(state.start, load.end) if tables else range(0),
+            includes=lambda key, offset: (
+                load.includes(offset, key) and not state.is_done(key, offset)
+            ),
+            buffer=self._create_buffer(partition),
+            start=start,
+        )
+
+    def _create_buffer(self, partition: Partition) -> SortBuffer | None:
+        if partition.topic not in self.graph.order.sorted_topics:
+            return None
+        return SortBuffer(Path(self.context.app.conf.appdir), self._get_buffer_bytes)
+
+    def _get_buffer_bytes(self) -> int:
+        return env.limit("sort_buffer_bytes", _STEP_BYTES_MAX // max(1, len(self._inputs)))
+
+    def _drop_lost_passes(self) -> None:
+        for partition, each in [*self._passes.items()]:
+            if self._inputs.get(partition) is not each.at:
+                del self._passes[partition]
+                if each.buffer is not None:
+                    each.buffer.close()
+
+    def _finish_committed_passes(self) -> None:
+        for partition, each in [*self._passes.items()]:
+            if each.is_read and not (each.ready or each.written):
+                del self._passes[partition]
+                if isinstance(each, FirstValuesPass):
+                    self.loads.finish(partition, each.start)
+                else:
+                    self._inputs.backfilling.pop(partition, None)
+
+    def is_pending(self, table: StoredTable, partition: Partition) -> bool:
+        """Return whether ``table`` has missed records of ``partition`` that are not committed."""
+        found = self._passes.get(partition)
+        return isinstance(found, MissedRecordsPass) and table in found.tables
+
+    # -- epochs --
+
+    def on_epoch_opened(self) -> None:
+        """Write the next step. The last one is committed, unless `on_abort` has taken it back."""
+        self._drop_lost_passes()
+        for each in self._passes.values():
+            each.written.clear()
+        self._finish_committed_passes()
+        for partition in self.loads.list_awaited_loads():
+            if partition not in self._passes:
+                self._begin_first_values(partition)
+        self._finish_committed_passes()
+        self._write_step()
+        passes = [*self._passes.values()]
+        is_idle = self._reading is None or self._reading.done()
+        if is_idle and not any(e.ready for e in passes) and not all(e.is_read for e in passes):
+            self._reading = self.inbox.spawn(self._read_step(passes))
+
+    def _write_step(self) -> None:
+        records_left = self._step_records
+        for partition, each in self._passes.items():
+            while each.ready and records_left > 0:
+                records_left -= len(each.ready[0])
+                each.write(each.ready.popleft())
+            if each.is_read and not each.ready:
+                self._inputs.backfilling.pop(partition, None)
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        del ended
+        self._step_records = min(self._step_records + _RUN_RECORDS_MAX, STEP_RECORDS_MAX)
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Take the last step back, and halve it, since its size may have caused the abort."""
+        del ended
+        self._drop_lost_passes()
+        if records := sum([len(run) for each in self._passes.values() for run in each.written]):
+            self._step_records = max(records // 2, 1)
+        for each in self._passes.values():
+            each.ready.extendleft(reversed(each.written))
+            each.written.clear()
+            if isinstance(each, MissedRecordsPass):
+                self._hold_records(each)
+
+    # -- reading --
+
+    async def _read_step(self, passes: list[TablePass]) -> None:
+        """Make further records ready. A pass changes only at the end, in one piece."""
+        ranges = {each.at.partition: each.unread for each in passes if each.unread}
+        polled, positions = await self.clients.retry_transient_errors(partial(self._read, ranges))
+        for run in polled:
+            await fetch_missing_schemas(self.context, self.topic_registry.schema_topics, run)
+        records_max = STEP_RECORDS_MAX // max(1, len(passes))
+        for each in passes:
+            partition = each.at.partition
+            if self._inputs.get(partition) is not each.at:
+                continue
+            for run in [run for run in polled if run.partition == partition]:
+                rows = [e for e in to_rows(run) if e[1] in each.unread and each.includes(*e[:2])]
+                if each.buffer is None:
+                    self._add_ready_rows(each, rows)
+                else:
+                    each.buffer.add(sorted(rows))
+            each.unread = range(positions.get(partition, each.unread.stop), each.unread.stop)
+            if each.buffer is not None and not each.unread:
+                self._add_sorted_rows(each, each.buffer, records_max)
+
+    def _add_sorted_rows(self, target: TablePass, buffer: SortBuffer, records_max: int) -> None:
+        records = 0
+        size_bytes = 0
+        while records <= records_max and size_bytes <= self._get_buffer_bytes():
+            if not (rows := buffer.pop(LAST_KEY, math.inf)):
+                return
+            records += len(rows)
+            size_bytes += self._add_ready_rows(target, rows)
+
+    def _add_ready_rows(self, target: TablePass, rows: list[Row]) -> int:
+        """Return the size of the rows in bytes."""
+        size = min(_RUN_RECORDS_MAX, STEP_RECORDS_MAX)
+        parts = [rows[start : start + size] for start in range(0, len(rows), size)]
+        runs = [to_run(target.at.partition, each, [*map(get_offset, each)]) for each in parts]
+        for run in runs:
+            assign_event_times(run, self.topic_registry.time_extractors)
+        target.ready.extend(runs)
+        return sum([run.size_bytes for run in runs])
+
+    async def _read(
+        self, ranges: Mapping[Partition, range]
+    ) -> tuple[list[RecordRun], dict[Partition, int]]:
+        """Return one step's records, and the offsets at which the next step begins."""
+        runs: list[RecordRun] = []
+        records_left = STEP_RECORDS_MAX
+        bytes_left = _STEP_BYTES_MAX
+
+        def collect(run: RecordRun) -> bool:
+            nonlocal records_left, bytes_left
+            if run.offsets[0] < ranges[run.partition].stop:
+                runs.append(run)
+                records_left -= len(run)
+                bytes_left -= run.size_bytes
+            return records_left <= 0 or bytes_left <= 0
+
+        return runs, await self.read_ranges(ranges, collect)
 
     async def read_ranges(
-        self, ranges: Mapping[Partition, range], on_run: Callable[[RecordRun], None]
-    ) -> None:
-        """Call ``on_run`` on another thread with these records, and perhaps with later ones."""
+        self, ranges: Mapping[Partition, range], on_run: Callable[[RecordRun], bool | None]
+    ) -> dict[Partition, int]:
+        """Call ``on_run`` on another thread with these records, and perhaps with later ones.
+
+        If it returns True, the current poll is the last. Return the offsets that were reached.
+        """
         if not ranges:
-            return
+            return {}
         stopping = env.event()
         thread = asyncio.ensure_future(asyncio.to_thread(self._poll, ranges, on_run, stopping))
         try:
-            await asyncio.shield(thread)
+            return await asyncio.shield(thread)
         except asyncio.CancelledError:
             stopping.set()
             await asyncio.wait({thread})
@@ -153,87 +290,18 @@ class TableBackfill(EpochListener):
     def _poll(
         self,
         ranges: Mapping[Partition, range],
-        on_run: Callable[[RecordRun], None],
+        on_run: Callable[[RecordRun], bool | None],
         stopping: Event,
-    ) -> None:
-        reader = self._open_reader({partition: each.start for partition, each in ranges.items()})
+    ) -> dict[Partition, int]:
+        reader = self.clients.open_reader({p: each.start for p, each in ranges.items()})
         reader.stops = {partition: each.stop for partition, each in ranges.items()}
         try:
             while not stopping.is_set() and any(
                 reader.position(partition) < each.stop for partition, each in ranges.items()
             ):
                 for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
-                    on_run(run)
+                    if on_run(run):
+                        stopping.set()
+            return {partition: reader.position(partition) for partition in ranges}
         finally:
             reader.close()
-
-    async def write_to_tables(self) -> None:
-        """Write the records that new tables have missed into those tables.
-
-        The records must already have been read from Kafka. Call this before processing starts.
-        Call it again after each abort, because an abort discards the writes.
-        """
-        for partition, at in list(self._inputs.items()):
-            tables, pieces = at.missed or ((), ())
-            for table in tables:
-                await _backfill_table(table, partition, pieces)
-
-    def is_pending(self, table: StoredTable, partition: Partition) -> bool:
-        """Return whether ``table`` still has to be backfilled from ``partition``.
-
-        A backfill stays pending until the transaction that writes it has committed.
-        """
-        at = self._inputs.get(partition)
-        return at is not None and at.missed is not None and table in at.missed.tables
-
-    def on_commit(self, ended: EpochEnded) -> None:
-        """Discard the backfilled records, because they are now committed to the tables."""
-        del ended
-        for at in self._inputs.values():
-            at.missed = None
-
-
-async def _backfill_table(
-    table: StoredTable, partition: Partition, pieces: Iterable[BackfillChunk]
-) -> None:
-    """Fill a new table with the records of ``partition`` that the table has missed.
-
-    Records that cannot be deserialized are skipped, and a warning reports their number.
-    """
-    unreadable, follower = 0, materializer_agent_name(table.name)
-    selection = cast("SubscribedTopic", table.app.agents[follower].channel).selection
-    for only, batch, untimed in pieces:
-        if not only or follower in only:
-            selected, others = batch, 0
-            if selection is not None:
-                selected = selection.filter_batch(batch)
-                others = sum(selection.excludes(batch, index) for index in range(len(batch)))
-            failed = len(batch) - len(selected) - others
-            unreadable += _write_batch(table, selected) + untimed + failed
-        await asyncio.sleep(0)
-    if unreadable:
-        log.warning(
-            LogEvent.TABLE_BEGINS_LATE,
-            table=table.name,
-            partition=f"{partition.topic}-{partition.number}",
-            records=unreadable,
-            meaning="these earlier records could not be deserialized, so they are missing from "
-            "the table",
-        )
-
-
-def _write_batch(table: StoredTable, batch: RecordBatch) -> int:
-    """Write a batch to a table, skipping the records that cannot be decoded.
-
-    Return the number of skipped records.
-    """
-    if not len(batch):
-        return 0
-    try:
-        table.apply_changes(table.parts[batch.partition], batch)
-    except _UNREADABLE:
-        if len(batch) == 1:
-            return 1
-        half = len(batch) // 2
-        return _write_batch(table, batch[:half]) + _write_batch(table, batch[half:])
-    return 0

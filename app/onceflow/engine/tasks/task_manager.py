@@ -24,7 +24,7 @@ from onceflow.engine.tasks.standby_stores import StandbyStores
 from onceflow.engine.tasks.suspended_tasks import SuspendedTasks
 from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
-from onceflow.engine.watermarks.upstream_watermarks import SortedPartitions, UpstreamWatermarks
+from onceflow.engine.watermarks.upstream_watermarks import UpstreamWatermarks
 from onceflow.environment import env
 from onceflow.errors import invariant
 from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition, TaskId
@@ -41,7 +41,9 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
     from onceflow.engine.intake.topic_registry import TopicRegistry
+    from onceflow.engine.ordering.initial_loads import InitialLoads
     from onceflow.engine.ordering.progress_poller import ProgressPoller
+    from onceflow.engine.ordering.sorted_inputs import SortedInputs
     from onceflow.engine.stores.changelog_flush import EpochStoreChanges
     from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.stores.static_member_id import StaticMemberId
@@ -66,7 +68,7 @@ class TaskManager:
         suspended: Keeps the stores of tasks that a rebalance may return.
         changelogs: Checks that the changelogs have lost no records.
         watermarks: Tracks how far event time has advanced in each task.
-        backfill: Fills a new materialized table with the earlier records of its source topic.
+        backfill: Gives the tables that follow a topic their missed records and first values.
         has_deferred: Is set when a takeover defers tasks; see `commit.standby_manager`.
         undeferrable: The deferred tasks that the next takeover must restore, however long it takes.
         scattered: The names of the tables in which a misplaced key was found. A key is
@@ -87,8 +89,9 @@ class TaskManager:
         offset_backup: OffsetBackup,
         inbox: CommitEventInbox,
         progress: ReadProgress,
-        sorts: SortedPartitions,
+        sorts: SortedInputs,
         poller: ProgressPoller,
+        loads: InitialLoads,
     ) -> None:
         self._context = context
         self._state_registry = state_registry
@@ -104,7 +107,14 @@ class TaskManager:
             context, state_registry, graph, following, progress, self.open, offset_backup, inbox
         )
         self.backfill = TableBackfill(
-            clients.open_reader, topic_registry.time_extractors, str(context.app.conf.id), inputs
+            context=context,
+            clients=clients,
+            topic_registry=topic_registry,
+            graph=graph,
+            inbox=inbox,
+            loads=loads,
+            list_tables=self._get_materialized_tables,
+            get_sort_state=sorts.committed.get,
         )
         self.suspended = SuspendedTasks(context, stores)
         self.restorer = StoreRestorer(context, clients, stores, changelogs, self.suspended)

@@ -11,6 +11,12 @@ from faust.types import AgentT
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, Edge, EdgeOrigin
 from onceflow.decisions.order.order_plan import OrderPlan, RecordOrder
+from onceflow.decisions.progress.implied_waits import (
+    FollowedTable,
+    ImpliedWaits,
+    TableReader,
+    find_implied_waits,
+)
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_reachable_objects
@@ -55,11 +61,12 @@ class OrderPlanner:
             if each.unmatched_join is not None and each.closes_windows()
             for topic in each.unmatched_join.pairs_topics
         ]
+        implied = self._find_implied_waits(flow, agents)
         return OrderPlan(
             flow=flow,
             agents={name: each.order for name, each in (agents | deduplicating).items()},
             followers={each.follower for each in local if each.follower},
-            tables=[each.name for each in tables],
+            tables=[*[each.name for each in tables], *sorted(implied.cyclic_tables)],
             global_tables={
                 e.name: e.materialized_topics for e in self.list_tables() if e.is_global
             },
@@ -81,7 +88,8 @@ class OrderPlanner:
                 if f"{each.name}-join" not in self._agents
             }
             | {str(each.channel) for each in agents.values() if each.key_order is not None},
-            waits=self._map_awaited_topics(local),
+            waits=implied.awaited,
+            implied_waits=implied.waits,
             versioned_waits=self._map_awaited_topics(
                 [each for each in local if not each.is_merged_if_shared]
             ),
@@ -95,6 +103,27 @@ class OrderPlanner:
             unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
             is_ordered_by_default=self.is_ordered_by_default(),
         )
+
+    def _find_implied_waits(self, flow: Dataflow, agents: Mapping[str, Any]) -> ImpliedWaits:
+        followed = [each for each in self.list_tables() if each.materialized_topics]
+        local = [each for each in followed if not each.is_global]
+        readers: dict[str, TableReader] = {}
+        for name, each in agents.items():
+            # In key order, the agent that fills the pending topic waits for the local tables.
+            if each.order is not RecordOrder.ARRIVAL or each.key_order is not None:
+                awaited = [*each.after, *(() if each.key_order is None else local)]
+                readers[name] = TableReader(
+                    each.wait_s,
+                    not self._is_batched(name, splits_batches=True),
+                    [table.name for table in followed if any(table is e for e in awaited)],
+                )
+        tables = [
+            FollowedTable(
+                e.name, e.follower, e.materialized_topics, e.is_global, e.is_merged_if_shared
+            )
+            for e in followed
+        ]
+        return find_implied_waits(flow, tables, readers, self._map_awaited_topics(local))
 
     def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:
         calls = _BATCH_CALLS - {"batches"} if splits_batches else _BATCH_CALLS

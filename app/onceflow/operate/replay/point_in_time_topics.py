@@ -162,6 +162,7 @@ class ReplayLog(MemoryLog):
         self._tables = tables
         self._recomputed_topics: frozenset[str] = frozenset()
         self._changelog_ends: Mapping[Partition, int] = {}
+        self.load_ends: dict[Partition, int] = {}
         self._written = Counter[Partition]()
         self._recorded: dict[Partition, list[RecordRun]] = {}
         self._ends: dict[Partition, int] = {}
@@ -281,11 +282,9 @@ class ReplayLog(MemoryLog):
     def open_reader(self, positions: Mapping[Partition, int]) -> MemoryReader:
         """Return a reader for these partitions.
 
-        Changelog partitions are read from Kafka. Other partitions are read from memory.
+        Changelogs and initial loads are read from Kafka. Other partitions are read from memory.
         """
-        if all(partition.topic in self._tables for partition in positions):
-            return cast(
-                "MemoryReader",
-                BoundedChangelogReader(self._config, self._changelog_ends, positions),
-            )
+        ends = {**self._changelog_ends, **self.load_ends}
+        if all(each.topic in self._tables or each in self.load_ends for each in positions):
+            return cast("MemoryReader", BoundedChangelogReader(self._config, ends, positions))
         return super().open_reader(positions)

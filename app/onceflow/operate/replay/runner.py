@@ -47,7 +47,7 @@ from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.failures.dead_letters import NO_OFFSET, iter_agent_dead_letters
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
 from onceflow.engine.metadata.values import Fingerprint
-from onceflow.engine.ordering.initial_loads import read_initial_load
+from onceflow.engine.ordering.initial_loads import read_replayed_load
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
@@ -316,8 +316,10 @@ class ReplayRunner:
             await self._exit_stack.aclose()
             raise
         for each in recorded.keys() & runtime.intake.inputs.keys():
-            if (load := read_initial_load(runtime.history.loaded_metadata, each)).end > 0:
-                runtime.intake.inputs[each].progress.load = load
+            load = read_replayed_load(runtime.history.loaded_metadata, each, recorded[each])
+            runtime.intake.merged.loads.resume(each, load)
+            if load.needs_first_values:
+                self.log.load_ends[each] = load.end
         return self
 
     async def __aexit__(

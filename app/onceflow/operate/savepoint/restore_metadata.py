@@ -100,6 +100,8 @@ def iter_metadata_records(
             end = load_ends.get(partition, 0)
         sources = saved.get(kinds.LOAD_SOURCES, at.saved.partition) or ()
         yield kinds.INITIAL_LOAD.encode(partition, end)
+        if saved.get(kinds.FIRST_VALUES, at.saved.partition) == []:
+            yield kinds.FIRST_VALUES.encode(partition, [])
         yield kinds.LOAD_SOURCES.encode(partition, [adapter.adapt_source(*e) for e in sources])
 
 

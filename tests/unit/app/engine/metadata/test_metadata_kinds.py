@@ -83,6 +83,7 @@ EXAMPLES = {
     "RESUMED_EMPTY": (P, 5),
     "INITIAL_LOAD": (P, 0),
     "LOAD_SOURCES": (P, [(1, 2)]),
+    "FIRST_VALUES": (P, [0, 8]),
     "SINK_BASELINE": (values.SinkKey("db", is_outbox=False), values.SinkBaseline()),
     "OUTBOX_DEAD_LETTERS": ((P, 2), values.DeadLetterBitmap("id", 26)),
     "DIRECT_ROWS": (P, "abc"),

@@ -154,7 +154,8 @@ async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times
         assert found(driver)[3:] == [[3, 5]]
         metrics = app.transport.runtime.context.metrics.render_prometheus().decode()
         assert 'onceflow_waits_given_up_total{topic="a-orders"} 1.0' in metrics
-        assert "table_wait_over topic=a-orders waited_for=['b-changes'] waited_s=30" in caplog.text
+        assert "table_wait_over topic=a-orders" in caplog.text
+        assert "table_wait_over:a-orders" in [each.selector for each in driver.advice]
 
 
 async def test_unsupported_table_waits_are_rejected(tmp_path):

@@ -98,7 +98,6 @@ MISTAKES = {
         (f"{COUNTS}.tumbling(60)", "t[batch.keys[0]] += 1  #!", "batch in stream.batches()")
     ],
     "callback_never_called": [("app.Table('t', on_window_close=print).tumbling(60)  #!", "pass")],
-    "lookup_without_wait": [(VERSIONED, "t[k].value()  #!")],
     "table_key_split": [(COUNTS, "t['all'] += x  #!")],
     "table_key_elsewhere": [(COUNTS, "t.get('ann')  #!\nt[k] = x")],
     "table_rows_elsewhere": [(COUNTS, "len(t)  #!")],
@@ -156,9 +155,7 @@ async def test_correct_code_runs_in_strict_mode(tmp_path, program):
         assert len(driver.outputs("shop-dead-letter")) == ("1 / " in program[1])
 
 
-@pytest.mark.parametrize(
-    "name", ["value_not_assigned", "table_key_split", "table_key_elsewhere", "lookup_without_wait"]
-)
+@pytest.mark.parametrize("name", ["value_not_assigned", "table_key_split", "table_key_elsewhere"])
 async def test_strict_mode_commits_nothing_even_if_the_agent_catches_all(
     tmp_path, monkeypatch, name
 ):

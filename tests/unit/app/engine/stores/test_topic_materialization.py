@@ -127,7 +127,7 @@ async def test_a_new_table_includes_records_consumed_before_it_was_declared(
         driver._log = log
         async with driver:
             assert driver.table("prices") == {"a": 3, "c": 2, "d": 7}
-        assert ("could not be deserialized" in caplog.text) == is_first
+        assert ("earlier_records_skipped table=prices" in caplog.text) == is_first
 
 
 @pytest.mark.parametrize("history", [None, 3600])
@@ -165,16 +165,17 @@ async def test_a_table_whose_changelog_was_deleted_is_rebuilt(tmp_path):
             del log._topics[topic], log._records[Partition(topic, 0)]
 
 
-async def test_a_new_table_that_misses_too_many_records_logs_a_warning(
-    tmp_path, caplog, monkeypatch
-):
-    monkeypatch.setattr("onceflow.engine.commit.partition_takeover.BACKFILL_RECORDS_MAX", 5)
+async def test_a_new_table_gets_many_missed_records_before_any_new_one(tmp_path, monkeypatch):
+    monkeypatch.setattr("onceflow.engine.tasks.table_backfill.STEP_RECORDS_MAX", 1)
+    monkeypatch.setattr("onceflow.engine.tasks.table_backfill.RESTORE_POLL_RECORDS", 1)
     log = await read_before(tmp_path)
-    driver = TopologyDriver(watching("prices"), tmp_path)
+    log.add([PendingRecord("changes", b"c", b"7")], {})
+    driver = TopologyDriver(watching("prices", [True]), tmp_path)
     driver._log = log
     async with driver:
-        assert driver.table("prices") == {}
-    assert "table=prices partition=changes-0 offset=6" in caplog.text
+        assert driver.table("prices") == {"a": 3, "c": 7}
+    values = [each.value for each in driver.outputs("shop-prices-changelog")]
+    assert values[:4] == [b"0", b"1", b"2", b"3"], "each step has its own transaction"
 
 
 async def test_the_tables_key_type_applies_if_the_topic_has_none(tmp_path):
