@@ -31,7 +31,7 @@ LEVELS_KEPT = {
         sensor_failed tls_not_used fetch_stalled agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced record_skipped record_passed_on
         dead_letters_not_counted data_file_damaged
-        window_bounds_kept records_reordered retry_overtaken
+        window_bounds_kept retry_overtaken
         retry_blocks_table partition_waiting partitions_lost partitions_settling
         store_rebuilt open_files_few changelog_truncated
         broker_feature_missing authentication_failed token_refresh_failed

@@ -60,6 +60,7 @@ class AppTopology:
             running. The name has nothing to do with stream joins.
         has_event_time: Whether any table or aggregate depends on the watermark, for example
             to close windows or fire timers.
+        may_sort: Whether the application is expected to have a sorted topic.
         on_change: Must be called when an agent or a subscribed topic is added or removed.
             `DataflowGraph` sets it.
     """
@@ -83,7 +84,13 @@ class AppTopology:
         self.awaited_agents: dict[str, set[str]] = {}
         self.joined_topics: set[str] = set()
         self.has_event_time = False
+        self.may_sort = False
         self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def has_watermarks(self) -> bool:
+        """Whether partitions commit watermarks. They tell a sort how far its sources have got."""
+        return self.has_event_time or self.may_sort
 
     @property
     def subscribed_partitions(self) -> frozenset[Partition]:

@@ -98,6 +98,14 @@ class DiagnosticKind(StrEnum):
     """Faust's web server listens on all interfaces, which is its default. It has no
     authentication."""
 
+    ORDER_NOT_KEPT = _Row(
+        "order_not_kept",
+        Severity.ERROR,
+        'Apply the remedy for the ``cause``, or accept any order with ``order="arrival"``.',
+    )
+    """An ``order="time"``, timers or a TTL need an order of ``topic`` that cannot be restored, or a
+    record has been overtaken by newer ones or would overtake a callback."""
+
     EDGE_OBSERVED_LATE = _Row(
         "edge_observed_late",
         Severity.ERROR,
@@ -372,11 +380,10 @@ class DiagnosticKind(StrEnum):
     ORDER_NOT_GUARANTEED = _Row(
         "order_not_guaranteed",
         Severity.ADVICE,
-        'For the cause ``unsorted``, give the agent ``order="time"``. For the others, the message '
-        "names the remedy.",
+        "The message names the remedy for each ``cause``.",
     )
-    """Timers, lookups or ``order="time"`` depend on the order of ``topic``, which is not restored
-    after an outage. ``cause`` says why."""
+    """The order of ``topic`` is not restored, because its records pass through a cycle or a
+    callback, or are handled in lists. Ignoring this advice also accepts ``order_not_kept``."""
 
     CONCURRENCY_IGNORED = _Row(
         "concurrency_ignored",

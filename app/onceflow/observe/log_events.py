@@ -294,13 +294,6 @@ class LogEvent(StrEnum):
 
     Action: Check that partition's consumer lag and its producer. If it is only quiet, give the
     topic an idle timeout (``idle_after=``)."""
-    RECORDS_REORDERED = "records_reordered"
-    """warning: Records of ``topic``, which is not sorted or not merged, reached the tables of an
-    agent ``lag_s`` out of time order. Results can differ between live processing and a backlog.
-
-    Action: Give the agent ``order="time"``, or ``order="arrival"`` if the order does not matter.
-    """
-
     CALLBACK_ROWS_DEFERRED = "callback_rows_deferred"
     """warning: A callback of ``table`` and the functions in its ``sink=`` took a quarter of
     ``record_timeout_s``. Its other ``rows`` reach the sinks later, so newer rows can overtake them.

@@ -207,6 +207,12 @@ def encode_row_key(values: Sequence[object]) -> bytes:
     return msgspec.json.encode(values, enc_hook=_to_json_or_str)
 
 
+def identify_upsert_target(sink: object) -> tuple[str, str] | None:
+    """Return a value that is equal for the sinks that upsert into one table, or None."""
+    is_upsert = isinstance(sink, KeyedSink) and bool(sink._key)  # noqa: SLF001 - as above
+    return (type(sink).__module__, getattr(sink, "label", "")) if is_upsert else None
+
+
 def to_rows_or_deletions(value: object) -> Sequence[Row | Delete]:
     if not is_row_collection(value):
         return [_to_row_or_deletion(value)]

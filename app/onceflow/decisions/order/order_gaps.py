@@ -5,23 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from onceflow.decisions.dataflow import AGENT, Access
-from onceflow.decisions.order.order_plan import DisorderCause, OrderPlan
+from onceflow.decisions.order.order_plan import DisorderCause, OrderPlan, RecordOrder
 
 _REASONS: Final = {
-    DisorderCause.UNSORTED: "the application writes {origin}, which is not sorted",
     DisorderCause.CYCLE: "{origin} and its own source would wait for each other in a cycle",
     DisorderCause.CALLBACK: "callbacks or table joins write {origin} after newer records",
     DisorderCause.BATCHES: "the records of {origin} are handled in batches or concurrently",
     DisorderCause.LOOKUP: "after= cannot wait for all of {origin}, which waits for {topic} in turn",
-    DisorderCause.WINDOWS: "it reads the results of {origin}, whose windows a quiet input delays",
 }
 
 _REMEDIES: Final = {
-    DisorderCause.WINDOWS: 'give agent {agent} order="time", and {origin} a grace= that covers the '
-    "delay between your producers",
-    DisorderCause.UNSORTED: 'give agent {agent} order="time", or order="arrival" if the order does '
-    "not matter",
     DisorderCause.CYCLE: "move the table lookups and after= out of the agents that send to "
     "{origin}. If they need the result, as a transfer needs earlier credits, make the program "
     "tolerate a delay, and add this diagnostic to ignore_diagnostics",
@@ -36,12 +29,30 @@ _REMEDIES: Final = {
 
 
 class OrderGap(NamedTuple):
-    """Says that ``agent`` can get the records of ``topic`` out of order, because of ``origin``."""
+    """Says that ``agent`` can get the records of ``topic`` out of order, because of ``origin``.
+
+    Fields:
+        is_explicit: Whether an ``order="time"`` asks for that order.
+        has_timers: Whether the order decides if timers fire or entries expire.
+    """
 
     topic: str
     agent: str
     cause: DisorderCause
     origin: str
+    is_explicit: bool
+    has_timers: bool
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the program must not run.
+
+        Behind a cycle or a callback, live processing has no defined order either. A lookup misses
+        only changes that are out of order in their own partition.
+        """
+        if self.cause is DisorderCause.BATCHES:
+            return self.is_explicit or self.has_timers
+        return self.is_explicit and self.cause is not DisorderCause.LOOKUP
 
     @property
     def meaning(self) -> str:
@@ -52,20 +63,27 @@ class OrderGap(NamedTuple):
 
     @property
     def action(self) -> str:
-        return _REMEDIES[self.cause].format_map(self._asdict())
+        remedy = _REMEDIES[self.cause].format_map(self._asdict())
+        if not self.is_refused:
+            return remedy
+        if self.cause is DisorderCause.BATCHES:
+            return f'{remedy}. If the order does not matter, give {self.agent} order="arrival"'
+        return f'remove order="time", which cannot be kept here, or {remedy}'
 
 
 def list_order_gaps(plan: OrderPlan) -> list[OrderGap]:
     """Return at most one gap for each topic."""
-    found = {topic: (cause, origin) for topic, cause, origin in _iter_causes(plan)}
-    return [
-        OrderGap(topic, plan.find_reader(topic), cause, origin)
-        for topic, (cause, origin) in sorted(found.items())
-    ]
+    gaps = sorted((_build_gap(plan, *e) for e in _iter_causes(plan)), key=lambda e: e.is_refused)
+    return sorted({each.topic: each for each in gaps}.values())
+
+
+def _build_gap(plan: OrderPlan, topic: str, cause: DisorderCause, origin: str) -> OrderGap:
+    agent = plan.find_reader(topic)
+    is_explicit = topic in plan.explicit_merges or plan.agents.get(agent) is RecordOrder.TIME
+    return OrderGap(topic, agent, cause, origin, is_explicit, topic in plan.timer_topics)
 
 
 def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
-    yield from _iter_delayed_windows(plan)
     for topic, followed in sorted(plan.mutual_waits):
         is_merged = followed in plan.peers.get(topic, ())
         if not is_merged or followed in plan.versioned_waits.get(topic, ()):
@@ -73,23 +91,20 @@ def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
     awaited = set[str]().union(*plan.waits.values(), *plan.global_tables.values())
     for topic in plan.graph.cyclic & awaited.union(plan.merged_topics):
         yield topic, DisorderCause.CYCLE, topic
-    for topic, merge in plan.merges.items():
-        is_left_out = any((topic, agent) in merge for agent in plan.unmerged_agents)
-        if is_left_out and plan.list_time_ordered_agents(merge):
-            yield topic, DisorderCause.BATCHES, topic
+    yield from _iter_batch_causes(plan)
     for topic in plan.order_dependent_topics:
         if (disorder := plan.find_disorder(topic)) is not None:
             yield topic, *disorder
 
 
-def _iter_delayed_windows(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
-    """Yield the merged inputs whose agents fill a window, and use what its callback writes."""
-    for table in sorted(plan.ordered_inputs.keys() - plan.grace_ms.keys()):
-        inputs, written = plan.ordered_inputs[table], plan.flow.downstream_tables[table] - {table}
-        uses = {each: plan.flow.get_targets(AGENT + each.agent, Access.USES) for each in inputs}
-        topics = {each.topic for each in inputs if table in uses[each]}
-        if len(topics) > 1 and not (
-            topics & plan.sorted_topics or plan.list_time_ordered_agents(inputs)
-        ):
-            readers = [e for e in sorted(inputs) if table in uses[e] and written & uses[e]]
-            yield from ((each.topic, DisorderCause.WINDOWS, table) for each in readers)
+def _iter_batch_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
+    """Yield the inputs that cannot take turns, and those behind an agent that mixes its records."""
+    for users in plan.state_users:
+        others = {each for each in users if each.agent not in plan.followers}
+        for topic, agent in sorted(users):
+            is_shared = len(others) > 1 or (len(users) > 1 and topic in plan.explicit_merges)
+            if is_shared and agent in plan.unmerged_agents:
+                yield topic, DisorderCause.BATCHES, topic
+    for topic in sorted(plan.requested_topics):
+        if (disorder := plan.find_disorder(topic)) and disorder[0] is DisorderCause.BATCHES:
+            yield topic, *disorder

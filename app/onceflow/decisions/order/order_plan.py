@@ -1,20 +1,20 @@
 """Derives from the dataflow graph which inputs are merged by event time, and which are sorted.
 
-Inputs are *merged* if their agents share a table, directly or through callbacks. That needs no
-buffer, because each partition is in time order already. A topic that the application writes is not.
-It is *sorted* if it leads to a merge or an agent with ``order="time"``. A repartition topic is also
-sorted if it feeds an order-sensitive table.
+Inputs are *merged* if their agents share a table, directly or through callbacks, or an upsert sink.
+So are the agents that share both an input and an output. That needs no buffer, because each
+partition is in time order already. A topic that the application writes is not. It is *sorted* if it
+leads to a table, an upsert sink, a merge or an agent with ``order="time"``.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
-from itertools import filterfalse
-from typing import Final, NamedTuple
+from itertools import combinations
+from typing import NamedTuple
 
 from onceflow.decisions.dataflow import (
     AGENT,
@@ -27,9 +27,6 @@ from onceflow.decisions.dataflow import (
 from onceflow.decisions.order.wait_graph import WaitGraph
 from onceflow.decisions.progress.implied_waits import ImpliedWait
 
-MERGE_GRACE_MS: Final = 1_000
-"""How far an unsorted input of a merge may be out of order without a warning."""
-
 
 class RecordOrder(StrEnum):
     """The values of an agent's ``order=``."""
@@ -39,14 +36,15 @@ class RecordOrder(StrEnum):
 
 
 class DisorderCause(StrEnum):
-    """Why an order is not restored; `order_gaps` explains each."""
+    """Why an order is not restored. The last three show only while records are processed."""
 
-    UNSORTED = "unsorted"
     CYCLE = "cycle"
     CALLBACK = "callback"
     BATCHES = "batches"
     LOOKUP = "lookup"
-    WINDOWS = "windows"
+    SHARED = "shared"
+    SLOW = "slow"
+    UNDECLARED = "undeclared"
 
 
 class AgentInput(NamedTuple):
@@ -64,7 +62,12 @@ class OrderPlan:
         agents: Maps the agents that can take part in a merge to their ``order=``.
         followers: The agents that fill followed tables.
         tables: The tables that cause a merge if they are shared.
-        grace_ms: Maps each order-sensitive table to its grace period.
+        written_tables: The tables that agents and callbacks may write, also global ones.
+        followed_tables: Maps the tables that keep the last value of each key to their topics.
+        sensitive_tables: The tables with event-time timers, an event-time TTL or sliding windows.
+        timer_tables: Those of them with timers or a TTL, except the tables of ``deduplicate``.
+        upsert_sinks: Maps each upsert sink to its agents.
+        sinks: Maps each agent to values that identify its sinks.
         global_tables: Maps each global table to the topics that it follows.
         sends: The edges over which processors send.
         join_steps: Maps each topic of a table join to the one that precedes it, if any.
@@ -78,14 +81,18 @@ class OrderPlan:
         sortable: The internal topics of ``group_by`` and ``deduplicate``.
         deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
         unique_topics: The results of ``deduplicate``, which must merge as their sources would.
-        is_ordered_by_default: False if only ``order="time"`` causes merges and sorts.
     """
 
     flow: Dataflow
     agents: Mapping[str, RecordOrder | None]
     followers: Collection[str]
     tables: Collection[str]
-    grace_ms: Mapping[str, int]
+    written_tables: Collection[str]
+    followed_tables: Mapping[str, Collection[str]]
+    sensitive_tables: Collection[str]
+    timer_tables: Collection[str]
+    upsert_sinks: Mapping[Hashable, Collection[str]]
+    sinks: Mapping[str, Collection[Hashable]]
     global_tables: Mapping[str, Collection[str]]
     sends: Collection[Edge]
     join_steps: Mapping[str, Collection[str]]
@@ -99,7 +106,6 @@ class OrderPlan:
     sortable: frozenset[str]
     deduplicated: Mapping[str, str]
     unique_topics: frozenset[str]
-    is_ordered_by_default: bool
 
     @property
     def origins(self) -> Mapping[str, Collection[str]]:
@@ -122,7 +128,7 @@ class OrderPlan:
         waits = *self.waits.items(), *self.graph.loads.items()
         waiting = {each for each, awaited in waits if topic in awaited}
         inputs = [each for name in self.agents for each in sorted(self._get_inputs(name))]
-        users = frozenset[AgentInput]().union(*self._users.values())
+        users = frozenset[AgentInput]().union(*self.state_users)
         merged = self.merges.get(topic, ())
 
         def rank(each: AgentInput) -> tuple[bool, ...]:
@@ -131,18 +137,27 @@ class OrderPlan:
         closest = max(inputs, key=rank, default=AgentInput(topic, ""))
         return self.deduplicated.get(topic, closest.agent)
 
+    @cached_property
+    def _ordered_agents(self) -> list[str]:
+        return [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
+
     def _can_merge(self, processor: str) -> bool:
-        agent, arrival = processor.removeprefix(AGENT), RecordOrder.ARRIVAL
-        return agent in self.followers or self.agents.get(agent, arrival) is not arrival
+        agent = processor.removeprefix(AGENT)
+        return agent in self.followers or agent in self._ordered_agents
 
     def splits_batches(self, agent: str) -> bool:
         """Return whether an agent takes part in its merge even if it reads ``batches()``."""
-        return agent in self.followers or self.agents.get(agent) is RecordOrder.TIME
+        return self._can_merge(agent)
+
+    def _get_ordered_inputs(self, agents: Iterable[str]) -> frozenset[AgentInput]:
+        return frozenset[AgentInput]().union(
+            *map(self._get_inputs, filter(self._can_merge, agents))
+        )
 
     def _find_users(self, table: str, *, with_arrival: bool = False) -> frozenset[AgentInput]:
         """Return the inputs that share state with ``table``, through any agents and callbacks."""
         links = defaultdict[str, set[str]](set)
-        for name in self.tables:
+        for name in {*self.tables, table}:
             for user in self.flow.get_processors(Access.USES, name):
                 if with_arrival or user.startswith(CALLBACK) or self._can_merge(user):
                     links[user].add(CALLBACK + name)
@@ -159,22 +174,39 @@ class OrderPlan:
         """Return the agents of ``inputs`` that have ``order="time"``."""
         return sorted({e.agent for e in inputs if self.agents.get(e.agent) is RecordOrder.TIME})
 
-    def _is_merged(self, users: Collection[AgentInput]) -> bool:
-        is_wanted = self.is_ordered_by_default or bool(self.list_time_ordered_agents(users))
-        return is_wanted and len(users) > 1
+    @cached_property
+    def state_users(self) -> list[frozenset[AgentInput]]:
+        """The groups of inputs that share a table or an upsert sink."""
+        return [*self._users.values(), *map(self._get_ordered_inputs, self.upsert_sinks.values())]
+
+    def _iter_output_users(self) -> Iterator[frozenset[AgentInput]]:
+        """Yield the agents that share an input and an output, unless they handle whole batches."""
+        users = defaultdict[tuple[str, Hashable], set[AgentInput]](set)
+        for each in self._get_ordered_inputs({*self._ordered_agents} - {*self.batch_agents}):
+            sent = [e.target for e in self.sends if e.processor == AGENT + each.agent]
+            for output in (*sent, *self.sinks.get(each.agent, ())):
+                users[each.topic, output].add(each)
+        return map(frozenset, users.values())
+
+    def _find_window_readers(self, table: str) -> frozenset[AgentInput]:
+        """Return all readers of a shared window's topics, if it must close between their records.
+
+        That is so if callbacks connect it with other tables.
+        """
+        is_used = any(table in each for each in self.flow.downstream_tables.values())
+        if table in self.timer_tables or not (is_used or table in self.flow.tables_using_others):
+            return frozenset()
+        topics = {each.topic for each in self._users[table]}
+        readers = self._get_ordered_inputs(self._ordered_agents)
+        return frozenset(each for each in readers if each.topic in topics)
 
     @cached_property
-    def unmerged_peers(self) -> Mapping[str, set[str]]:
-        """Maps topics to the others with which they would be merged by default, but are not.
-
-        Followed topics are left out: without a merge, a table is expected to be ahead.
-        """
-        found = defaultdict[str, set[str]](set)
-        for users in filterfalse(self._is_merged, self._users.values()):
-            topics = {each.topic for each in users if each.agent not in self.followers}
-            for topic in topics:
-                found[topic] |= topics - {topic}
-        return {topic: peers for topic, peers in found.items() if peers}
+    def _groups(self) -> list[frozenset[AgentInput]]:
+        """The groups of inputs that must take turns."""
+        explicit = [frozenset(self._get_inputs(name)) for name in self._time_ordered_agents]
+        windows = map(self._find_window_readers, self.flow.shared_tables.intersection(self.tables))
+        groups = *self.state_users, *self._iter_output_users(), *explicit, *windows
+        return [each for each in groups if len(each) > 1]
 
     @cached_property
     def merges(self) -> Mapping[str, frozenset[AgentInput]]:
@@ -185,14 +217,12 @@ class OrderPlan:
         would trail the merge, while the merge waits for a record that waits for it (``after=``).
         """
         found: dict[str, frozenset[AgentInput]] = {}
-        requested = [name for name, order in self.agents.items() if order is RecordOrder.TIME]
         followed = [each for agent in self.followers for each in self._get_inputs(agent)]
-        for users in (*self._users.values(), *map(frozenset, map(self._get_inputs, requested))):
-            if self._is_merged(users):
-                united = users.union(*[found.get(each.topic, ()) for each in users])
-                if len(topics := {each.topic for each in united}) > 1:
-                    united |= {each for each in followed if each.topic in topics}
-                found |= {each.topic: united for each in united}
+        for users in self._groups:
+            united = users.union(*[found.get(each.topic, ()) for each in users])
+            if len(topics := {each.topic for each in united}) > 1:
+                united |= {each for each in followed if each.topic in topics}
+            found |= {each.topic: united for each in united}
         return found
 
     @cached_property
@@ -208,53 +238,91 @@ class OrderPlan:
     @cached_property
     def mutual_waits(self) -> frozenset[tuple[str, str]]:
         """The pairs of a topic and a followed topic in `waits` whose changes may wait for it."""
+        sources = self.graph.sources if self.graph.alternating_topics else {}
         return frozenset(
             (topic, followed)
             for topic, awaited in self.waits.items()
             for followed in awaited
-            if topic in find_transitive_closure({followed}, self.peers, self.waits)
+            if topic in find_transitive_closure({followed}, self.peers, self.waits, sources)
         )
 
-    @cached_property
-    def _sensitive_topics(self) -> Mapping[str, int]:
-        """Maps the topics whose order matters by default to the disorder that they tolerate."""
-        ordered = [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
-        found: dict[str, int] = {}
-        for table, grace_ms in sorted(self.grace_ms.items(), key=lambda each: -each[1]):
-            users = self._users[table]
-            if not self._find_users(table, with_arrival=True):  # Any agent may turn out to use it.
-                users = users.union(*map(self._get_inputs, ordered))
-            found |= {each.topic: grace_ms for each in users}
-        found |= dict.fromkeys(self.merges.keys() & self.unique_topics, 0)
-        return found | {
-            topic: 0
-            for topic, agent in self.deduplicated.items()
-            if self.agents.get(agent) is not RecordOrder.ARRIVAL
-        }
+    def _find_user_topics(self, table: str) -> set[str]:
+        """Return the topics of the agents that use a table and do not accept arrival order."""
+        return {each.topic for each in self._find_users(table) if each.agent not in self.followers}
+
+    def _find_possible_user_topics(self, table: str) -> set[str]:
+        """If no user of a table is known, any agent may turn out to be one."""
+        if self._find_users(table, with_arrival=True):
+            return self._find_user_topics(table)
+        return {each.topic for each in self._get_ordered_inputs(self._ordered_agents)}
 
     @cached_property
-    def _requested_topics(self) -> set[str]:
-        agents = [name for name, order in self.agents.items() if order is RecordOrder.TIME]
-        found = {each.topic for name in agents for each in self._get_inputs(name)}
+    def _sensitive_topics(self) -> set[str]:
+        """The topics in which a record that is slightly out of order can be lost or misjudged."""
+        found = {topic for topic, agent in self.deduplicated.items() if self._can_merge(agent)}
+        tables = map(self._find_possible_user_topics, self.sensitive_tables)
+        return found.union(self.merges.keys() & self.unique_topics, *tables)
+
+    @cached_property
+    def timer_topics(self) -> set[str]:
+        """The topics whose records share state with event-time timers or an event-time TTL."""
+        return {each.topic for table in self.timer_tables for each in self._users[table]}
+
+    @cached_property
+    def _time_ordered_agents(self) -> list[str]:
+        return [name for name, order in self.agents.items() if order is RecordOrder.TIME]
+
+    @cached_property
+    def _explicit_topics(self) -> set[str]:
+        """The inputs of the agents with ``order="time"``."""
+        agents = self._time_ordered_agents
+        found = {each.topic for each in self._get_ordered_inputs(agents)}
         return found | {topic for topic, agent in self.deduplicated.items() if agent in agents}
+
+    @cached_property
+    def explicit_merges(self) -> set[str]:
+        """The topics whose order an ``order="time"`` asks for."""
+        return self._add_peers(self._explicit_topics)
+
+    def _add_peers(self, topics: Collection[str]) -> set[str]:
+        return {*topics}.union(*[self.peers.get(each, ()) for each in topics])
+
+    @cached_property
+    def requested_topics(self) -> set[str]:
+        """The inputs of agents whose results can depend on their order."""
+        shared = {e.topic for users in self.state_users for e in users if e.agent in self.agents}
+        tables = map(self._find_possible_user_topics, self.written_tables)
+        return shared.union(self._explicit_topics, self._sensitive_topics, *tables)
 
     @cached_property
     def _followed_topics(self) -> set[str]:
         return {each.topic for agent in self.followers for each in self._get_inputs(agent)}
 
     @cached_property
-    def _requested_merges(self) -> set[str]:
-        requested = self._requested_topics
-        return requested.union(*[self.peers.get(each, ()) for each in requested])
+    def _last_value_topics(self) -> set[str]:
+        """The topics of followed tables, unless all known readers accept arrival order."""
+        found: set[str] = set()
+        for table, topics in self.followed_tables.items():
+            users = self._find_users(table, with_arrival=True)
+            readers = {each.agent for each in users}.difference(self.followers)
+            if not readers or any(map(self._can_merge, readers)):
+                found.update(topics)
+        return found
+
+    @cached_property
+    def _ordered_topics(self) -> set[str]:
+        """The topics that must be in time order."""
+        return self.requested_topics | self.merged_topics | self._last_value_topics
+
+    def _find_repartitions(self, topics: Iterable[str]) -> frozenset[str]:
+        """Return the repartition topics among ``topics``, and those that lead to them."""
+        chains = {each: self.origins.get(each, ()) for each in self.sortable}
+        return self.sortable & find_transitive_closure(topics, chains)
 
     @cached_property
     def _sorted_repartitions(self) -> frozenset[str]:
         """The repartition topics that are sorted even in a cycle of waits."""
-        wanted = self._requested_topics.union(
-            self._sensitive_topics if self.is_ordered_by_default else ()
-        )
-        chains = {each: self.origins.get(each, ()) for each in self.sortable}
-        return self.sortable & find_transitive_closure(wanted, chains)
+        return self._find_repartitions(self.requested_topics)
 
     @cached_property
     def _senders(self) -> Mapping[str, set[str]]:
@@ -271,13 +339,51 @@ class OrderPlan:
 
     @cached_property
     def graph(self) -> WaitGraph:
-        """All waits. Where they would form a cycle, those that are added first prevail."""
+        """All waits. Where they would form a cycle, those that are added first prevail.
+
+        A followed input with a second reader closes cycles that records never pass through: a
+        stream waits for the table, and the second reader for the stream's results. These waits are
+        kept if the topics can take turns by time.
+        """
+        inputs = self._followed_topics.difference(self._senders)
+        if pivots := {e for e in inputs if len(self.peers.get(e, ())) > 1}:
+            graph = self._build_graph(self._map_peers_except_through(pivots), pivots)
+            if self._can_alternate(graph):
+                return graph
+        return self._build_graph(self.peers, set())
+
+    def _map_peers_except_through(self, pivots: set[str]) -> dict[str, set[str]]:
+        """Return `peers` without the pairs that are only merged with the same one of ``pivots``."""
+        links = defaultdict[str, set[str]](set)
+        for group in self._groups:
+            for first, second in combinations({each.topic for each in group} - pivots, 2):
+                links[first].add(second)
+                links[second].add(first)
+        return {
+            topic: peers
+            if topic in pivots
+            else find_transitive_closure({topic}, links) | (peers & pivots)
+            for topic, peers in self.peers.items()
+        }
+
+    def _can_alternate(self, graph: WaitGraph) -> bool:
+        """Return whether each topic in the graph's cycles can tell the time of its next record."""
+        sorted_topics = self._find_sorted_topics(graph) - self._followed_topics
+        topics = graph.alternating_topics
+        return (
+            bool(topics)
+            and graph.has_only_timed_waits_in_cycles
+            and topics.isdisjoint(graph.cyclic)
+            and sorted_topics.issuperset(topics.intersection(self._senders))
+        )
+
+    def _build_graph(self, peers: Mapping[str, Collection[str]], pivots: set[str]) -> WaitGraph:
         asked = defaultdict[str, set[str]](set)
         for agent, topics in self.requests.items():
             for topic in self._get_topics(AGENT + agent):
                 asked[topic].update(topics)
         sorts = {each: self.origins.get(each, ()) for each in self._sorted_repartitions}
-        graph = WaitGraph(sorts, self.peers, self.waits, asked)
+        graph = WaitGraph(sorts, peers, self.waits, asked, pivots)
         senders = self._senders
         for table, followed in self.global_tables.items():
             if not (readers := self._find_global_readers(table)):
@@ -286,7 +392,8 @@ class OrderPlan:
             graph.add_loads(readers, followed)
         tables = self._followed_topics & self.merged_topics
         graph.add_sources(tables.union(*self.waits.values(), *graph.loads.values()), senders)
-        graph.add_sources(self._requested_merges, senders)
+        graph.add_sources(self.explicit_merges, senders)
+        graph.add_sources(self._ordered_topics, senders)
         return graph
 
     def _find_global_readers(self, table: str) -> set[str]:
@@ -300,39 +407,40 @@ class OrderPlan:
             users = {AGENT + name for name in self.agents}
         return set[str]().union(*map(self._get_topics, users))
 
-    def _find_global_topics(self, readers: Collection[str]) -> set[str]:
-        """Return the topics of their global tables, whose order decides each key's last value.
-
-        A table without a known reader counts for all but its suppliers, because it would be too
-        late to sort its topic when a reader turns up.
-        """
-        unread = [
-            followed
-            for table, followed in self.global_tables.items()
-            if not self._find_global_readers(table)
-            if not self.graph.find_awaited(followed).issuperset(readers)
-        ]
-        return set[str]().union(*unread, *[self.graph.loads.get(each, ()) for each in readers])
+    def _find_sorted_topics(self, graph: WaitGraph) -> frozenset[str]:
+        excluded = (graph.cyclic - self._sorted_repartitions).union(self.bypassed, self.join_steps)
+        chains = {topic: each for topic, each in graph.sources.items() if topic not in excluded}
+        reached = find_transitive_closure(self._ordered_topics, chains)
+        return self._sorted_repartitions.union(reached & chains.keys())
 
     @cached_property
     def sorted_topics(self) -> frozenset[str]:
         """The topics that are sorted, including all earlier ones on the way to them."""
-        sources, excluded = self.graph.sources, {*self.bypassed, *self.join_steps}
-        excluded |= self.graph.cyclic - self._sorted_repartitions
-        chains = {topic: each for topic, each in sources.items() if topic not in excluded}
-        tables = self._find_global_topics(self._requested_topics)
-        reached = find_transitive_closure(self._requested_merges | tables, chains)
-        return self._sorted_repartitions.union(reached & chains.keys())
+        return self._find_sorted_topics(self.graph)
 
     @cached_property
     def sorted_streams(self) -> frozenset[str]:
-        """The sorted topics that wait for slow producers. Those of tables wait only for lag.
+        """The sorted topics that wait for quiet producers. The others wait only for lag.
 
-        Otherwise a stream would trail a table whose changes have old timestamps.
+        Those of tables never do, or a stream would trail a table whose changes have old timestamps.
         """
-        streams = self._requested_topics | (self._requested_merges - self._followed_topics)
+        streams = self._explicit_topics | (self.explicit_merges - self._followed_topics)
         reached = find_transitive_closure(streams, self.graph.sources)
-        return self._sorted_repartitions | (self.sorted_topics & reached)
+        repartitions = self._find_repartitions(self._sensitive_topics | self._window_closing_topics)
+        return self.sorted_topics & (reached | repartitions)
+
+    @cached_property
+    def _window_closing_topics(self) -> set[str]:
+        """The topics of the agents that use both a table and one that its callback uses."""
+        found: set[str] = set()
+        for table in self.flow.tables_using_others.intersection(self.tables):
+            used = self.flow.get_targets(CALLBACK + table, Access.USES).intersection(self.tables)
+            found.update(
+                each.topic
+                for each in self._users[table]
+                if used & self.flow.get_targets(AGENT + each.agent, Access.USES)
+            )
+        return found
 
     @cached_property
     def timed_topics(self) -> set[str]:
@@ -378,7 +486,7 @@ class OrderPlan:
         if is_batched or topic in self.bypassed:
             return DisorderCause.BATCHES, topic
         if topic not in self.sorted_topics:
-            return DisorderCause.UNSORTED, topic
+            return DisorderCause.CYCLE, topic  # Nothing else keeps a topic from being sorted.
         return next(filter(None, map(self.find_disorder, sorted(senders))), None)
 
     def is_in_time_order(self, topic: str) -> bool:
@@ -388,31 +496,13 @@ class OrderPlan:
 
     @cached_property
     def order_dependent_topics(self) -> set[str]:
-        """The topics whose order is requested, or is known to affect a table."""
-        known = {each.topic for table in self.grace_ms for each in self._users[table]}
-        sensitive = self._sensitive_topics.keys() & known.union(self.deduplicated)
-        for table in self.flow.tables_using_others.intersection(self.tables):
-            used = self.flow.get_targets(CALLBACK + table, Access.USES).intersection(self.tables)
-            sensitive.update(
-                each.topic
-                for each in self._users[table]
-                if used & self.flow.get_targets(AGENT + each.agent, Access.USES)
-            )
-        ordered = [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
-        readers = {each.topic for name in ordered for each in self._get_inputs(name)}
+        """The topics whose order is requested, or is known to affect timers or other inputs."""
+        known = {each.topic for table in self.sensitive_tables for each in self._users[table]}
+        sensitive = self._sensitive_topics & known.union(self.deduplicated)
+        global_topics = self._last_value_topics & set[str]().union(*self.global_tables.values())
         return sensitive.union(
-            self._requested_topics, self.merged_topics, self._find_global_topics(readers)
+            self._window_closing_topics, self._explicit_topics, self.merged_topics, global_topics
         )
-
-    @cached_property
-    def watched_topics(self) -> Mapping[str, int]:
-        """Maps the topics whose order matters, but may be wrong, to the disorder to warn of."""
-        found = dict.fromkeys(self._requested_topics.union(self.merges), MERGE_GRACE_MS)
-        found |= self._sensitive_topics
-        in_cycle = self.graph.cyclic & self.sorted_topics.intersection(self.merges)
-        return {
-            e: ms for e, ms in found.items() if e in in_cycle or not self.has_event_time_keys(e)
-        }
 
     def _select_affected(self, table: str, users: frozenset[AgentInput]) -> frozenset[AgentInput]:
         """Return the inputs whose agents use ``table``, or a table that its callback reaches."""
@@ -429,9 +519,12 @@ class OrderPlan:
         """Maps each order-sensitive table to its inputs, if all their records are in time order."""
         return {
             table: self._select_affected(table, users)
-            for table in (*self.grace_ms, *self.flow.tables_using_others.intersection(self.tables))
+            for table in (
+                *self.sensitive_tables,
+                *self.flow.tables_using_others.intersection(self.tables),
+            )
             if (users := self._users[table]) == self._find_users(table, with_arrival=True)
-            and (len(users) == 1 or self._is_merged(users))
+            and users
             and all(self.is_in_time_order(each.topic) for each in users)
             and (
                 len(topics := {each.topic for each in users}) == 1

@@ -3,6 +3,10 @@
 The inputs of a merge may wait for each other, because the oldest record can always go. A wait for
 a source is different: it ends only with that source's commit. So it is left out if it would close
 a cycle. Ordering a cycle would take a commit for about every second record.
+
+A cycle through a *pivot*, which is the input topic of a followed table, is kept: it takes a commit
+only for each change of that table. The sources in it commit the time of their next record, so each
+wait is for an older record, as in a merge.
 """
 
 from __future__ import annotations
@@ -39,7 +43,10 @@ class WaitGraph:
 
     Args:
         sorts: Maps the repartition topics that are sorted in any case to their sources.
-        fixed: The waits that cannot be left out: merges, ``after=`` and ``ask()``.
+        peers: Maps each merged topic to those with which it takes turns.
+        waits: Maps topics to those of the tables in ``after=``.
+        requests: Maps topics to those of the agents that their records ``ask()``.
+        pivots: The topics for which a merge or ``after=`` may wait in a cycle.
 
     Attributes:
         sources: Maps topics to the sources on which their frontiers depend.
@@ -48,9 +55,18 @@ class WaitGraph:
     """
 
     def __init__(
-        self, sorts: Mapping[str, Collection[str]], *fixed: Mapping[str, Collection[str]]
+        self,
+        sorts: Mapping[str, Collection[str]],
+        peers: Mapping[str, Collection[str]],
+        waits: Mapping[str, Collection[str]],
+        requests: Mapping[str, Collection[str]],
+        pivots: Collection[str] = (),
     ) -> None:
-        self._fixed = fixed
+        self.peers = peers
+        self._pivots = pivots
+        self._all_fixed = peers, waits, requests
+        """The waits that cannot be left out."""
+        self._fixed = _remove_targets(peers, pivots), _remove_targets(waits, pivots), requests
         self.sources = {topic: {*sources} for topic, sources in sorts.items()}
         self.loads: dict[str, set[str]] = {}
         # These still wait for their sources, so nothing may wait for the records that they hold.
@@ -109,6 +125,35 @@ class WaitGraph:
     @cached_property
     def pausable_topics(self) -> frozenset[str]:
         """The sources that may be paused while they are ahead, since no source waits for them."""
-        graphs = self.loads, *self._fixed
+        graphs = self.loads, *self._all_fixed
         needed = {e for topic in self.polled_topics for of in graphs for e in of.get(topic, ())}
-        return self.polled_topics - self.find_awaited(needed)
+        return self.polled_topics - self.find_awaited(needed, *self._all_fixed)
+
+    @cached_property
+    def alternating_topics(self) -> frozenset[str]:
+        """The topics in the cycles that pass through both a pivot and a wait for a source."""
+        found: set[str] = set()
+        for pivot in self._pivots:
+            reached = self.find_awaited({pivot}, *self._all_fixed)
+            cycle = {e for e in reached if pivot in self.find_awaited({e}, *self._all_fixed)}
+            if any(cycle & self.sources.get(each, set()) for each in cycle):
+                found |= cycle
+        return frozenset(found)
+
+    @cached_property
+    def alternating_sources(self) -> frozenset[str]:
+        """The inputs whose watermarks must advance to their next record, even while it waits."""
+        return (self.alternating_topics & self.polled_topics).difference(self.sources)
+
+    @property
+    def has_only_timed_waits_in_cycles(self) -> bool:
+        """Whether no ``ask()`` or global table, which ignore time, links `alternating_topics`."""
+        topics = self.alternating_topics
+        untimed = self.loads, self._all_fixed[-1]
+        return all(topics.isdisjoint(of.get(each, ())) for of in untimed for each in topics)
+
+
+def _remove_targets(
+    graph: Mapping[str, Collection[str]], targets: Collection[str]
+) -> dict[str, set[str]]:
+    return {topic: {*awaited}.difference(targets) for topic, awaited in graph.items()}

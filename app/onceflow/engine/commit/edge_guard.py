@@ -32,12 +32,14 @@ from onceflow.decisions.dataflow import (
     WatermarkLink,
     describe_processor,
 )
+from onceflow.decisions.order.order_plan import DisorderCause
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.execution.callback_requests import is_in_flight
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.metadata import kinds
+from onceflow.engine.ordering.order_reports import report_disorder
 from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator, has_timers_or_ttl
 from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.table_base import StoredTable
@@ -128,9 +130,9 @@ class EdgeGuard:
         if access is Access.WRITES:
             channel.written_tables.add(target)
         self._repeat_epoch_if_affected(order)
-        if self.graph.order.merges != order.merges:
+        if access is not Access.SENDS and self.graph.order.merges != order.merges:
             self._refuse_if_merged_late(record, processor, target)
-        self._warn_of_new_waits(order, processor, target)
+        self._report_new_waits(order, record, processor, target)
         if self._has_new_table_waits(order):
             self._abort(_REPEATED)  # The record must not act on a table that is still loading.
 
@@ -139,15 +141,27 @@ class EdgeGuard:
         is_implied = not now.implied_waits <= before.implied_waits
         return is_implied or now.graph.has_new_loads(before.graph)
 
-    def _warn_of_new_waits(self, before: OrderPlan, processor: str, target: str) -> None:
-        for topic in self.graph.order.graph.list_new_waits(before.graph):
-            self.context.diagnostics.report(
-                DiagnosticKind.ORDER_NOT_GUARANTEED,
-                topic=topic,
-                cause="undeclared",
+    def _report_new_waits(
+        self, before: OrderPlan, record: RecordEvent, processor: str, target: str
+    ) -> None:
+        """Refuse to go on if records that had to wait for ``record`` have been committed."""
+        order = self.graph.order
+        record_ms = record.batch.run.event_times[record.index]
+        has_lag = record.channel.is_read and record.batch.partition not in self._caught_up
+        for topic in order.graph.list_new_waits(before.graph):
+            is_overtaken = topic in order.sorted_topics and any(
+                at.partition.topic in order.graph.peers.get(topic, {topic})
+                and (at.unfinished.committed_ms or 0) > record_ms
+                for at in self._watermarks.progress.inputs.values()
+            )
+            report_disorder(
+                self.context.diagnostics,
+                topic,
+                DisorderCause.UNDECLARED,
                 meaning=f"that {describe_processor(processor)} uses {target} was observed only "
-                "now, so earlier records have not waited for it. Later ones do",
+                "now, so earlier records have not waited for it",
                 action=f"give it a uses= with {target} before you reprocess the input",
+                is_refused=has_lag and is_overtaken,
             )
 
     def _refuse_if_merged_late(self, record: RecordEvent, processor: str, table: str) -> None:
@@ -176,6 +190,7 @@ class EdgeGuard:
             self._merges is not None and self._merges != self.graph.order.merges
         )
         is_affected |= self._has_new_table_waits(order)
+        is_affected |= bool(self.graph.order.graph.list_new_waits(order.graph))
         # Nobody reads a new send before the commit, but another worker may have committed one.
         is_affected |= after.sources != before.sources and not self._has_all_partitions
         if self._watermarks.closing is not None and after.links != before.links:

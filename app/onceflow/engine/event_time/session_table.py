@@ -32,8 +32,6 @@ from onceflow.decisions.event_time.timer_index import (
     TimerOrSessionRow,
     total_value_bytes,
 )
-from onceflow.decisions.order.order_gaps import OrderGap
-from onceflow.decisions.order.order_plan import DisorderCause
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
@@ -65,7 +63,6 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import TaskId
 from onceflow.observe import metric_definitions
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.state.timer_codec import (
     session_page_key,
     timer_index_key,
@@ -429,7 +426,6 @@ class SessionWindowSet(MergedWindowSet):
         part = cast("SessionTablePartition", table.part_for_write(self.key))
         if record is not None:
             check_write_has_single_record(table, record)
-            _warn_if_unsorted(table, record)
         at_ms = round(self.wrapper.get_timestamp(self.event) * 1000)
         cell = part.get_timer_or_session_cell(self.key)
         if not (touched := part.find_touched_sessions(cell, at_ms)):
@@ -449,27 +445,6 @@ class SessionWindowSet(MergedWindowSet):
             _queue_callbacks(table, part, record, calls)
         table.context.metrics.update(metric_definitions.WINDOWS_CLOSED, len(calls) or 1, table.name)
         return True
-
-
-def _warn_if_unsorted(table: StoredTable, record: RecordEvent) -> None:
-    """Report an input whose order, which decides where sessions end, a backlog can change."""
-    order, topic = get_component_registry(table.app)[DataflowGraph].order, record.batch.run.topic
-    agent, diagnostics = record.channel.get_owner(), table.context.diagnostics
-    has_default_order = agent in order.agents and order.agents[agent] is None
-    if (
-        has_default_order
-        and diagnostics.is_wanted(DiagnosticKind.ORDER_NOT_GUARANTEED, topic)
-        and (found := order.find_disorder(topic))
-        and found[0] is DisorderCause.UNSORTED
-    ):
-        gap = OrderGap(topic, agent, *found)
-        diagnostics.report(
-            DiagnosticKind.ORDER_NOT_GUARANTEED,
-            topic=topic,
-            cause=gap.cause.value,
-            meaning=gap.meaning,
-            action=gap.action,
-        )
 
 
 def _build_closing_call(

@@ -50,7 +50,7 @@ class ReadProgress:
 
     def on_records_delivered(self, at: InputPartition, run: RecordRun) -> None:
         """Update a partition's latest timestamp and event time when agents receive records."""
-        if self._context.topology.has_event_time:
+        if self._context.topology.has_watermarks:
             at.event_times.add_run(run)
         at.timestamp_ms = run.kafka_timestamps[-1]
         event_ms = get_watermark_times(run)[-1]

@@ -57,6 +57,13 @@ class UncommittedRecords:
             runs[-1], _ = split_record_run(runs[-1], bisect_left(runs[-1].offsets, end))
         return runs
 
+    def find_time_ms(self, offset: int) -> int:
+        """Return the time at which the first record from ``offset`` on is due, or -1."""
+        for run in self._runs:
+            if (index := bisect_left(run.offsets, offset)) < len(run):
+                return (run.merge_times or get_watermark_times(run))[index]
+        return -1
+
     def count_records_before(self, offset: int) -> tuple[int, int | None]:
         """Count the uncommitted records before ``offset``.
 

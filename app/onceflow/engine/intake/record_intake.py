@@ -47,10 +47,10 @@ from onceflow.engine.intake.epoch_size_limit import EpochSizeLimiter
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
 from onceflow.engine.intake.set_up_hold import SetUpHold
-from onceflow.engine.ordering.disorder_warning import DisorderWarner
 from onceflow.engine.ordering.global_table_wait import GlobalTableProgress
 from onceflow.engine.ordering.initial_loads import InitialLoads
 from onceflow.engine.ordering.merged_inputs import MergedInputs
+from onceflow.engine.ordering.order_reports import OrderGapReporter
 from onceflow.engine.ordering.progress_poller import ProgressPoller
 from onceflow.engine.ordering.sorted_inputs import SortedInputs
 from onceflow.engine.ordering.table_catch_up_wait import TableWaitTracker
@@ -157,7 +157,7 @@ class RecordIntake(EpochListener):
         self.count_ready_for_columns: Callable[[InputPartition], int] | None = None
         self._graph = graph
         self.inputs = InputPartitions()
-        self._disorder = DisorderWarner(graph)
+        self._order_gaps = OrderGapReporter(graph)
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
         poller = ProgressPoller(context, clients, graph, inbox, self.inputs, self._on_polled)
         self.poller = poller
@@ -365,8 +365,6 @@ class RecordIntake(EpochListener):
         The schemas of the records must already be known.
         """
         assign_event_times(run, self._times)
-        if not self.inputs[run.partition].progress.load.extends_to(run.offsets[0]):
-            self._disorder.check(run, self.merged)
         self.calls.add_run(run)
 
     def _needs_backpressure(self, at: InputPartition, poll: PollThreadProtocol) -> bool:
@@ -467,7 +465,7 @@ class RecordIntake(EpochListener):
         self.size_limiter.on_epoch_opened()
         self.waits.on_epoch_opened()
         self.merged.reset()
-        self._disorder.check_plan(self.context)
+        self._order_gaps.check_plan(self.context)
         self.watch_positions()
         held = self.get_waiting_partitions(
             DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS, DeliveryWaitReason.EPOCH_SIZE

@@ -118,7 +118,12 @@ class MergedInputs:
         readers = [cursor for each in inputs for cursor in self._intake.get_cursors(each.partition)]
         if sum([len(each.cursors) for each in inputs]) > 1:
             for rank, each in enumerate(inputs):
-                each.peers = [(peer, n < rank) for n, peer in enumerate(inputs) if n != rank]
+                peers = self._graph.order.graph.peers[each.partition.topic]
+                each.peers = [
+                    (peer, n < rank)
+                    for n, peer in enumerate(inputs)
+                    if n != rank and peer.partition.topic in peers
+                ]
                 each.readers, self._inputs[each.partition] = readers, each
 
     def _list_merged_cursors(
@@ -228,16 +233,6 @@ class MergedInputs:
                 if (index := bisect_left(run.offsets, position)) < len(run):
                     return self._get_times(run)[index]
         return -math.inf
-
-    def find_peer_time_ms(self, partition: Partition) -> int:
-        """Return an event time that another input of the merge has passed after its load, or 0."""
-        merged, times_ms = self.find_input(partition), [0]
-        for peer, _ in merged.peers if merged else ():
-            at = self._intake.inputs[peer.partition]
-            load = at.progress.load
-            if not (load.extends_to(at.progress.reached - 1) or load.is_undecided):
-                times_ms += [(at.unfinished.committed_ms if peer.find_next() else at.event_ms) or 0]
-        return max(times_ms)
 
     def find_awaited_partition(self, at: InputPartition) -> Partition | None:
         """Return the input that the next record of ``at`` waits for, if any."""

@@ -24,7 +24,6 @@ from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, InputWatermark
 from onceflow.engine.metadata import kinds
 from onceflow.engine.watermarks.idle_timeout import get_idle_timeout
 from onceflow.engine.watermarks.per_record_watermarks import UNKNOWN_MS, ReaderWatermark
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -89,35 +88,8 @@ class OverdueWindowFinder:
             if not each.cursor.readers or UNKNOWN_MS < next_ms <= due_ms:
                 return None  # A merge may go ahead of an agent that is still in its set-up.
             if not (is_strict or self._has_passed(each, due_ms, record_ms)):
-                self._warn_if_guessed(cursor, run.topic, each, due_ms, record_ms)
                 return None
         return due_ms
-
-    def _warn_if_guessed(
-        self,
-        cursor: SubscriptionCursor,
-        topic: str,
-        reader: ReaderWatermark,
-        due_ms: int,
-        record_ms: int,
-    ) -> None:
-        """Warn if a record misses a window's result only because its input counts as historical."""
-        diagnostics, partition = self.context.diagnostics, reader.input.partition
-        if (
-            partition not in self._measured_delays_ms
-            and diagnostics.is_wanted(DiagnosticKind.ORDER_NOT_GUARANTEED, topic)
-            and self._uses_results(cursor)
-            and self._has_passed(reader, due_ms, record_ms, is_live=True)
-        ):
-            sources = ", ".join(sorted(self._sources[partition]))
-            diagnostics.report(
-                DiagnosticKind.ORDER_NOT_GUARANTEED,
-                topic=topic,
-                cause="historical",
-                meaning=f"records of {topic} precede the results of older windows of {self.table}, "
-                f"because the delay of {sources} is unknown, and a pause in it closes nothing",
-                action=f"set idle_after= on {sources} before you reprocess the input",
-            )
 
     def _uses_results(self, cursor: SubscriptionCursor) -> bool:
         """Return whether an agent uses a table that the window's callback can write."""
@@ -131,18 +103,14 @@ class OverdueWindowFinder:
 
         There are none if a producer is declared or known to be slower than another.
         """
-        order = self.graph.order
         topics = set[str]().union(*self._sources.values())
         timeouts = [get_idle_timeout(self.context, each) for each in topics]
-        inputs = order.ordered_inputs.get(self.table, ())
-        is_sorted = any(each.topic in order.sorted_topics for each in self._sources)
-        is_wanted = is_sorted or order.list_time_ordered_agents(inputs)
-        if not is_wanted or any(each.is_exact for each in timeouts):
+        if any(each.is_exact for each in timeouts):
             return []
         delays_ms = [ms for each, ms in self._all_delays_ms.items() if each.topic in topics] or [0]
         if max(delays_ms) - min(delays_ms) > self.context.settings.idle_after_ms:
             return []
-        return [each.cursor for each in self.readers if self._uses_results(each.cursor)]
+        return [*filter(self._uses_results, self.cursors)]
 
     @cached_property
     def _backlog_end_ms(self) -> int:
@@ -150,18 +118,14 @@ class OverdueWindowFinder:
         idle_after_ms = self.context.settings.idle_after_ms
         return max(self.task.taken_over_ms, self.context.mode.clock.wall_ms() - idle_after_ms)
 
-    def _has_passed(
-        self, reader: ReaderWatermark, due_ms: int, record_ms: int, *, is_live: bool = False
-    ) -> bool:
+    def _has_passed(self, reader: ReaderWatermark, due_ms: int, record_ms: int) -> bool:
         """Return whether idleness would have taken a reader to ``due_ms`` by ``record_ms``."""
         partition, watermarks = reader.input.partition, self.watermarks
         is_direct = watermarks.is_watermark_record_driven(reader.input)
         last_ms = reader.time_ms if is_direct and reader.time_ms != UNKNOWN_MS else due_ms
         for topic in self._sources[partition]:
             timeout = get_idle_timeout(self.context, topic)
-            guess_ms = (
-                0 if timeout.is_exact or is_live else self._guess_delay_ms(partition, last_ms)
-            )
+            guess_ms = 0 if timeout.is_exact else self._guess_delay_ms(partition, last_ms)
             delay_ms = self._measured_delays_ms.get(partition, guess_ms)
             idle = InputWatermark(last_ms, last_ms, last_ms + delay_ms, (delay_ms,))
             after = idle.after_epoch(Progress(is_caught_up=True), record_ms, timeout)

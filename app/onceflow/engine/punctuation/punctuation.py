@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
 from onceflow.decisions.event_time.watermark_holds import WatermarkHold
+from onceflow.decisions.order.order_plan import DisorderCause
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.event_time.timer_queues import DueTimeQueue, TimerQueue, WindowQueue
 from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
@@ -45,6 +46,7 @@ from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.metadata import kinds
+from onceflow.engine.ordering.order_reports import is_disorder_accepted, report_disorder
 from onceflow.engine.punctuation.overdue_entries import OverdueEntryFinder
 from onceflow.engine.punctuation.overdue_windows import OverdueWindowFinder
 from onceflow.engine.punctuation.shared_windows import (
@@ -64,7 +66,6 @@ from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -84,6 +85,9 @@ _TURN_S: Final = 0.005
 
 A stream that is paused for callbacks also checks at this interval whether it can continue.
 """
+
+_OVERDUE_COMMITS_MAX: Final = 3
+"""How often a slow reader may delay one commit. A single delay may be a paused process."""
 
 _COMMIT_DELAY_SHARE: Final = 1 / 3
 """How long timer and window callbacks may delay a commit.
@@ -246,6 +250,8 @@ class DueCallbackPunctuator:
         """The tables in which ``close()`` has ended a session since the worker started."""
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
+        self._overdue_commits: dict[Partition, tuple[int | None, int]] = {}
+        """The committed offset at which a partition last delayed a commit, and how often."""
         """The monotonic time since which timer or window callbacks have delayed a commit.
 
         The value is None if no commit is being delayed.
@@ -512,23 +518,44 @@ class DueCallbackPunctuator:
                 and record.batch.attempt_id is gate.attempt_id
             )
             # The reader has to catch up for a commit, which must not time out because of callbacks.
-            or self._check_commit_overdue(batch.partition.topic)
+            or self._check_commit_overdue(batch.partition)
         )
 
-    def _check_commit_overdue(self, topic: str) -> bool:
-        """Return whether a reader of ``topic`` must overtake due callbacks, and warn if so."""
+    def _check_commit_overdue(self, partition: Partition) -> bool:
+        """Return whether a reader of ``partition`` must overtake due callbacks.
+
+        Its epoch is then given up, unless the program accepts any order.
+        """
         since_s = self._delaying_since_s
         delay_s_max = self.context.settings.record_timeout_s * _COMMIT_DELAY_SHARE
         if since_s is None or env.monotonic() - since_s <= delay_s_max:
             return False
-        self.context.diagnostics.report(
-            DiagnosticKind.ORDER_NOT_GUARANTEED,
-            topic=topic,
-            cause="slow",
-            meaning=f"a reader of {topic} and its callbacks have delayed a commit by a third of "
-            "record_timeout_s, so its records go ahead of due timers, and can cancel them",
-            action="raise record_timeout_s, or read the topic in only one agent",
+        diagnostics = self.context.diagnostics
+        topic = partition.topic
+        if topic not in self.graph.order.requested_topics or is_disorder_accepted(
+            diagnostics, topic
+        ):
+            return True
+        meaning = (
+            f"a reader of {topic} and its callbacks have delayed a commit by a third of "
+            "record_timeout_s, so its records would go ahead of due timers, and could cancel them"
         )
+        offset = self.failures.inbox.machine.committed_offsets.get(partition)
+        last_offset, count = self._overdue_commits.get(partition, (offset, 0))
+        count = count + 1 if offset == last_offset else 1
+        self._overdue_commits[partition] = offset, count
+        if count < _OVERDUE_COMMITS_MAX:
+            error = StaleAttempt(f"The transaction is repeated, because {meaning}.")
+            mark_attempt_uncommittable(self.gate, error)
+        else:
+            report_disorder(
+                diagnostics,
+                topic,
+                DisorderCause.SLOW,
+                meaning=meaning,
+                action="raise record_timeout_s, or read the topic in only one agent",
+                is_refused=True,
+            )
         return True
 
     def _should_yield_to_priority_readers(self, cursor: SubscriptionCursor) -> bool:
@@ -771,7 +798,7 @@ class DueCallbackPunctuator:
             )
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             made = ReaderWatermark(at, cursor, latest, start_ms, is_idle=True)
-            made.peers = self.graph.order.peers.get(partition.topic, ())
+            made.peers = self.graph.order.graph.peers.get(partition.topic, ())
             position = self.failures.inbox.machine.committed_offsets.get(partition, MIN_OFFSET)
             sorted_ms = watermarks.upstream.get_sorted_limit_ms(partition, position)
             if sorted_ms and not context.is_event_time_frozen:

@@ -10,7 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import CALLBACK, Access, Dataflow
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.decisions.order.order_plan import DisorderCause
+from onceflow.engine.ordering.order_reports import report_disorder
 
 if TYPE_CHECKING:
     from onceflow.decisions.order.order_plan import OrderPlan
@@ -40,14 +41,15 @@ def check_readers_take_turns(
     for partition, cursors in readers.items():
         merge = order.merges.get(partition.topic, ())
         if not all(each.is_ordered and (partition.topic, each.owner) in merge for each in cursors):
-            diagnostics.report(
-                DiagnosticKind.ORDER_NOT_GUARANTEED,
-                topic=partition.topic,
-                cause="shared",
+            report_disorder(
+                diagnostics,
+                partition.topic,
+                DisorderCause.SHARED,
                 meaning=f"two agents of one topic use {table}, and not all readers of "
                 f"{partition.topic} are merged. Windows therefore close only at commits, so in a "
                 "backlog, agents and callbacks can miss their contents or results",
                 action=f"use {table} in only one agent of each topic",
+                is_refused=partition.topic in order.explicit_merges | order.timer_topics,
             )
             return False
     return True

@@ -300,6 +300,7 @@ class EngineRuntime(EngineComponents):
         self.state_registry.declare_hidden_state()
         for table in self.state_registry.list_tables():
             table.validate_declaration()
+        self.context.topology.may_sort = self.graph.may_sort()
         check_declarations(self)
         self.context.diagnostics.raise_if_refused()
         self._configure_agents()

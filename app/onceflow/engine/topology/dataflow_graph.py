@@ -242,8 +242,6 @@ class DataflowGraph:
         has_tables = bool(self._state.list_tables())
         if self._state.has_expiring_windows:
             return True
-        if not self._planner.is_ordered_by_default():
-            return has_tables or len(self._agents) > 1  # Agents also share plain Python objects.
         if not (has_tables and inspects_code):
             return False
         is_early, plan = self._expected is None, self.order
@@ -514,6 +512,18 @@ class DataflowGraph:
         """Which inputs of the current graph are merged and sorted."""
         self.refresh()
         return self._order
+
+    def may_sort(self) -> bool:
+        """Return whether a topic is sorted, or will be once the agents reach a ``group_by``."""
+        is_early = self._expected is None
+        plan = self.order
+        if is_early:
+            self._invalidate()  # Starting agents may yet create the objects that their code names.
+        return bool(plan.sorted_topics) or any(
+            self.may_repartition(name)
+            for name in plan.agents
+            if plan.flow.get_targets(AGENT + name, Access.READS) & plan.requested_topics
+        )
 
     @property
     def followed_topics(self) -> set[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,6 +21,7 @@ from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.engine.topology.expected_edges import is_onceflow_function
+from onceflow.sinks.row_conversion import identify_upsert_target
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -70,7 +71,26 @@ class OrderPlanner:
             global_tables={
                 e.name: e.materialized_topics for e in self.list_tables() if e.is_global
             },
-            grace_ms={e.name: e.callback_delay_ms for e in tables if e.is_order_sensitive},
+            written_tables=[
+                each.name
+                for each in self.list_tables()
+                if each.fed_by is None and not each.materialized_topics
+            ],
+            followed_tables={
+                each.name: each.materialized_topics
+                for each in self.list_tables()
+                if each.materialized_topics and (each.is_global or each.is_merged_if_shared)
+                if self.context.settings.order != RecordOrder.ARRIVAL
+            },
+            sensitive_tables=[each.name for each in tables if each.is_order_sensitive],
+            timer_tables=[
+                each.name
+                for each in tables
+                if each.is_order_sensitive and (each.callback == "on_due" or each.kind.ttl_ms)
+                if all(each is not agent.deduplication for agent in deduplicating.values())
+            ],
+            upsert_sinks=_map_upsert_sinks(agents),
+            sinks={name: each.sink_ids for name, each in agents.items()},
             sends=[edge for edge, origin in edges.items() if self._is_send(edge, origin)]
             + unmatched,
             join_steps={**join_steps},
@@ -79,7 +99,7 @@ class OrderPlanner:
             unmerged_agents={
                 name
                 for name, each in agents.items()
-                if self._is_batched(name, splits_batches=each.order is RecordOrder.TIME)
+                if self._is_batched(name, splits_batches=each.order is not RecordOrder.ARRIVAL)
             },
             bypassed={
                 topic
@@ -101,7 +121,6 @@ class OrderPlanner:
                 for topic in each.topics
             },
             unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
-            is_ordered_by_default=self.is_ordered_by_default(),
         )
 
     def _find_implied_waits(self, flow: Dataflow, agents: Mapping[str, Any]) -> ImpliedWaits:
@@ -159,8 +178,11 @@ class OrderPlanner:
                     found[topic] |= table.materialized_topics
         return {**found}
 
-    def is_ordered_by_default(self) -> bool:
-        """Return False for a plain Faust program, whose agents may have to be independent."""
-        return "onceflow_arguments" in vars(self.context.app) or any(
-            each.materialized_topics or each.is_order_sensitive for each in self.list_tables()
-        )
+
+def _map_upsert_sinks(agents: Mapping[str, Any]) -> dict[Hashable, list[str]]:
+    found = defaultdict[Hashable, list[str]](list)
+    for name, agent in agents.items():
+        for target in map(identify_upsert_target, [*agent.participants, *agent.outbox_sinks]):
+            if target is not None:
+                found[target].append(name)
+    return {**found}

@@ -405,7 +405,7 @@ class TaskWatermarks(EpochListener):
         ``backups`` adds the values for which that metadata has no room.
         """
         self.scope.widen()
-        if not self.context.topology.has_event_time:
+        if not self.context.topology.has_watermarks:
             return
         self._adopt_pending_watermarks()
         clock = self.context.mode.clock
@@ -444,7 +444,7 @@ class TaskWatermarks(EpochListener):
         of a task's partitions, and keeps the task.
         """
         self.scope.widen()
-        if self.context.topology.has_event_time:
+        if self.context.topology.has_watermarks:
             self._adopt_pending_watermarks()
             # A task is normally revoked as a whole. But it can gain a partition of another topic,
             # and lose that partition again before reading it.
@@ -462,7 +462,7 @@ class TaskWatermarks(EpochListener):
         """
         is_coupled = self.closing is not None or bool(self.upstream.sorted.sorters)
         self.scope.choose(self._graph.flow, needs_sweep=is_coupled)
-        if not self.context.topology.has_event_time:
+        if not self.context.topology.has_watermarks:
             return
         clock = self.context.mode.clock
         now_ms = clock.process_ms()
@@ -670,6 +670,10 @@ class TaskWatermarks(EpochListener):
         if self.context.topology.pending_repartitions:
             at.withheld_ms = latest_ms
             return Progress()
+        if partition.topic in self._graph.order.graph.alternating_sources:
+            next_ms = at.unfinished.find_time_ms(position)
+            if max(latest_ms or 0, watermark.watermark_ms or 0) < next_ms <= limit_ms:
+                latest_ms = next_ms
         is_caught_up, unconfirmed_ms = self.progress.check_idleness(at, position, latest_ms)
         progress = Progress(
             latest_ms,
@@ -718,11 +722,15 @@ class TaskWatermarks(EpochListener):
         They learn of it only through a commit. The readers of an internal topic need every advance
         of its sources. A quiet partition needs to see that a sibling has begun to advance.
         """
-        sources, counts = self.find_source_topics(), self.context.topology.partition_counts
+        topology = self.context.topology
+        sources = self._graph.order.graph.alternating_sources.union(
+            self.find_source_topics() if topology.has_event_time else ()
+        )
         self._has_moved = self._has_moved or any(
             partition.topic in sources
             or (
-                counts[partition.topic] > 1
+                topology.has_event_time
+                and topology.partition_counts[partition.topic] > 1
                 and at.has_advanced_while_idle > old.has_advanced_while_idle
             )
             for task in self.tasks.values()
@@ -803,7 +811,7 @@ class TaskWatermarks(EpochListener):
         The tables use these watermarks to decide which records are late.
         """
         changed = [task for task in self.scope.finish(self._graph.flow) if task.watermarks.inputs]
-        if not self.context.topology.has_event_time:
+        if not self.context.topology.has_watermarks:
             return
         self._adopt_pending_watermarks()
         rescale = self.context.rescale

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from onceflow.engine.ordering.disorder_warning import report_order_gaps
+from onceflow.engine.ordering.order_reports import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import (
     check_declarations,

@@ -235,7 +235,8 @@ def _needs_shuffle(
     if any(at < 0 or (moves_now and get_sort_state(state, each)) for each, at in starts.items()):
         return True
     # Workers would drain the old partitions ahead of records that have waited for any time.
-    is_ordered = runtime.context.topology.has_event_time or len(facts.inputs) > 1
+    has_watermarks = runtime.context.topology.has_event_time or runtime.graph.may_sort()
+    is_ordered = has_watermarks or len(facts.inputs) > 1
     if facts.has_more and (is_ordered or any(each.needs_stop for each in facts.tables)):
         return True
     grown = {
