@@ -18,6 +18,7 @@ _EVENTS = (
     "lookup_saw_future",
     "lookup_without_wait",
     "producer_cluster_ignored",
+    "records_reordered",
     "sink_time_suspicious",
     "table_begins_late",
     "update_lost",

@@ -56,6 +56,7 @@ class AppTopology:
             subscribe to further topics.
         awaited_agents: The agents whose set-up continues after the worker has joined the group,
             each with the topics that it has opened. Emptied when the tasks have those topics.
+        switched_off_agents: The agents that have returned without reading. Nothing waits for them.
         joined_topics: The topics that were added to a task while the task was already
             running. The name has nothing to do with stream joins.
         has_event_time: Whether any table or aggregate depends on the watermark, for example
@@ -82,6 +83,7 @@ class AppTopology:
         self.pending_repartitions: set[str] = set()
         self.starting_agents: set[str] = set()
         self.awaited_agents: dict[str, set[str]] = {}
+        self.switched_off_agents: set[str] = set()
         self.joined_topics: set[str] = set()
         self.has_event_time = False
         self.may_sort = False
@@ -116,10 +118,13 @@ class AppTopology:
         self.earlier_counts.pop(topic, None)
         self.on_change()
 
-    def on_agent_started(self, name: str) -> None:
+    def on_agent_started(self, name: str, *, is_reading: bool = True) -> None:
         """Record that an agent has started to read, or has ended, so that its topics are known."""
         self.pending_repartitions.discard(name)
         self.starting_agents.discard(name)
+        if is_reading == (name in self.switched_off_agents):
+            self.switched_off_agents ^= {name}
+            self.on_change()
 
     def set_partition_count(self, topic: str, count: int) -> None:
         """Record that the worker subscribes to a topic that has ``count`` partitions."""

@@ -523,8 +523,12 @@ class Agent(KeyOrderMixin):
             await self._report_failure(aref, error, aborts)
         else:
             # Perhaps it never read, because it is switched off: then it repartitions nothing.
-            runtime.context.topology.on_agent_started(self.name)
-            if type(current_event_ref.get(None)) is not AgentContextMarker and not self.should_stop:
+            has_read = type(current_event_ref.get(None)) is not AgentContextMarker
+            is_reading = any(e.owner == self.name and e.readers for e in runtime.gate.cursors)
+            runtime.context.topology.on_agent_started(
+                self.name, is_reading=has_read or is_reading or self.should_stop
+            )
+            if has_read and not self.should_stop:
                 self.add_future(self._replace_ended_actors([aref]))
 
     async def _run_in_memory_actor(self, coro: Awaitable[Any]) -> None:

@@ -54,7 +54,12 @@ class OrderPlanner:
     ) -> OrderPlan:
         local = [each for each in self.list_tables() if not each.is_global]
         tables = [each for each in local if each.is_merged_if_shared]
-        agents = {n: e for n, e in self._agents.items() if not is_onceflow_function(e.fun)}
+        switched_off = self.context.topology.switched_off_agents
+        agents = {
+            name: each
+            for name, each in self._agents.items()
+            if not (is_onceflow_function(each.fun) or name in switched_off)
+        }
         deduplicating = {n: e for n, e in self._agents.items() if e.deduplication is not None}
         unmatched = [
             Edge(CALLBACK + each.name, Access.SENDS, topic)
@@ -152,6 +157,8 @@ class OrderPlanner:
 
     def _is_send(self, edge: Edge, origin: EdgeOrigin) -> bool:
         """An agent that opens streams may name a topic in order to read it."""
+        if edge.processor.removeprefix(AGENT) in self.context.topology.switched_off_agents:
+            return False
         is_guess = origin is EdgeOrigin.HINT and edge.processor.startswith(AGENT)
         return edge.access is Access.SENDS and not (
             is_guess and "stream" in self.find_names(edge.processor.removeprefix(AGENT))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import nullcontext
 
 import pytest
 
@@ -11,6 +12,7 @@ import onceflow
 from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import predict_order
+from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
 START_S = int(time.time()) - 3600
@@ -51,6 +53,10 @@ async def update(stream):
 async def forward_lists(stream):
     async for values in stream.take(2, within=0.01):
         await mid.send(key="k", value=values)
+
+async def look_up_lists(stream):
+    async for _ in stream.take(2, within=0.01):
+        await out.send(key="k", value=[table.get("k")])
 
 async def on_due(key, value):
     await mid.send(key=key, value=value)
@@ -141,48 +147,78 @@ async def test_after_waits_for_each_change_of_a_global_table(tmp_path):
             assert (await results(driver))[second:] == [[second]]
 
 
-async def test_a_rekeyed_table_is_read_as_of_each_record(tmp_path):
-    app = create("app.agent(b)(forward); table.follow(mid); app.agent(a, order='time')(look_up)")
+@pytest.mark.parametrize("order", [None, "time"])
+async def test_a_rekeyed_table_is_read_as_of_each_record(tmp_path, order):
+    app = create(f"app.agent(b)(forward); table.follow(mid); app.agent(a, {order=})(look_up)")
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, "b", 0, 3, 6, 9)
         await feed(driver, "a", 1, 4, 7, 10, key="k")
         assert await results(driver) == [[0], [3], [6], [9]]
 
 
-async def test_a_rekeyed_global_table_ends_with_the_latest_change(tmp_path):
-    app = create(GLOBAL, "app.agent(a, order='time')(look_up)")
+@pytest.mark.parametrize("order", [None, "time"])
+async def test_a_rekeyed_global_table_ends_with_the_latest_change(tmp_path, order):
+    app = create(GLOBAL, f"app.agent(a, {order=})(look_up)")
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, "b", 1, 2)
         await feed(driver, "a", 3, key="k")
         assert await results(driver) == [[2]]
 
 
+TIMERS = "timers = app.Timers('t', on_due=on_due)"
+TTL = "table = app.Table('recent', ttl=60)"
+ADVICE, ERROR = "order_not_guaranteed", "order_not_kept"
 GAPS = {
-    f"{GLOBAL}; app.agent(a)(look_up)": "unsorted",
     "app.agent(a, concurrency=2)(look_up); app.agent(b, order='time')(update)": None,
-    "app.agent(table.follow(a).join(app.Table('b').follow(b)), order='time')(emit)": "callback",
+    f"{GLOBAL}; app.agent(a)(look_up)": None,
     "app.agent(a)(forward); app.agent(mid)(emit)": None,
-    "table.follow(b); app.agent(a)(forward); app.agent(mid)(look_up)": "unsorted",
+    "table.follow(b); app.agent(a)(forward); app.agent(mid)(look_up)": None,
     "table.follow(b); app.agent(a)(forward); app.agent(mid, order='time')(look_up)": None,
     "table.follow(b); app.agent(a)(forward); app.agent(mid, order='arrival')(look_up)": None,
-    "table.follow(b); app.agent(a)(regroup)": "unsorted",
+    "table.follow(b); app.agent(a)(regroup)": None,
     "table.follow(b); app.agent(a, order='time')(regroup)": None,
-    "app.agent(a)(update); app.agent(mid)(look_up)": "cycle",
-    "app.agent(a)(update); app.agent(mid, order='time')(look_up)": "cycle",
-    f"app.agent(a)(forward_lists); {SORTED}": "batches",
-    f"timers = app.Timers('t', on_due=on_due); app.agent(a)(set_timers); {SORTED}": "callback",
-    "app.agent(app.join(a, b, within=(0, 1), how='left'), order='time')(emit)": "callback",
-    "table.follow(b); app.agent(a, after=app.Table('v', history=9).follow(b))(look_up)": "lookup",
+    "app.agent(a)(update); app.agent(mid)(look_up)": (ADVICE, "cycle"),
+    "app.agent(a)(update); app.agent(mid, order='time')(look_up)": (ERROR, "cycle"),
+    "app.agent(a)(forward_lists); app.agent(mid)(look_up)": (ADVICE, "batches"),
+    f"app.agent(a)(forward_lists); {SORTED}": (ERROR, "batches"),
+    f"{TTL}; app.agent(a)(forward_lists); app.agent(mid)(look_up)": (ERROR, "batches"),
+    f"{TTL}; app.agent(a)(forward_lists); app.agent(mid, order='arrival')(look_up)": None,
+    "app.agent(a)(look_up_lists); app.agent(b)(update)": (ADVICE, "batches"),
+    "app.agent(a)(look_up_lists); app.agent(b, order='time')(update)": (ERROR, "batches"),
+    f"{TIMERS}; app.agent(a)(set_timers); app.agent(mid)(look_up)": None,
+    f"{TIMERS}; app.agent(a)(set_timers); {SORTED}": (ERROR, "callback"),
+    "app.agent(table.follow(a).join(app.Table('b').follow(b)), order='time')(emit)": (
+        ERROR,
+        "callback",
+    ),
+    "app.agent(app.join(a, b, within=(0, 1), how='left'), order='time')(emit)": (ERROR, "callback"),
+    "table.follow(b); app.agent(a, after=app.Table('v', history=9).follow(b))(look_up)": (
+        ADVICE,
+        "lookup",
+    ),
 }
 
 
-@pytest.mark.parametrize(("program", "cause"), GAPS.items())
-async def test_the_tools_and_a_strict_worker_warn_of_the_same_gaps(tmp_path, program, cause):
+@pytest.mark.parametrize(("program", "expected"), GAPS.items())
+async def test_the_tools_and_a_strict_worker_find_the_same_gaps(tmp_path, program, expected):
     app = create(program)
     gaps = list_order_gaps(predict_order(get_runtime(app)))
-    assert [each.cause for each in gaps] == [*filter(None, [cause])]
-    async with TopologyDriver(app, tmp_path) as driver:
+    predicted = [(ERROR if each.is_refused else ADVICE, each.cause) for each in gaps]
+    assert predicted == [*filter(None, [expected])]
+    is_refused = any(each.is_refused for each in gaps)
+    driver = TopologyDriver(app, tmp_path)
+    with pytest.raises(ConfigError, match=ERROR) if is_refused else nullcontext():
+        async with driver:
+            await feed(driver, "a", 0, key="k")
+            await driver.settle()
+    found = [(each.name, each.fix) for each in get_runtime(app).context.diagnostics.found]
+    assert found == [(expected[0], each.action) for each in gaps]
+    assert not (is_refused and driver.outputs("out") + driver.outputs("mid"))
+
+
+@pytest.mark.parametrize("name", [ADVICE, ERROR])
+async def test_a_program_can_accept_that_its_order_is_not_kept(tmp_path, monkeypatch, name):
+    monkeypatch.setenv("ONCEFLOW_IGNORE_DIAGNOSTICS", f"{name}:mid")
+    async with TopologyDriver(create(f"app.agent(a)(forward_lists); {SORTED}"), tmp_path) as driver:
         await feed(driver, "a", 0, key="k")
-        await driver.settle()
-        found = [(each.name, each.fix) for each in driver.diagnostics + driver.advice]
-    assert found == [("order_not_guaranteed", each.action) for each in gaps]
+        assert (await results(driver), driver.diagnostics + driver.advice) == ([[0]], [])

@@ -74,14 +74,14 @@ async def test_a_far_future_timestamp_follows_its_predecessor(tmp_path):
         assert driver.table("seen") == {"k": [0, 10**8, 1, 2, 3]}
 
 
-async def test_a_cycle_does_not_block_the_merge_and_is_reported(tmp_path, caplog):
+async def test_a_cycle_does_not_block_the_merge_and_is_reported(tmp_path):
     shop = Shop().add_agents("a")
     regrouped = shop.app.group_by(shop.topic("a"), lambda _: "k", name="all")
-    shop.app.agent(regrouped, name="regrouped", order="time")(shop.append)
+    shop.app.agent(regrouped, name="regrouped")(shop.append)
     async with TopologyDriver(shop.app, tmp_path) as driver:
         await feed(driver, ("a", 0), ("a", 9))
         assert sorted(driver.table("seen")["k"]) == [0, 0, 9, 9]
-    assert "records_reordered" in caplog.text
+        assert [each.name for each in driver.advice] == ["order_not_guaranteed"]
 
 
 async def test_a_deduplicated_topic_merges_as_its_source_would(tmp_path):
@@ -93,14 +93,12 @@ async def test_a_deduplicated_topic_merges_as_its_source_would(tmp_path):
         assert driver.table("seen") == {"k": [*range(6)]}
 
 
-@pytest.mark.parametrize(("order", "is_merged"), [(None, False), ("time", True)])
-async def test_a_plain_faust_program_is_merged_only_on_request(tmp_path, caplog, order, is_merged):
-    shop = Shop(kind=faust.App, broker="onceflow://localhost")
-    shop.add_agents("a", order=order).add_agents("b")
+@pytest.mark.parametrize(("query", "is_merged"), [("", True), ("?order=arrival", False)])
+async def test_a_plain_faust_program_is_merged_unless_it_opts_out(tmp_path, query, is_merged):
+    shop = Shop(kind=faust.App, broker=f"onceflow://localhost{query}").add_agents(*"ab")
     async with TopologyDriver(shop.app, tmp_path) as driver:
         await feed(driver, *[("ab"[n % 2], n) for n in range(10)])
         assert (driver.table("seen")["k"] == [*range(10)]) == is_merged
-    assert ("records_reordered" in caplog.text) != is_merged
 
 
 async def test_a_dead_letter_of_a_sorted_topic_has_its_offset_in_kafka(tmp_path):
@@ -173,7 +171,7 @@ async def test_a_followed_table_is_loaded_first_and_then_read_as_of_each_record(
 
 
 @pytest.mark.parametrize(("order", "is_sorted"), [(None, True), ("arrival", False)])
-async def test_a_repartition_is_sorted_for_a_ttl(tmp_path, caplog, order, is_sorted):
+async def test_a_repartition_is_sorted_for_a_ttl(tmp_path, order, is_sorted):
     shop, keys = Shop(2), []
     recent = shop.app.Table("recent", ttl=60)
 
@@ -191,7 +189,6 @@ async def test_a_repartition_is_sorted_for_a_ttl(tmp_path, caplog, order, is_sor
         await driver.settle()
         assert (outputs(driver) == [[n, 0] for n in range(6)]) == is_sorted
     assert (keys != [*range(6)]) == is_sorted, "idempotency keys have the offsets in Kafka"
-    assert "records_reordered" not in caplog.text
 
 
 @pytest.mark.parametrize("suffix", ["", "-timer"])
