@@ -330,11 +330,15 @@ async def test_a_hidden_send_is_refused_if_newer_records_have_not_waited(tmp_pat
         app.agent(topic, name=topic.get_topic_name())(append)
     refusal = pytest.raises(ConfigError, match=r"order_not_kept.*uses= with checked")
     with refusal if is_overtaken else nullcontext():
-        async with TopologyDriver(app, tmp_path) as driver:
+        async with TopologyDriver(app, tmp_path, settle_s=1 if is_overtaken else 30) as driver:
+            intake = get_runtime(app).intake
+            intake.set_paused_agents(frozenset([check.name] * is_overtaken))
+            await driver.feed("charges", ["checked", 1], timestamp=START_S + 1)
             await driver.feed("top-ups", 2, key="ann", timestamp=START_S + 2)
             if is_overtaken:
-                await driver.settle()
-            await driver.feed("charges", ["checked", 1], timestamp=START_S + 1)
+                with pytest.raises(TimeoutError, match=r"Records left: charges\[0\]: 1\."):
+                    await driver.settle()
+                intake.set_paused_agents(frozenset())
             await driver.settle()
             assert driver.table("seen") == {"ann": [1, 2]}
     assert len(driver.outputs("checked")) == (not is_overtaken)
