@@ -102,6 +102,8 @@ class AggregateInputExtractor:
             {name: accepted[0] if len(accepted) == 1 else int for name, accepted in roles.items()}
         )
         self._reads_json = bool(roles)
+        self.check_keys: Callable[[RecordBatch, list[Any]], None] | None = None
+        """Gets the grouping keys of each batch, and raises if one must not be used."""
 
     def extract(self, batch: RecordBatch, seen_ms: int = 0) -> AggregateInputBatch:
         """Extract and validate the columns of a non-empty batch.
@@ -168,10 +170,14 @@ class AggregateInputExtractor:
                     "key",
                     "the record has no key, and the aggregate groups records by key",
                 )
+            if self.check_keys is not None:
+                self.check_keys(batch, batch.keys)
             return (
                 batch.keys[:] if _has_few_entries(batch.keys) else pa.array(batch.keys, pa.binary())
             )
         keys = self._decoder.get_column(documents, self._key)
+        if self.check_keys is not None:
+            self.check_keys(batch, keys)
         try:
             return _build_binary_column(keys)
         except TypeError:

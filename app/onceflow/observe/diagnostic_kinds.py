@@ -404,13 +404,13 @@ class DiagnosticKind(StrEnum):
 
     TABLE_KEY_SPLIT = _Row(
         "table_key_split",
-        Severity.SUSPICION,
-        "Repartition the stream by the table's key with ``group_by()``, or use an input topic "
-        "with one partition. Also rename the table, because the existing partial values are not "
-        "merged.",
+        Severity.ERROR,
+        "Repartition the stream by the table's key with ``group_by()``, and rename the table if it "
+        "has entries. If each partition is meant to have its own entries, or the key occurs in "
+        "only one, declare it with ``per_partition=True``.",
     )
-    """Records from several partitions write the same table key. State is per partition, so each
-    partition has its own value and none has the total."""
+    """A table, timers or an aggregate with several partitions were used with a key that does not
+    belong to the record's key. Each partition would have its own value, and none the total."""
 
     SINK_KEY_SPLIT = _Row(
         "sink_key_split",
@@ -442,68 +442,70 @@ class DiagnosticKind(StrEnum):
 
     TABLE_KEY_ELSEWHERE = _Row(
         "table_key_elsewhere",
-        Severity.SUSPICION,
-        "Co-partition the stream with the table. The ``action`` field says how.",
+        Severity.ERROR,
+        "Repartition the stream with ``group_by()`` by the key that is looked up, or use a "
+        "``GlobalTable``. If the entry is always in the record's partition, declare the table "
+        "with ``per_partition=True``.",
     )
-    """An agent looked up a key and missed the entry, which is in another partition of the table. An
-    agent sees only the partition of its current record."""
+    """A table that follows a topic was read with another key than the record's. An agent sees only
+    the partition of its current record, so it would miss the entry. Silencing this diagnostic
+    allows reads with any key in any table."""
 
     PARTITION_COUNTS_DIFFER = _Row(
         "partition_counts_differ",
-        Severity.ADVICE,
-        "Repartition the stream with ``group_by()`` to the table's count, and give the agent "
-        '``order="time"``. Or use a ``GlobalTable``.',
+        Severity.ERROR,
+        "Repartition the stream with ``group_by()`` to the table's count, or use a "
+        "``GlobalTable``.",
     )
     """An agent uses a table whose partition count is not that of the agent's topic, so its lookups
-    can miss entries. This is reported at startup and by ``onceflow check`` if the agent's code
+    would miss entries. This is reported at startup and by ``onceflow check`` if the agent's code
     shows it, and otherwise at the first lookup."""
 
     TABLE_ROWS_ELSEWHERE = _Row(
         "table_rows_elsewhere",
-        Severity.SUSPICION,
-        "For a result per partition, silence the diagnostic. To see all entries, use a "
-        "``GlobalTable`` or a table with one partition. To see all partitions that one worker "
-        "owns, read the table in a periodic task or a web view.",
+        Severity.ERROR,
+        "To see all entries, use a ``GlobalTable`` or a table with one partition. For a result per "
+        "partition, declare the table with ``per_partition=True``.",
     )
-    """An agent iterated over a table, or took its length, and got only the entries in the partition
-    of its current record. A ranking or a total therefore lacks the other partitions."""
+    """An agent or callback iterates over a table, takes its length or clears it, but sees only the
+    partition of its current record. A ranking or a total would lack the other partitions."""
 
     RECORD_KEY_ELSEWHERE = _Row(
         "record_key_elsewhere",
-        Severity.SUSPICION,
-        'Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and '
-        "rebuild their tables. Switching a producer's partitioner does not move stored entries.",
+        Severity.ERROR,
+        "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
+        "Switching a producer's partitioner does not move stored entries.",
     )
-    """A record is not in the partition that Kafka's Java partitioner (murmur2) chooses for its key,
-    and no other known partitioner explains all topics that use the same tables. Joins and table
-    lookups can miss matches."""
+    """The records of a topic are not in the partitions that murmur2, CRC32 or FNV-1a choose for
+    their keys, so a key can have entries in several partitions. If the producer has a partitioner
+    of its own for all topics of a table, declare the table with ``per_partition=True``."""
 
     PARTITIONERS_DIFFER = _Row(
         "partitioners_differ",
-        Severity.ADVICE,
-        'Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and '
-        "rebuild their tables. Switching a producer's partitioner does not move stored entries.",
+        Severity.ERROR,
+        "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
+        "Switching a producer's partitioner does not move stored entries.",
     )
-    """Topics that use the same tables have different partitioners, or a topic has another one than
-    the entries that it looks up. Joins and table lookups miss matches."""
+    """Topics that use the same table have different partitioners. Joins and table lookups would
+    miss matches."""
 
     PARTITIONER_CHANGED = _Row(
         "partitioner_changed",
-        Severity.ADVICE,
-        'Repartition the inputs with ``app.group_by()``, give their agents ``order="time"``, and '
-        "rebuild their tables. Switching a producer's partitioner does not move stored entries.",
+        Severity.ERROR,
+        "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
+        "Switching a producer's partitioner does not move stored entries.",
     )
     """The producer of a topic has changed its partitioner, or its producers use different ones. A
-    key has state in two partitions, so counts are split and lookups find old values."""
+    key would have state in two partitions."""
 
     GLOBAL_TABLE_CONFLICT = _Row(
         "global_table_conflict",
-        Severity.SUSPICION,
-        "If several records write the same table key, give them the same record key, so that they "
-        "are in one partition.",
+        Severity.ERROR,
+        "Repartition the stream by the table's key with ``group_by()``. If only one partition ever "
+        "writes a key, declare the table with ``per_partition=True``.",
     )
-    """One key of a global table was written from several partitions, so workers may see different
-    values for it."""
+    """A global table was written with a key that does not belong to the record's key. Several
+    partitions could write that key, and workers would see different values for it."""
 
     KEY_FORMAT_MISMATCH = _Row(
         "key_format_mismatch",

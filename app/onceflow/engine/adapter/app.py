@@ -489,6 +489,8 @@ class App(faust.App):
             key_type: The type of the keys.
             value_type: The type of the values.
             partitions: The partition count, which must equal that of the input topics.
+            per_partition: Allows keys that do not belong to the record's key, and scans. Each
+                partition then has entries of its own.
             on_window_close: A function that is called with `(key, (start, end))` and the value when
                 a window closes.
             uses: The tables and topics that the callback uses; see `App.agent`.
@@ -558,6 +560,8 @@ class App(faust.App):
             key_type: The type of the keys.
             value_type: The type of the values.
             partitions: The partition count, which must equal that of the input topics.
+            per_partition: Allows keys that do not belong to the record's key, and scans. Each
+                partition then has entries of its own.
             on_window_close: A function that is called when a window expires; see `App.Table`.
             uses: The tables and topics that the callback uses; see `App.agent`.
             late: Not supported, because the windows of a global table have no grace period.
@@ -582,6 +586,8 @@ class App(faust.App):
             key_type: The type of the keys.
             value_type: The type of the members of the sets.
             partitions: The partition count, which must equal that of the input topics.
+            per_partition: Allows keys that do not belong to the record's key, and scans. Each
+                partition then has entries of its own.
             **options: Other arguments of `faust.App.SetTable`.
         """
         return cast("set_table.SetTable", super().SetTable(name, **options))
@@ -603,6 +609,8 @@ class App(faust.App):
             key_type: The type of the keys.
             value_type: The type of the members of the sets.
             partitions: The partition count, which must equal that of the input topics.
+            per_partition: Allows keys that do not belong to the record's key, and scans. Each
+                partition then has entries of its own.
             **options: Other arguments of `faust.App.SetGlobalTable`.
         """
         return cast("set_table.SetGlobalTable", super().SetGlobalTable(name, **options))
@@ -690,6 +698,7 @@ class App(faust.App):
         key_type: DeclaredType[K] = None,
         value_type: DeclaredType[V] = None,
         partitions: int | None = None,
+        per_partition: bool = False,
         uses: Iterable[object] | None = None,
     ) -> timers.Timers[K, V]:
         """Declare per-key timers that are stored as state and fire exactly once.
@@ -707,6 +716,8 @@ class App(faust.App):
             key_type: The type of the keys.
             value_type: The type of the values that are stored with the timers.
             partitions: The partition count, which must equal that of the input topics.
+            per_partition: Allows keys that do not belong to the record's key, and scans. Each
+                partition then has entries of its own.
             uses: The tables and topics that `on_due` uses; see `App.agent`.
 
         Returns:
@@ -746,6 +757,7 @@ class App(faust.App):
             key_type=key_type,
             value_type=value_type,
             partitions=partitions,
+            per_partition=per_partition,
             beacon=self.tables.beacon,
         )
         self.tables.add(made)
@@ -972,6 +984,7 @@ class App(faust.App):
         aggregates: tuple[str, ...] = ("count",),
         output: Any = None,
         partitions: int | None = None,
+        per_partition: bool = False,
     ) -> WindowedAggregate:
         """Declare a columnar windowed aggregation for agents that process batches.
 
@@ -983,6 +996,7 @@ class App(faust.App):
             aggregates: Any of `"count"`, `"sum"`, `"min"`, `"max"` and `"mean"`.
             output: A topic or an `Output` for the results, as described for `WindowedAggregate`.
             partitions: The partition count, which must equal that of the input topic.
+            per_partition: Allows any `key`. Each partition then has partial results of its own.
 
         Returns:
             A `WindowedAggregate`.
@@ -996,6 +1010,7 @@ class App(faust.App):
             aggregates=aggregates,
             output=output,
             partitions=partitions,
+            per_partition=per_partition,
         )
 
 

@@ -133,6 +133,7 @@ class SetTableOptions(RareSetTableOptions, Generic[K, V], total=False):
     key_type: DeclaredType[K]
     value_type: DeclaredType[V]
     partitions: int | None
+    per_partition: bool
 
 
 class TableOptions(RareTableOptions, Generic[K, V], total=False):
@@ -142,6 +143,7 @@ class TableOptions(RareTableOptions, Generic[K, V], total=False):
     key_type: DeclaredType[K]
     value_type: DeclaredType[V]
     partitions: int | None
+    per_partition: bool
     on_window_close: WindowCloseCallback[K, V] | None
     uses: Iterable[object] | None
     late: SubscribedTopic | str | None

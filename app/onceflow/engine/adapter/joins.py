@@ -485,7 +485,7 @@ def _create_unmatched_timers(
         value_type=bytes,
         **options,
     )
-    timers.split_keys = None  # each partition has its own records
+    timers.is_internal = True
     return timers
 
 

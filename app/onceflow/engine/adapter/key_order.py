@@ -84,7 +84,8 @@ class KeyOrder:
         app.tables.add(self.finished)
         names, runtime = [_name_pending_topic(agent)], get_runtime(app)
         self.topic = self.source.derive(topics=names, internal=True, config=REPARTITION_CONFIG)
-        self.finished.fed_by, self.finished.split_keys = frozenset(names), None
+        self.finished.fed_by = frozenset(names)
+        self.finished.is_internal = True
         clear_declared_partition_counts(
             app, [*names, self.finished.changelog_topic], like=self.source.topics
         )

@@ -12,6 +12,7 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import faust
@@ -264,6 +265,7 @@ class TakeBuffer:
         if events:
             # The last record that was decoded may have been filtered out.
             self.stream.current_event = events[-1]
+            events[-1].list_batches = [*dict.fromkeys(map(itemgetter(0), due))]
             current_event_ref.set(CurrentRecordWeakRef(events[-1]))
             self.stream.events_total += len(events)
         self.gate.signal_progress()

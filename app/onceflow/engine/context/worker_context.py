@@ -16,7 +16,6 @@ from onceflow.decisions.rescale_plan import Backlog, RescaleStage, RescaleState
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.faust_internals import is_event_loop_run_by_worker
-from onceflow.engine.context.partitioner_comparison import PartitionerComparison
 from onceflow.engine.context.run_mode import WORKER
 from onceflow.engine.context.upgrade_role_enforcement import UpgradeState
 from onceflow.engine.metadata.stored_facts import StoredFacts
@@ -160,8 +159,6 @@ class WorkerContext:
         topology: The topics and joins that are known so far, and the agents that may add more.
         has_shared_topic_names: Whether Kafka shows that the topics of `Stream.group_by` lack the
             application id. None until that has been looked up.
-        placement_checked: The topics for which the worker has checked that records are
-            partitioned by key.
         described: Maps each topic name to the first `Topic` object that the application
             declared for it.
         upgrade: This version's role in a blue/green upgrade.
@@ -206,8 +203,6 @@ class WorkerContext:
         self.status_board.get_diagnostics = lambda: self.diagnostics.found
         self.topology = AppTopology()
         self.has_shared_topic_names: bool | None = None
-        self.placement_checked: set[str] = set()
-        self.partitioners = PartitionerComparison(self.diagnostics)
         self.described: dict[str, TopicT] = {}
         self.upgrade = UpgradeState(self.topology.repartition_topics)
         self.rescale: RescaleState | None = None

@@ -50,5 +50,8 @@ class CallbackRowBatch(InFlightBatch):
         culprits = FailureOffsetRange.from_offset(self.partition, NO_OFFSET)
         return SuspectedFailureRecords(self.agent, self.attempt_id, culprits)
 
+    def get_callback_entry(self) -> tuple[object, object]:
+        return self.callback.get_callback_entry()
+
     def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         return f"{self.callback.format_record_id(origin, prefixes)}-{self.row_id.position}"

@@ -139,6 +139,10 @@ class CallbackBatch(InFlightBatch):
         self._arguments = arguments
         self.entry_id = arguments.text + arguments.closing_id
 
+    def get_callback_entry(self) -> tuple[StoredTable, Any]:
+        key = self._arguments.key
+        return self.table, key[0] if self.table.callback == "on_window_close" else key
+
     def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         """Return an id for the synthetic input record with which the callback runs.
 

@@ -520,8 +520,8 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         index: Any = self.key_index_table
         table.key_index_table = index
         if index is not None:
-            # A key may have windows in several partitions, none of them twice.
-            index.split_keys = None
+            index.is_internal = True
+            index.indexed_table = table
         self._windows = cast("TableWindows", table.windows)
         self._shifted = table.window if isinstance(table.window, GridWindow) else None
         # As a float, because dividing floats by it is faster.

@@ -107,6 +107,7 @@ class RecordEvent(Event, Generic[V_co]):
         ``has_effects`` is set by `admit_send_or_write`; see `has_no_sends_or_writes` and
         `RecordUndoLog`. ``missed_lookups`` is kept only if the application has merged inputs.
         ``turn`` is set if the record can overlap with others; see `record_turns`.
+        ``list_batches`` has the batches of a ``take()`` list, in the event of its last record.
         ``closed_count`` is the number of sessions that the record has closed.
     """
 
@@ -126,6 +127,7 @@ class RecordEvent(Event, Generic[V_co]):
     closed_count = 0
     has_effects: bool | RecordUndoLog
     index: int
+    list_batches: list[InFlightBatch] | None = None
     live: bool | None
     missed_lookups: list[MissedLookup] | None = None
     turn: Turn | None = None

@@ -67,6 +67,10 @@ class InFlightBatch:
         """Return the offset after the last record."""
         return self.run.offsets[-1] + 1
 
+    def get_callback_entry(self) -> tuple[Any, Any] | None:
+        """Return the table and the key of the entry whose callback runs; None for input records."""
+        return None
+
     def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         """Return the id ``<topic>-<partition>-<offset>`` of a record in this batch.
 

@@ -278,8 +278,6 @@ class RecordIntake(EpochListener):
     def accept_run(self, run: RecordRun, poll: PollThreadProtocol) -> None:
         """Queue records that were polled or sorted."""
         run.arrived_s = env.monotonic()
-        count = self.context.topology.partition_counts.get(run.topic, 1)
-        self.context.partitioners.sample_run(run, count)
         at = self.inputs.add_run(run)
         self._ingest_records(at, run)
         if self._needs_backpressure(at, poll):

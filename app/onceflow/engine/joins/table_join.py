@@ -316,7 +316,7 @@ class TableJoin(ABC):
             self.left.app, [table.changelog_topic_name], like.changelog_topic_name
         )
         table.set_kind(TableKindBehavior(make_part))
-        table.split_keys = None  # each partition has its own rows
+        table.is_internal = True
         self.parts.append(f"table:{name}")
         return table
 

@@ -181,6 +181,18 @@ SCATTERED_TABLE = Kind(
 )
 """A table that is not partitioned by its keys, so that a query must search all partitions."""
 
+KEY_RULE = Kind(
+    "manifest key rule ", keys.ENTRY, values.json(tuple[str, list[str]]),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.MERGED, Fate.COPIED, Renaming.adapt_entry,
+)
+"""The choices that are left for one aspect of how a table places keys; see `placement_rules`."""
+
+RIGHT_KEYS = Kind(
+    "manifest right keys ", keys.ENTRY, values.json(bool),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.MERGED, Fate.COPIED, Renaming.adapt_entry,
+)
+"""Says that so many keys of a topic have fitted a table. The key has ``<count> <topic>``."""
+
 PARTITION_ACCESS = Kind(
     "partitioned ", keys.ACCESS, values.FLAG,
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_access,

@@ -91,7 +91,7 @@ class OverdueEntryFinder:
         store_keys: list[bytes] = []
         with suppress(Exception):  # The table cannot have a key that fails here.
             for key in _list_record_keys(cursor, run, index):
-                store_keys += [self.queue.part.cell_to_read(key).store_key]
+                store_keys += [self.queue.part.peek_cell(key).store_key]
         dues = [(self.queue.get_due_ms(each), each) for each in store_keys]
         return next(((ms, each) for ms, each in dues if ms is not None and ms <= limit_ms), None)
 

@@ -85,6 +85,7 @@ from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.engine.runtime.waiting_dead_letters import WaitingDeadLetterCounter
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
+from onceflow.engine.stores.placement_rules import PlacementRules
 from onceflow.engine.stores.store_manager import StoreManager
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tasks.task_manager import TaskManager
@@ -157,6 +158,7 @@ class EngineComponents:
             IdempotencyKeySampler(self.context.diagnostics),
             self.state_registry.aggregates,
             self.state_registry.table_joins,
+            PlacementRules(self.offset_backup.store),
             self.topic_registry,
             self.key_quoting,
             self.gate,

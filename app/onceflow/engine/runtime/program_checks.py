@@ -14,6 +14,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.engine.runtime.deployment_review import DeploymentReview, map_pending_topics
 from onceflow.engine.runtime.unread_records import has_unprocessed_records
+from onceflow.engine.stores.key_mismatch_warnings import report_partition_counts
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_names
@@ -92,7 +93,9 @@ def check_partition_counts(components: EngineComponents) -> None:
         for table in [tables[each] for each in sorted(used) if counts]:
             own = table.partition_count
             if own not in counts.values() and not find_names(agent.fun) & {"lookup", "stream"}:
-                table.misrouted_reads.warn_partition_counts(table.name, own, *min(counts.items()))
+                report_partition_counts(
+                    components.context.diagnostics, table.name, own, *min(counts.items())
+                )
 
 
 def _predict_input_counts(components: EngineComponents, agent: Any) -> dict[str, int]:

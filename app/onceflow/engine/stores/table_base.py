@@ -38,6 +38,7 @@ from onceflow.engine.execution.record_event import (
     AheadEvent,
     RecordEvent,
     check_send_or_write_allowed,
+    current_record,
     get_current_ref,
 )
 from onceflow.engine.execution.side_effect_guard import TABLE_WRITE, admit_send_or_write
@@ -52,12 +53,11 @@ from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.detached_partition import get_detached_part
 from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.key_mismatch_warnings import (
-    MisroutedReadDetector,
-    MultiPartitionKeyDetector,
-    sample_stored_keys,
+    check_bytes_miss,
+    report_partition_counts,
     warn_if_key_type_changed,
-    warn_if_keys_in_wrong_partition,
 )
+from onceflow.engine.stores.key_placement import KeyPlacement, create_key_placement
 from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
@@ -73,7 +73,6 @@ from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_ob
 from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
-from onceflow.observe.source_lines import find_calling_line
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout
@@ -174,7 +173,6 @@ class TableKindBehavior(NamedTuple):
         time_source: the clock by which entries expire or fire; None if they never do.
         grace: decides which windows are closed at a watermark; None if windows never close.
         due: the `DueEntryCollector` subclass that finds the entries to expire or fire.
-        text_of: extracts the user's key from a changelog key, for log messages.
         window_type: describes the windows to queries and operational tools.
         ttl_ms: the lifetime of an entry after its last write; None if the table has no TTL.
     """
@@ -185,7 +183,6 @@ class TableKindBehavior(NamedTuple):
     time_source: ExpiryTimeSource | None = None
     grace: WindowClosingPolicy | None = None
     due: Callable[[Any, Any, int], Any] | None = None
-    text_of: Callable[[bytes], bytes] = bytes
     window_type: WindowType = WindowType()
     ttl_ms: int | None = None
 
@@ -199,8 +196,10 @@ class StoredTable(TableMapping[K, V]):
         key_index_table: the key index of a windowed table with ``key_index=True``.
         test_partition: the partition that is used under `agent.test_context`, where records have no
             offset.
-        split_keys: warns if several partitions write the same key; None if this check is disabled.
-        misrouted_reads: warns if a lookup misses an entry that is stored in another partition.
+        per_partition: whether the program means each partition to have entries of its own.
+        is_internal: whether the table belongs to an operator, such as a join, not to the program.
+        placement: checks that keys belong to their records; None if any key is right.
+        indexed_table: the windowed table whose key index this is, if any.
         late: the topic that receives late records; None if late records are only counted.
         callback: the name of the window or timer callback, for error messages.
         alike: the topics that are created with the same partition count as the table.
@@ -242,8 +241,19 @@ class StoredTable(TableMapping[K, V]):
     fed_by: frozenset[str] | None = None
     pairs_topics: frozenset[str] = frozenset()
     unmatched_join: StoredTable | None = None
+    is_internal = False
+    placement: KeyPlacement | None = None
+    indexed_table: StoredTable | None = None
 
-    def __init__(self, app: AppT, *, late: Any = None, uses: Any = None, **options: Any) -> None:
+    def __init__(
+        self,
+        app: AppT,
+        *,
+        late: Any = None,
+        uses: Any = None,
+        per_partition: bool = False,
+        **options: Any,
+    ) -> None:
         name = options.get("name")
         if options.get("use_partitioner"):
             raise ConfigError(
@@ -279,11 +289,7 @@ class StoredTable(TableMapping[K, V]):
         self.unknown_fields = UnknownFieldKeeper(
             self.name, diagnostics, partial(get_current_ref, None)
         )
-        self.split_keys: MultiPartitionKeyDetector | None = MultiPartitionKeyDetector(
-            self.name, diagnostics
-        )
-        self.misrouted_reads = MisroutedReadDetector(diagnostics)
-        self._sampled_partitions: set[int] = set()
+        self.per_partition = per_partition
         self._async_read_guard = AsyncCallTableReadGuard(self.name, diagnostics)
         self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
 
@@ -376,10 +382,21 @@ class StoredTable(TableMapping[K, V]):
         return self.sender.topic_creator.planned_partition_count(str(self.changelog_topic_name))
 
     def _iter_items(self) -> Iterator[tuple[Any, Any]]:
-        part = self.part_for_read()
-        if part is not None:
-            self.misrouted_reads.warn_partial_scan(part, self.partition_count)
+        if self.part_for_read() is not None and not self.is_global:
+            self.check_scan()
         return super()._iter_items()
+
+    def check_scan(self) -> None:
+        """Refuse an operation on all entries, if the record's partition has only some of them."""
+        placement = (self if self.indexed_table is None else self.indexed_table).placement
+        if placement is not None:
+            placement.check_scan(self.name)
+
+    def clear(self) -> None:
+        """Delete all keys. The table must have one partition, or `per_partition=True`."""
+        if current_record() is not None:
+            self.check_scan()
+        super().clear()
 
     def create_codec(self) -> Any:
         """Return the codec of this table's keys and values."""
@@ -513,18 +530,12 @@ class StoredTable(TableMapping[K, V]):
         from its own agent.
         """
         context, topic = self.context, record.batch.partition.topic
-        source_count = self.check_copartitioned(topic)
+        self.check_copartitioned(topic)
         self._async_read_guard.check_write(topic)
-        if topic not in context.placement_checked and record.channel.is_read:
-            context.placement_checked.add(topic)
-            if topic not in context.topology.repartition_topics:  # there we choose the partitions
-                warn_if_keys_in_wrong_partition(record.batch.run, source_count, context)
         if self.follows_clock:
             check_topic_subscribed_at_start(context, self.name, topic)
         if not self.materialized_topics:
             self._verified_topics.add(topic)
-            if self.split_keys is not None:
-                self.split_keys.write_line = find_calling_line()
         elif not record.channel.is_read or record.channel.cursor.owner != self.follower:
             raise ConfigError(
                 f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))} and is "
@@ -567,11 +578,11 @@ class StoredTable(TableMapping[K, V]):
     def on_first_read(self, record: RecordEvent) -> None:
         """Note that the agent or callback of ``record`` reads this table."""
         self.gate.hooks.on_first_access(record, Access.USES, self.name)
-        self.misrouted_reads.read_line = find_calling_line()
         topic, own = record.batch.partition.topic, self.partition_count
         count = self.context.topology.partition_counts.get(topic, own)
-        if count != own and not self.is_global and record.channel.is_read:
-            self.misrouted_reads.warn_partition_counts(self.name, own, topic, count)
+        if count != own and not self.is_global:
+            report_partition_counts(self.context.diagnostics, self.name, own, topic, count)
+            self.context.diagnostics.raise_if_refused()
 
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
@@ -659,9 +670,19 @@ class StoredTable(TableMapping[K, V]):
         part.oversized = None if self.materialized_topics else self.gate.oversized
         part.result_size_checks = self.result_size_checks
         self.copies.is_enabled = not self.materialized_topics and self.callback != "on_due"
+        self._attach_key_checks(part)
         self.parts[number] = part
         self._unchecked_partitions.add(number)
         return part
+
+    def _attach_key_checks(self, part: TablePartition) -> None:
+        if self.is_internal:
+            return
+        if not self.parts:
+            self.placement = create_key_placement(self, per_partition=self.per_partition)
+        part.placement = None if self.is_global else self.placement
+        part.write_placement = self.placement if self.is_global else None
+        part.on_bytes_miss = partial(check_bytes_miss, self)
 
     def close_part(self, number: int) -> None:
         """Remove a partition from the table's open partitions on this worker."""
@@ -751,18 +772,12 @@ class StoredTable(TableMapping[K, V]):
         self.copies.check()
         self.conflicts.clear()
         numbers = self.context.visited_numbers
-        parts, is_sweep = self.select_parts(numbers), numbers is None
-        if is_sweep and self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
-            self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
-        if self.split_keys is not None and self.layout in _KEYS_FROM and self.partition_count > 1:
-            for number in self.parts.keys() - self._sampled_partitions:
-                self._sampled_partitions.add(number)
-                keys = sample_stored_keys(self.parts[number], _KEYS_FROM[self.layout])
-                partitioners = self.context.partitioners
-                partitioners.sample_entries(self.name, keys, number, self.partition_count)
+        parts = self.select_parts(numbers)
+        if self.placement is not None:
+            self.placement.load_rules()
         changed = {n: part for n, part in parts.items() if part.has_rows}
         sealed = {number: rows for number, part in changed.items() if (rows := part.seal())}
-        if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:
+        if self._unchecked_partitions and self.has_comparable_keys:
             new, start = self._unchecked_partitions & sealed.keys(), _KEYS_FROM[self.layout]
             self._unchecked_partitions -= new
             if any(
@@ -772,13 +787,16 @@ class StoredTable(TableMapping[K, V]):
                 for each in new
             ):
                 self._unchecked_partitions.clear()
-        if self.split_keys is not None:
-            self.split_keys.warn_if_partitions_share_key(sealed, self.kind.text_of)
         for number, part in parts.items():
             has_new_close_time = part.closed is not None and part.closed.is_new
             if has_new_close_time and number not in changed and len(rows := part.seal()):
                 sealed[number] = rows
         return sealed
+
+    @property
+    def has_comparable_keys(self) -> bool:
+        """Whether the store keys show the type of the program's keys."""
+        return self.layout in _KEYS_FROM and not (self.is_internal or self.is_global)
 
     def select_parts(self, numbers: Container[int] | None) -> Mapping[int, TablePartition]:
         """Return the partitions with these numbers or with changes; all of them for None."""

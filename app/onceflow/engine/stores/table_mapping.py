@@ -73,7 +73,7 @@ class TableMapping(FaustTable[K, V]):
     def _is_missing(self, number: int, key: Any, expired_row: bytes | None) -> bool:
         if (part := self.parts.get(number)) is None:
             return False
-        cell = part.cell_to_read(key)
+        cell = part.peek_cell(key)
         return cell.value is ABSENT or (expired_row is not None and cell.row == expired_row)
 
     def __setitem__(self, key: K, value: V) -> None:

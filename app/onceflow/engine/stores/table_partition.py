@@ -38,6 +38,7 @@ from onceflow.engine.stores.equal_key_lookup import (
     SortedKeyView,
     committed_key_seeker,
 )
+from onceflow.engine.stores.key_placement import KeyPlacement
 from onceflow.engine.stores.window_expiry import (
     ExpiredRows,
     ExpiringPartition,
@@ -150,6 +151,10 @@ class TablePartition(ExpiringPartition):
             never close.
         size_limit: the limit on the size of changelog records. `StoredTable.open_part` sets it.
         oversized: tracks oversized entries; None if writing one fails immediately.
+        has_composite_keys: whether a key has a window or a member besides the application's key.
+        placement: checks a key before it enters ``cells``; None if any key is right.
+        write_placement: the same for a global table, whose reads need no check.
+        on_bytes_miss: gets a ``bytes`` key that a read has missed, and that key as a string.
         result_size_checks: the checks of the primary-key joins that this table is part of.
     """
 
@@ -207,10 +212,13 @@ class TablePartition(ExpiringPartition):
         "expiry",
         "floors",
         "grace",
+        "has_composite_keys",
         "head_bytes",
         "number",
+        "on_bytes_miss",
         "oversized",
         "panes",
+        "placement",
         "prefetch_size",
         "prefetched",
         "result_size_checks",
@@ -222,6 +230,7 @@ class TablePartition(ExpiringPartition):
         "store",
         "store_keys",
         "stream_time",
+        "write_placement",
     )
 
     def __init_subclass__(cls, *, is_plain: bool = False, is_undoable: bool = False) -> None:
@@ -248,6 +257,10 @@ class TablePartition(ExpiringPartition):
         self.expired = ExpiredRows()
         self.grace: Any = None
         self.floors = None
+        self.has_composite_keys = codec.windowed
+        self.placement: KeyPlacement | None = None
+        self.write_placement: KeyPlacement | None = None
+        self.on_bytes_miss: Callable[[TablePartition, bytes, Any], None] | None = None
         self.closed: WindowCloseTimeStore | None = None
         self.size_limit = RecordSizeLimit(codec.name, {})
         self.oversized: OversizedEntries | None = None
@@ -263,9 +276,14 @@ class TablePartition(ExpiringPartition):
         index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
         cell = self.cells.get(index)
         if cell is None or (cell.value is ABSENT and self._may_have_alias(key, index)):
-            cell, mark = self._find_cache_entry(key, index)
+            is_checked = self.placement is None or self.placement.check(
+                self.get_table_key(key) if self.has_composite_keys else key, is_write=True
+            )
+            cell, mark = self._find_cache_entry(key, index, is_indexed=is_checked)
             if mark is not None:
                 self._adopt_key_type(cell, key, mark)
+        if self.write_placement is not None and not cell.dirty:
+            self.write_placement.check(self.get_written_key(key), is_write=True)
         return cell
 
     def cell_to_read(self, key: Any) -> TableCacheEntry:
@@ -278,8 +296,38 @@ class TablePartition(ExpiringPartition):
         index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
         cell = self.cells.get(index)
         if cell is None or (cell.value is ABSENT and self._may_have_alias(key, index)):
-            return self._find_cache_entry(key, index)[0]
+            inner = self.get_table_key(key) if self.has_composite_keys else key
+            is_checked = self.placement is None or self.placement.check(inner, is_write=False)
+            cell = self._find_cache_entry(key, index, is_indexed=is_checked)[0]
+            if inner.__class__ is bytes and cell.value is ABSENT and not cell.dirty:
+                self._check_bytes_miss(key, inner)
         return cell
+
+    def peek_cell(self, key: Any) -> TableCacheEntry:
+        """Return the cache entry of ``key`` for the engine, whatever the current record is."""
+        index = self._build_cache_key(key)
+        cell = self.cells.get(index)
+        if cell is None or cell.value is ABSENT:
+            return self._find_cache_entry(key, index, is_indexed=self.placement is None)[0]
+        return cell
+
+    def get_table_key(self, key: Any) -> Any:
+        """Return the application's key, without the window that ``key`` may have."""
+        return key[0] if self.codec.windowed else key
+
+    def get_written_key(self, key: Any) -> Any:
+        """Return what must contain the record key in a write to a global table."""
+        return self.get_table_key(key)
+
+    def replace_table_key(self, key: Any, inner: Any) -> Any:
+        """Return ``key`` with ``inner`` as the application's key."""
+        return (inner, key[1]) if self.codec.windowed else inner
+
+    def _check_bytes_miss(self, key: Any, inner: bytes) -> None:
+        if self.on_bytes_miss is not None:
+            self.cells.pop(self._build_cache_key(key), None)  # The string may get an entry later.
+            text = inner.decode(errors="replace")
+            self.on_bytes_miss(self, inner, self.replace_table_key(key, text))
 
     def _may_have_alias(self, key: Any, index: Any) -> bool:
         """Return whether a missing key may have got an entry under another encoding by now."""
@@ -300,14 +348,16 @@ class TablePartition(ExpiringPartition):
         store_key = self.codec.store_key(key)
         return store_key if cls is bytes else (store_key, get_key_classes(inner))
 
-    def _find_cache_entry(self, key: Any, index: Any) -> tuple[TableCacheEntry, bytes | None]:
+    def _find_cache_entry(
+        self, key: Any, index: Any, *, is_indexed: bool
+    ) -> tuple[TableCacheEntry, bytes | None]:
         """Find or create a key's cache entry, and return ``(entry, hint)``.
 
         Keys of different types can have the same JSON, and then map to the same entry. So the
         entry may have been written under a key of another type. In that case, ``hint`` is the
         encoded type of ``key`` (see `TableCodec.key_type_hint`). Otherwise ``hint`` is None.
 
-        ``index`` stands for the key in ``cells``.
+        ``index`` stands for the key in ``cells``, which gets the entry only if ``is_indexed``.
         """
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
@@ -318,7 +368,9 @@ class TablePartition(ExpiringPartition):
         if cell is None and cls is str and (row is None or row[:1] > b" "):  # the usual case
             cell = TableCacheEntry(store_key, row)
             cell.owner = str if row is None else None
-            self.cells[index] = self.by_store_key[store_key] = cell
+            self.by_store_key[store_key] = cell
+            if is_indexed:
+                self.cells[index] = cell
             return cell, None
         is_missing = row is None if cell is None else cell.value is ABSENT
         if is_missing and cls is not str:
@@ -334,7 +386,8 @@ class TablePartition(ExpiringPartition):
             classes = get_key_classes(inner)
             if classes != cell.owner and contains_enum_or_model(classes):
                 self.codec.key_warnings.warn_shared_entry(inner)
-        self.cells[index] = cell
+        if is_indexed:
+            self.cells[index] = cell
         return cell, None
 
     def _get_or_create_cache_entry(
@@ -596,7 +649,7 @@ class TablePartition(ExpiringPartition):
 
     def read_row(self, key: Any) -> bytes | None:
         """Return the current encoded value of ``key``, without the hint of the key's type."""
-        row = self._encode_cache_entry(cell := self.cell_to_read(key))
+        row = self._encode_cache_entry(cell := self.peek_cell(key))
         return row and row.removeprefix(cell.mark)
 
     def write_row(self, key: Any, row: bytes | None) -> None:

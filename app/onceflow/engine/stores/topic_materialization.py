@@ -77,9 +77,8 @@ def materialize_topic(
     )
 
     def apply_changes(part: TablePartition, batch: RecordBatch) -> None:
+        _check_placement(table, batch, channel)
         write_batch(table, part, batch, table.get_source_codecs())
-        if table.is_foreign_key_target:
-            _check_key_partitioning(table, batch)
 
     table.apply_changes = apply_changes
 
@@ -134,6 +133,13 @@ def _resolve_source_topic_codecs(table: StoredTable, channel: Any) -> TopicCodec
         return declared.convert_to_declared_type(decode(row))
 
     return codecs._replace(decode_value=decode_and_convert)
+
+
+def _check_placement(table: StoredTable, batch: RecordBatch, channel: TopicT) -> None:
+    if table.is_foreign_key_target and None not in batch.keys:
+        _check_key_partitioning(table, batch)
+    if table.placement is not None and current_record() is not None:
+        table.placement.check_changes(batch, channel, table.get_source_codecs().decode_key)
 
 
 def _check_key_partitioning(table: StoredTable, batch: RecordBatch) -> None:

@@ -124,6 +124,7 @@ class DeduplicationTable(Table[bytes, int]):
     """
 
     topics: DeduplicationTopics | None = None
+    is_internal = True
 
     def __init__(self, app: AppT, name: str) -> None:
         super().__init__(

@@ -11,8 +11,7 @@ The replica contains at least everything that was committed before this worker t
 partitions. A reprocessed record may see newer rows in the replica than the aborted attempt saw. An
 agent that must see the same rows again needs a table that is co-partitioned with its topic.
 
-Each key should be written by the records of only one partition. That is the case if the table key
-is the record key. Otherwise workers may see different values, and the first such write is logged.
+Each key must be written by the records of only one partition, so every write is checked.
 """
 
 from __future__ import annotations
@@ -36,8 +35,6 @@ from onceflow.engine.stores.global_table_replica import (
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.observe.source_lines import find_calling_line
 from onceflow.serialization.stored_value import extract_type_hint
 from onceflow.serialization.tables.key_equality import KeyEncodingCount
 from onceflow.state.restore import StoreKeyLayout
@@ -69,10 +66,7 @@ class ReplicatedTable(Table[K, V]):
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
         self._replicas = get_replica_manager(app).by_table
-        # `_warn_if_key_in_other_partition` logs such keys.
-        self.split_keys = None
         self._own_codec: Any = None
-        self._has_warned_conflict = False
 
     @property
     def replica_spec(self) -> ReplicaSpec:
@@ -192,28 +186,8 @@ class ReplicatedTable(Table[K, V]):
     def __setitem__(self, key: Any, value: Any) -> None:
         part = self.part_for_write(key)
         cell = part.cell_to_write(key)
-        if not self._has_warned_conflict and cell.fresh and cell.value is ABSENT:
-            self._warn_if_key_in_other_partition(part, key)
         self.copies.on_write(key, value)
         part.write(cell, value)
-
-    def _warn_if_key_in_other_partition(self, part: TablePartition, key: Any) -> None:
-        """Warn if a key that is being written already exists in another partition."""
-        if (
-            self._find_in_local_partitions(part, key) is ABSENT
-            and self._find_in_replica(key) is ABSENT
-        ):
-            return
-        self._has_warned_conflict = True
-        self.context.diagnostics.report(
-            DiagnosticKind.GLOBAL_TABLE_CONFLICT,
-            table=self.name,
-            key=repr(key),
-            partition=part.number,
-            meaning="the key also exists in another partition of the global table, so workers may "
-            "see different values",
-            code=find_calling_line(),
-        )
 
 
 class GlobalTable(FaustGlobalTable, ReplicatedTable[K, V]):
@@ -221,6 +195,6 @@ class GlobalTable(FaustGlobalTable, ReplicatedTable[K, V]):
 
     Each worker keeps a replica of the committed entries of all partitions, so an agent can read any
     key without repartitioning. The replica is updated asynchronously: a reprocessed record may see
-    newer entries than its first attempt saw. All writes of one key must come from records of the
-    same partition.
+    newer entries than its first attempt saw. A key that is written must belong to its record's
+    key, as in a `Table`.
     """

@@ -199,6 +199,7 @@ class SetTablePartition(TablePartition):
 
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
+        self.has_composite_keys = True
         self._changed: dict[bytes, dict[bytes, TableCacheEntry]] = {}
         """The set members changed in the current transaction, grouped by their set's key prefix.
 
@@ -208,6 +209,17 @@ class SetTablePartition(TablePartition):
         self._sorted = 0
         self._sizes: dict[bytes, int] = {}
         """The current sizes of the large sets that were counted, by their key prefixes."""
+
+    def get_table_key(self, key: Any) -> Any:
+        return key[0][0] if cast("SetTableCodec", self.codec).is_windowed else key[0]
+
+    def get_written_key(self, key: Any) -> Any:
+        """A global set is the union of its partitions, so a member can belong to the record too."""
+        return self.get_table_key(key), key[1]
+
+    def replace_table_key(self, key: Any, inner: Any) -> Any:
+        is_windowed = cast("SetTableCodec", self.codec).is_windowed
+        return (inner, key[0][1]) if is_windowed else inner, key[1]
 
     def count_members(self, prefix: bytes) -> int:
         """Return the size of a set. A large set is scanned only the first time."""
@@ -624,6 +636,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
     def clear(self) -> None:
         """Empty all sets in the partition of the current record."""
         part = self.part_for_write()
+        self.check_scan()
         for key, _ in list(part.items()):
             part.delete(part.cell_to_write(key))
 
@@ -645,7 +658,8 @@ class SetGlobalTable(  # pyright: ignore[reportIncompatibleMethodOverride, repor
 ):
     """A `SetTable` that every worker can read in full. `app.SetGlobalTable` returns it.
 
-    The set of a key is the union of its members in all partitions.
+    The set of a key is the union of its members in all partitions. A write must have its record's
+    key in the key of the set, or in the member, unless the table has `per_partition=True`.
     """
 
     def _member_store_keys(self, key: Any, prefix: bytes) -> Iterable[bytes]:

@@ -171,7 +171,7 @@ class StreamJoinBufferTable(Table):
     ) -> None:
         super().__init__(app, value_type=bytes, **options)
         self.using_window(TumblingWindow(interval.block_ms / 1000))
-        self.split_keys = None  # Each partition has its own records of a key.
+        self.is_internal = True
         self.sides = {topic: [*played] for topic, played in sides.items()}
         self.fed_by = frozenset(sides)
         if unmatched_timers is not None:

@@ -54,6 +54,11 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
     store the change. In `Table[K, V]`, `K` is the type of the keys and `V` is the type of the
     values.
 
+    If the table has several partitions, each key must belong to the key of its record: it is that
+    key, or has it as a member, or as its first or last delimited field. A callback has the record
+    key of its entry. Any other key, and an iteration in an agent, raises `ConfigError`, unless the
+    table has `per_partition=True`.
+
     Only agents, window callbacks, and `on_due` and `on_expire` callbacks may write to a
     table. A write from anywhere else raises `OutsideRecord`. Tasks, web views and
     `@app.timer` functions can read the committed entries of their own worker, or use `lookup`

@@ -47,7 +47,6 @@ from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
-from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
 from onceflow.engine.tables.table import Table
@@ -92,7 +91,7 @@ class VersionedPartition(GraceWindowPartition):
     or another node (`VersionNode`).
     """
 
-    __slots__ = ("_cached_bytes", "_history", "_missed", "_retained_from_ms", "watermark_ms")
+    __slots__ = ("_cached_bytes", "_history", "_retained_from_ms", "watermark_ms")
 
     codec: WindowedCodec
     rows_from = HEADS_FROM
@@ -104,7 +103,6 @@ class VersionedPartition(GraceWindowPartition):
         self._history = history
         self._cached_bytes = 0
         self._retained_from_ms = -math.inf
-        self._missed = b""
 
     def set_watermark(self, watermark_ms: int | None) -> None:
         """Set the watermark by which old versions expire."""
@@ -210,8 +208,10 @@ class VersionedPartition(GraceWindowPartition):
         """
         text = self.find_stored_key_encoding(key)
         head = self._read_decoded_row(HEADS_FROM + text)
-        if head is None:
-            self._missed = HEADS_FROM + text
+        if self.placement is not None:
+            self.placement.check(key, is_write=False)
+        if head is None and key.__class__ is bytes:
+            self._check_bytes_miss((key, _HEADS), key)
         from_ms = self._retained_from_ms if self.floors is None else self._find_history_start(text)
         return find_version_at(head, at_ms, from_ms, partial(self._read_version_node, text))
 
@@ -265,16 +265,6 @@ class VersionedPartition(GraceWindowPartition):
             self.delete(
                 cast("TableCacheEntry", self.find_cache_entry_by_store_key(HEADS_FROM + text))
             )
-
-    def take_missed_keys(self) -> Iterator[bytes]:
-        """Yield the store key of the last lookup that found no entry, and forget that key.
-
-        Nothing is yielded if no lookup has missed since the previous call. The caller uses the
-        key to check whether the lookup went to the wrong partition.
-        """
-        missed, self._missed = self._missed, b""
-        if missed:
-            yield missed
 
     def on_commit(self) -> None:
         self._cached_bytes += self.changed_bytes
@@ -460,7 +450,11 @@ class VersionedTable(Table[K, V]):
                 part=part, codec=codec, grace=retention, due=ExpiredVersionRows
             )
         )
-        self.split_keys = None  # its rows are tree nodes, not values
+
+    @property
+    def has_comparable_keys(self) -> bool:
+        """False: the rows are tree nodes, not values."""
+        return False
 
     @cached_property
     def _value_codec(self) -> UnwindowedTableCodec:
@@ -493,11 +487,6 @@ class VersionedTable(Table[K, V]):
         materialize_topic(self, topic, write_versions)
         return self
 
-    def seal(self) -> dict[int, PartitionRowChanges]:
-        self.misrouted_reads.check_missed_keys(
-            self.parts, self.partition_count, VersionedPartition.take_missed_keys
-        )
-        return super().seal()
 
     if TYPE_CHECKING:
 

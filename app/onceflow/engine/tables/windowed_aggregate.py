@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, cast
 from zoneinfo import ZoneInfo
 
@@ -50,10 +51,11 @@ from onceflow.engine.execution.side_effect_guard import AGGREGATE_UPDATE, admit_
 from onceflow.engine.output.oversized_records import build_size_error, find_large_records
 from onceflow.engine.output.sender import get_sender
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
-from onceflow.engine.stores.key_mismatch_warnings import MultiPartitionKeyDetector
+from onceflow.engine.stores.key_placement import KeyPlacement, create_key_placement
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import check_topic_subscribed_at_start, resolve_late_topic
 from onceflow.engine.stores.table_lookup import LookupMixin
+from onceflow.engine.stores.table_partition import CACHED_CELLS_MAX
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.engine.tables.aggregate_partition import (
     Emit,
@@ -64,6 +66,7 @@ from onceflow.engine.tables.aggregate_partition import (
 from onceflow.errors import (
     ColumnDecodeError,
     ConfigError,
+    DeserializationError,
     OutsideRecord,
     ProcessingError,
     SerializationError,
@@ -141,13 +144,14 @@ class WindowedAggregate(LookupMixin):
         name: The name of the state. The changelog topic is `<app id>-<name>-changelog`.
         windows: `Windows`, `Sessions`, or the size of tumbling windows in seconds.
         key: The JSON field to group by. None groups by the record key. Grouping does not
-            repartition: the records of one group must be in the same partition.
+            repartition: with several partitions, the field must belong to the record key.
         value: The numeric JSON field to aggregate. With None, records can only be counted.
         aggregates: Any of `"count"`, `"sum"`, `"min"`, `"max"` and `"mean"`. Sums are exact 64-bit
             integers while all values of a window are integers, and floats otherwise.
         output: A topic or an `Output` for the results, or a list with one output for changes and
             one for final results. A plain topic receives changes. None emits nothing.
         partitions: The partition count, which must equal that of the input topic.
+        per_partition: Allows any `key`. Each partition then has partial results of its own.
 
     Attributes:
         changelog_topic_name: The name of the changelog topic.
@@ -182,8 +186,10 @@ class WindowedAggregate(LookupMixin):
     layout = StoreKeyLayout.PLAIN
     ttl_index_layout = None
     alike: frozenset[str] = frozenset()
+    is_global = False
+    follower = None
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the public options
         self,
         app: Any,
         name: str,
@@ -194,6 +200,7 @@ class WindowedAggregate(LookupMixin):
         aggregates: tuple[str, ...] = ("count",),
         output: Any = None,
         partitions: int | None = None,
+        per_partition: bool = False,
     ) -> None:
         if not isinstance(windows, Windows | Sessions):
             windows = Windows(windows)
@@ -237,7 +244,9 @@ class WindowedAggregate(LookupMixin):
             get_sender(app),
         )
         self._context.diagnostics.record_declaration(name)
-        self._split_keys = MultiPartitionKeyDetector(name, self._context.diagnostics)
+        self.per_partition = per_partition
+        self.placement: KeyPlacement | None = None
+        self._checked_keys: dict[int, set[object]] = {}
         get_component_registry(app)[AggregateRegistry].append(self)
         self._context.topology.has_event_time |= self.follows_clock
 
@@ -305,6 +314,20 @@ class WindowedAggregate(LookupMixin):
             )
         if late:
             self._divert_late_records(batch, late, part)
+
+    def _check_keys(self, placement: KeyPlacement, batch: RecordBatch, keys: list[Any]) -> None:
+        """Refuse the grouping keys that do not belong to the keys of the batch's records."""
+        checked = self._checked_keys.setdefault(batch.partition, set())
+        if checked.issuperset(keys):
+            return
+        if len(checked) > CACHED_CELLS_MAX:
+            checked.clear()
+        for key in filterfalse(checked.__contains__, keys):
+            try:
+                if placement.check(key, is_write=True):
+                    checked.add(key)
+            except DeserializationError as error:
+                raise batch.blame(keys.index(key), "key", str(error).removesuffix(".")) from None
 
     def _check_key_sizes(self, batch: RecordBatch) -> None:
         """Raise `BatchRecordTooLarge` if a grouping key does not fit into a changelog record."""
@@ -383,11 +406,15 @@ class WindowedAggregate(LookupMixin):
             )
         if metadata == self._metadata_rows:
             self._has_metadata.add(number)
+        if not self.parts:
+            self.placement = create_key_placement(self, per_partition=self.per_partition)
         part = self.parts[number] = self._select_partition_factory(number, store)(number, store)
         if isinstance(part, FixedWindowPartition):
             part.stream_time_ms = part.settled_ms = infer_stream_time_ms(
                 self._context.old_partition_times, self.name, part.settled_ms
             )
+        if self.placement is not None:
+            part.fold.extractor.check_keys = partial(self._check_keys, self.placement)
         part.keeps_expired = self._context.is_rescale_settling
 
     def _select_partition_factory(
@@ -459,6 +486,7 @@ class WindowedAggregate(LookupMixin):
     def close_part(self, number: int) -> None:
         """Close a partition of the aggregate on this worker, and drop its cached state."""
         self._has_metadata.discard(number)
+        self._checked_keys.pop(number, None)
         part = self.parts.pop(number, None)
         if part is not None:
             part.close()
@@ -504,11 +532,8 @@ class WindowedAggregate(LookupMixin):
         return produced
 
     def seal(self) -> dict[int, PartitionRowChanges]:
-        if self.spec.key is not None:
-            self._split_keys.warn_if_partitions_share_key(
-                self._sealed,
-                rows_max=_ROWS_CHECKED if self._context.mode.samples_checks else None,
-            )
+        if self.placement is not None:
+            self.placement.load_rules()
         if self.follows_clock or self.spec.calendar is not None:
             for number, rows in self._sealed.items():
                 # A session that opens and closes in one transaction changes no row.
@@ -534,10 +559,6 @@ class WindowedAggregate(LookupMixin):
             part.on_abort()
         self._touched.clear()
         self._sealed.clear()
-
-
-_ROWS_CHECKED = 128
-"""How many changed entries per partition and commit a worker checks for split keys."""
 
 
 class AggregateRegistry(list[WindowedAggregate]):

@@ -23,7 +23,6 @@ from onceflow.engine.clients.topic_creation import (
     PENDING_SUFFIX,
     get_topic_plans,
 )
-from onceflow.engine.context.partitioner_comparison import CopartitionedGroup
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.topology.agent_inspection import get_topic_names
@@ -34,6 +33,14 @@ if TYPE_CHECKING:
 
 _TABLE = "table:"
 """Tells the name of a table from that of a topic, which has no colon."""
+
+
+@dataclass(frozen=True, slots=True)
+class CopartitionedGroup:
+    """Topics that need the same partitioner, because their records meet in tables."""
+
+    topics: Collection[str]
+    tables: Collection[str]
 
 
 @dataclass(eq=False)
@@ -62,12 +69,11 @@ class PartitionDependence:
             for pattern in self.context.topology.find_patterns(found.topic):
                 alike = found._replace(topic=pattern.placeholder)  # It outlasts the topic.
                 self.offset_backup.store.put(kinds.PARTITION_ACCESS, (alike, processor), value=True)
-        self.context.partitioners.set_groups(self.list_copartitioned_groups())
         return True
 
     def list_copartitioned_groups(self) -> list[CopartitionedGroup]:
         """Return the topics that share tables, directly or through other topics and joins."""
-        links, written = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+        links = defaultdict[str, set[str]](set)
         joins = self.state.table_joins
         # The topics of a table join are partitioned like its tables, whatever their keys.
         of_joins = {str(topic) for join in joins for topic in join.topics}
@@ -78,8 +84,6 @@ class PartitionDependence:
                 topic, table = self._find_placing_topic(each.topic), _TABLE + each.target
                 links[topic].add(table)
                 links[table].add(topic)
-                if each.access is Access.WRITES:
-                    written[topic].add(each.target)
         for join in joins:
             if len(join.topics) == 1:  # A foreign-key join has more, and its sides are independent.
                 links[_TABLE + join.left.name].add(_TABLE + join.right.name)
@@ -87,7 +91,7 @@ class PartitionDependence:
         groups = {tuple(sorted(find_transitive_closure({each}, links))) for each in [*links]}
         return [
             CopartitionedGroup(
-                {each: written[each] for each in nodes if not each.startswith(_TABLE)},
+                [each for each in nodes if not each.startswith(_TABLE)],
                 [each.removeprefix(_TABLE) for each in nodes if each.startswith(_TABLE)],
             )
             for nodes in sorted(groups)

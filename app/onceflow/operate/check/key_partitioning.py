@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import closing
+from typing import Final
 
-from onceflow.engine.context.partitioner_comparison import (
-    PARTITIONER_ADVICE,
-    CopartitionedGroup,
-    PartitionerComparison,
-)
 from onceflow.engine.runtime.component_wiring import EngineComponents
-from onceflow.engine.stores.key_mismatch_warnings import PLACEMENT_SAMPLE_SIZE, find_misplaced_key
+from onceflow.engine.stores.partition_check import ANY_PARTITIONER, MURMUR2, find_partitioners
+from onceflow.engine.topology.partition_dependence import CopartitionedGroup
 from onceflow.engine.upgrade.rescale_history import find_input_rescales
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
@@ -20,8 +17,16 @@ from onceflow.kafka import changelog_reader
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.cluster_inspection import TopicInspectionResult
 from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import RecordRun
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
+
+PLACEMENT_SAMPLE_SIZE: Final = 64
+"""The number of records that are read from each partition.
+
+With two partitions, the chance of missing another partitioner is 1 in 10^19.
+"""
 
 
 async def check_input_keys(
@@ -60,8 +65,8 @@ async def check_key_placement(
     ``earlier_counts`` pass, because a rescale has moved their state.
     """
     if groups is None:
-        groups = [CopartitionedGroup({each.name: () for each in sources}, ())]
-    names = {name for each in groups for name in each.written}
+        groups = [CopartitionedGroup([each.name for each in sources], ())]
+    names = {name for each in groups for name in each.topics}
     counts = {
         e.name: e.partition_count for e in sources if e.partition_count > 1 and e.name in names
     }
@@ -78,28 +83,46 @@ async def check_key_placement(
         return [
             CheckFindingFactory("keys").skipped(f"the newest records could not be read: {error}")
         ]
-    earlier_counts = earlier_counts or {}
-    comparison = PartitionerComparison()
-    comparison.set_groups(groups)
-    for second, run in enumerate(runs):
-        run.arrived_s = second  # No run is left out of the sample.
-        comparison.sample_run(run, counts[run.topic])
-    problems = {
-        run.topic: f"{where[0]} is in partition {run.number}, but the Java producer and onceflow "
-        f"would put it in partition {where[1]}, and no other partitioner fits all topics of its "
-        "tables: the state of one key can be split across partitions"
-        for run in runs
-        if (where := find_misplaced_key(run, counts[run.topic], earlier_counts.get(run.topic, ())))
-        and not comparison.find_shared_partitioners(run.topic)
-    }
-    problems |= {each.topic: each.meaning for each in comparison.iter_conflicts()}
-    advice = f"{PARTITIONER_ADVICE[0].upper()}{PARTITIONER_ADVICE[1:]}."
+    problems = _find_problems(runs, counts, earlier_counts or {}, groups)
+    advice = DiagnosticKind.RECORD_KEY_ELSEWHERE.fix.replace("``", "")
     warnings = [CheckFindingFactory("keys", e).warning(problems[e], advice) for e in problems]
     return warnings or [
         CheckFindingFactory("keys").ok(
             "the newest records are in the partitions that their keys hash to"
         )
     ]
+
+
+def _find_problems(
+    runs: Collection[RecordRun],
+    counts: Mapping[str, int],
+    earlier_counts: Mapping[str, Collection[int]],
+    groups: Collection[CopartitionedGroup],
+) -> dict[str, str]:
+    """Describe the topics that murmur2 has not placed, in groups that no partitioner explains."""
+    fitting = dict.fromkeys(counts, ANY_PARTITIONER)
+    examples: dict[str, str] = {}
+    for run in runs:
+        earlier = earlier_counts.get(run.topic, ())
+        for key in filter(None, run.keys):
+            found = find_partitioners(key, run.number, counts[run.topic])
+            if any(MURMUR2 & find_partitioners(key, run.number, each) for each in earlier):
+                found |= MURMUR2
+            fitting[run.topic] &= found
+            if found.isdisjoint(MURMUR2):
+                examples[run.topic] = (
+                    f"{key.decode(errors='backslashreplace')} is in partition {run.number}, but "
+                    "the Java producer and onceflow would put it in partition "
+                    f"{partition_for(key, counts[run.topic])}, and no other partitioner fits all "
+                    "topics of its tables: the state of one key can be split across partitions"
+                )
+    return {
+        topic: examples[topic]
+        for group in groups
+        if not ANY_PARTITIONER.intersection(*[fitting[e] for e in group.topics if e in fitting])
+        for topic in group.topics
+        if topic in examples
+    }
 
 
 def _read_newest_records(config: ClientConfig, starts: Mapping[Partition, int]) -> list[RecordRun]:

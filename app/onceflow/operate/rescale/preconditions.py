@@ -23,7 +23,7 @@ from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic, R
 from onceflow.engine.calls.earlier_offsets import is_earlier_offset
 from onceflow.engine.intake.misrouted_records import route_shuffled_record
 from onceflow.engine.runtime.runtime import EngineRuntime
-from onceflow.engine.stores.key_mismatch_warnings import iter_misplaced_records
+from onceflow.engine.stores.partition_check import iter_misplaced_records
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable

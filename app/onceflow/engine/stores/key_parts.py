@@ -1,0 +1,173 @@
+"""Finds the record key within a table key.
+
+A *selector* names one part of a key, such as position 0 of a tuple, or the text before the first
+colon. Each selector is a function of the table key alone. So if all keys of one *shape* have their
+record's key at the same selector, no two record keys can own one entry.
+
+The names of shapes, selectors and forms are stored; see `placement_rules`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, Final, NamedTuple, cast
+
+from faust.exceptions import KeyDecodeError
+
+from onceflow.errors import OnceflowError
+from onceflow.serialization.json_parsing import read_json
+from onceflow.serialization.models.type_inspection import get_field_values
+from onceflow.serialization.tables.key_equality import encode_key_json
+from onceflow.state.window_key_codec import to_record_key
+
+WHOLE: Final = "="
+"""The selector of the whole key."""
+
+TEXT: Final = "text"
+"""The shape of every key that has no members, such as a string, a number or a UUID."""
+
+DELIMITERS: Final = ":|/_-.#,;@ "
+
+_CUTS: Final[dict[str, Callable[[bytes, bytes], bytes]]] = {
+    "<": lambda text, delimiter: text.partition(delimiter)[0],
+    "<<": lambda text, delimiter: text.rpartition(delimiter)[0],
+    ">>": lambda text, delimiter: text.partition(delimiter)[2],
+    ">": lambda text, delimiter: text.rpartition(delimiter)[2],
+}
+"""The first field, all but the last, all but the first, and the last field of a delimited text."""
+
+_TEXT_SELECTORS: Final = [WHOLE, *[cut + each for each in DELIMITERS for cut in _CUTS]]
+
+_SCALARS: Final = (str, bytes, int)
+
+
+class KeyPart(NamedTuple):
+    """A part of a table key, and the selectors that give it."""
+
+    value: Any
+    selectors: Sequence[str]
+
+
+def split_key(key: Any) -> tuple[str, list[KeyPart]]:
+    """Return the shape of a table key, and the parts that could be a record key."""
+    members = _get_members(key)
+    if members is None:
+        return TEXT, _split_text(key)
+    parts = [KeyPart(key, [WHOLE]), *_iter_members(members, "")]
+    if not isinstance(key, tuple | list):
+        return "fields", parts
+    items = tuple(members.values())
+    parts += [KeyPart(items[:end], [f":{end}"]) for end in range(2, len(items))]
+    return f"{len(items)} items", parts
+
+
+def _get_members(key: Any) -> dict[Any, Any] | None:
+    if key.__class__ in _SCALARS:
+        return None
+    if isinstance(key, tuple | list):
+        return dict(enumerate(cast("Sequence[Any]", key)))
+    return cast("dict[Any, Any]", key) if isinstance(key, dict) else get_field_values(key)
+
+
+def _iter_members(members: dict[Any, Any], path: str) -> Iterator[KeyPart]:
+    for name, member in members.items():
+        yield KeyPart(member, [f"{path}.{name}"])
+        if inner := _get_members(member):
+            yield from _iter_members(inner, f"{path}.{name}")
+
+
+def _split_text(key: Any) -> list[KeyPart]:
+    """Return the fields of a text. A selector whose delimiter is missing gives the whole key."""
+    text = to_text(key)
+    present = [each for each in DELIMITERS if ord(each) in text]
+    if not present:
+        return [KeyPart(key, _TEXT_SELECTORS)]
+    parts = [KeyPart(key, [each for each in _TEXT_SELECTORS if each[-1] not in present])]
+    for delimiter in present:
+        for name, cut in _CUTS.items():
+            field = cut(text, delimiter.encode())
+            value = field if key.__class__ is bytes else field.decode(errors="surrogatepass")
+            parts.append(KeyPart(value, [name + delimiter]))
+    return parts
+
+
+def to_text(key: Any) -> bytes:
+    """Return the bytes of a key in a topic without a key serializer."""
+    cls = key.__class__
+    if cls is str:
+        return key.encode(errors="surrogatepass")
+    if cls is bytes:
+        return key
+    try:
+        return b"%d" % key if cls is int else to_record_key(encode_key_json(key))
+    except (TypeError, ValueError, OnceflowError):  # It needs a serializer of its own.
+        return repr(key).encode()
+
+
+def find_forms(key: Any, raw: bytes) -> frozenset[str]:
+    """Return the serializations that write ``key`` as ``raw``; none if that cannot be told."""
+    text = to_text(key)
+    if key.__class__ is bytes and text.startswith(b'"'):
+        return frozenset()
+    is_number = not isinstance(key, str | bytes) and _is_json_of(key, text)
+    if raw == text:
+        return frozenset({"plain", "json"} if is_number else {"plain"})
+    if to_record_key(raw) == text:
+        return frozenset({"quoted"} if is_number else {"quoted", "json"})
+    return frozenset()
+
+
+def _is_json_of(key: Any, text: bytes) -> bool:
+    try:
+        return key.__class__ is int or encode_key_json(key) == text
+    except (TypeError, ValueError, OnceflowError):
+        return False
+
+
+class RecordKeys:
+    """The keys of the records that an agent is processing, searchable in each of their forms.
+
+    ``decode`` returns the decoded key at an index of ``raw``.
+    """
+
+    def __init__(self, raw: Sequence[bytes | None], decode: Callable[[int], Any]) -> None:
+        self.raw = raw
+        self._decode = decode
+        self.present = set(raw)
+
+    def find_verbatim(self, part: Any) -> bytes | None:
+        """Return the record key that is the text of ``part``, with or without quotes."""
+        text = to_text(part)
+        if text in self.present:
+            return text
+        return quoted if (quoted := b'"%b"' % text) in self.present else None
+
+    def find_decoded(self, part: Any) -> bytes | None:
+        """Return the record key that equals ``part`` once it is decoded."""
+        values, by_text = self._decoded
+        found = by_text.get(to_text(part))
+        if found is not None:
+            return found
+        return next((raw for value, raw in values if value == part), None)
+
+    @cached_property
+    def _decoded(self) -> tuple[list[tuple[Any, bytes]], dict[bytes, bytes]]:
+        values: list[tuple[Any, bytes]] = []
+        for raw, index in {raw: index for index, raw in enumerate(self.raw)}.items():
+            if raw is not None:
+                values.append((to_record_key(raw), raw))
+                with suppress(KeyDecodeError, OnceflowError):  # The agent may not need the key.
+                    values += [(each, raw) for each in iter_equivalents(self._decode(index))]
+        return values, {to_text(value): raw for value, raw in values}
+
+
+def iter_equivalents(key: Any) -> Iterator[Any]:
+    """Yield a record key, and the content of one that only wraps a value, as ``{"id": 7}`` does."""
+    yield key
+    if key.__class__ in (str, bytes) and key[:1] in ("{", "[", b"{", b"["):
+        with suppress(ValueError):
+            yield from iter_equivalents(read_json(to_text(key)))
+    elif (members := _get_members(key)) is not None and len(members) == 1:
+        yield from iter_equivalents(*members.values())

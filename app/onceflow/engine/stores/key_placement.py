@@ -1,0 +1,406 @@
+"""Refuses a table key that does not belong to the key of the current record.
+
+An agent sees only the table partition of its record, so any other key could have a second entry in
+another partition. A key belongs to a record if it is the record's key, or contains it (`key_parts`)
+in the same way as the table's other keys (`placement_rules`), and if the record is in the partition
+of its key (`partition_check`). In a list or batch, the key of any record counts. A callback has the
+record key of its entry.
+
+A partition indexes a key in its cache only after the key has passed. Later accesses cost nothing,
+and are right whichever record makes them, because the entry is in its only partition.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from weakref import ref
+
+from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.context.worker_context import get_context
+from onceflow.engine.execution.record_event import RecordEvent, get_current_ref, is_part_of_batch
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.serde.schema_codec import get_schema_aware_codec
+from onceflow.engine.stores.key_parts import (
+    DELIMITERS,
+    TEXT,
+    WHOLE,
+    KeyPart,
+    RecordKeys,
+    find_forms,
+    iter_equivalents,
+    split_key,
+    to_text,
+)
+from onceflow.engine.stores.partition_check import PartitionCheck, Partitioner, find_partitioners
+from onceflow.engine.stores.placement_rules import FORM, PARTITIONER, PROOF_KEYS, PlacementRules
+from onceflow.errors import DeserializationError
+from onceflow.ids import Partition
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
+
+if TYPE_CHECKING:
+    from onceflow.columns.record_batch import RecordBatch
+    from onceflow.engine.stores.table_base import StoredTable
+
+_REGISTRY: Final = frozenset({"registry"})
+_ONLY_WHOLE: Final = frozenset({WHOLE})
+
+
+class KeyedState(Protocol):
+    """A table or an aggregate."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def app(self) -> Any: ...
+    @property
+    def partition_count(self) -> int: ...
+    @property
+    def is_global(self) -> bool: ...
+    @property
+    def follower(self) -> str | None: ...
+    @property
+    def materialized_topics(self) -> frozenset[str]: ...
+
+
+def create_key_placement(state: KeyedState, *, per_partition: bool) -> KeyPlacement | None:
+    """Return the check for a table or aggregate; None if it accepts any key."""
+    kind = DiagnosticKind.TABLE_KEY_SPLIT
+    kind = DiagnosticKind.GLOBAL_TABLE_CONFLICT if state.is_global else kind
+    is_intended = per_partition or get_context(state.app).diagnostics.is_silenced(kind, state.name)
+    return None if is_intended or state.partition_count == 1 else KeyPlacement(state)
+
+
+class _Shortcut(NamedTuple):
+    """How to recognize the right keys of one topic and key class, once they teach nothing new.
+
+    Fields:
+        template: turns the text of a table key into the record key.
+        position: the record key's position in a tuple; None for the whole key.
+        find_delimiter: finds a delimiter that the rule has selectors for.
+    """
+
+    template: bytes
+    position: int | None
+    find_delimiter: Callable[[bytes], object]
+    place: Partitioner
+
+
+class KeyPlacement:
+    """Checks the keys of one table that has several partitions."""
+
+    def __init__(self, table: KeyedState) -> None:
+        self._table = table
+        self._name = table.name
+        self._count = table.partition_count
+        self._context = get_context(table.app)
+        self._diagnostics = self._context.diagnostics
+        self._rules = get_component_registry(table.app)[PlacementRules]
+        self._partitions = PartitionCheck(table.name, self._count, self._context, self._rules)
+        self._shortcuts: dict[tuple[str, object], _Shortcut] = {}
+        self._version = -1
+        self._list_batches: Sequence[InFlightBatch] = ()
+        self._list_keys = RecordKeys([], int)
+        self._list_record: object = None
+        self._scanner: ref[RecordEvent] | None = None
+
+    def check(self, key: Any, *, is_write: bool) -> bool:
+        """Refuse a key that the current record must not use. Return whether the key has passed.
+
+        The result is False if there was nothing to check it against.
+
+        Raises:
+            DeserializationError: the record's key is missing or wrong, unlike that of others.
+            ConfigError: the program does not keep each key in one partition.
+        """
+        reference = get_current_ref(None)
+        record: Any = reference and reference()
+        if not isinstance(record, RecordEvent) or not record.live:
+            return False
+        run, cls = record.batch.run, key.__class__
+        shortcut = self._shortcuts.get((run.topic, len(key) if cls is tuple else cls))
+        if shortcut is not None and self._version == self._rules.version:
+            template, position, find_delimiter, place = shortcut
+            part = key if position is None else key[position]
+            cls = part.__class__
+            text = part if cls is bytes else b"%d" % part if cls is int else None
+            text = part.encode(errors="surrogatepass") if cls is str else text
+            if (
+                text is not None
+                and (
+                    (raw := template % text) == run.keys[record.index]
+                    or (reference is self._list_record and raw in self._list_keys.present)
+                )
+                and not find_delimiter(text)
+                and place(raw, self._count) == run.number
+            ):
+                return True
+        return self._check_slowly(key, record, is_write=is_write)
+
+    def _check_slowly(self, key: Any, record: RecordEvent, *, is_write: bool) -> bool:
+        table, topic = self._table, record.batch.run.topic
+        entry = record.batch.get_callback_entry()
+        if entry is None and not self._is_checked_input(record):
+            return False
+        self.load_rules()
+        shape, parts = split_key(key)
+        if table.materialized_topics:
+            parts = [KeyPart(key, [WHOLE])]  # The followed topic is partitioned by whole keys.
+        if entry is not None:
+            if self._try_callback(shape, parts, record.batch.number, *entry):
+                return True
+            subject = f"{entry[0].callback} of {entry[0].name}"
+            return self._refuse_key(key, record, subject, is_write=is_write)
+        keys = self._get_record_keys(record)
+        found = _match(parts, keys.find_verbatim) or _match(parts, keys.find_decoded)
+        if not found:
+            return self._reject_foreign_key(key, record, keys, is_write=is_write)
+        allowed = self._rules.get_rule(self._name).get(shape)
+        fitting = [each for each in found if allowed is None or allowed & {*each[1].selectors}]
+        if not fitting:
+            return self._reject_other_position(key, record, found[0][0], is_write=is_write)
+        raw, (part, _) = fitting[0]
+        choices = {shape: _join_selectors(each for _, each in fitting)}
+        choices |= self._find_form_choices(part, raw, record.channel)
+        choices[PARTITIONER] = self._partitions.find_choices(
+            raw, record.batch.partition, record.batch.run.keys
+        )
+        self._rules.narrow(self._name, choices)
+        self._rules.add_right_key(self._name, self._partitions.name_source(topic), raw)
+        self._add_shortcut(key, shape, topic, part, raw)
+        return True
+
+    def _is_checked_input(self, record: RecordEvent) -> bool:
+        channel, topic = record.channel, record.batch.run.topic
+        counts = self._context.topology.partition_counts
+        return (
+            not (channel.is_read and channel.cursor.owner == self._table.follower)
+            and not (topic.endswith(ROWS_SUFFIX) and topic in self._context.own_topics)
+            and counts.get(topic) == self._count  # Otherwise, the counts are the mistake.
+        )
+
+    def load_rules(self) -> None:
+        """Take over what other workers have learned, and refuse if that contradicts this one."""
+        self._rules.load()
+        if self._version == self._rules.version:
+            return
+        self._version = self._rules.version
+        self._shortcuts.clear()
+        for aspect, choices in self._rules.get_rule(self._name).items():
+            if not choices:
+                self._report_disagreement(aspect)
+
+    def _report_disagreement(self, aspect: str) -> None:
+        kind, what = DiagnosticKind.TABLE_KEY_SPLIT, "the record key at different positions"
+        if aspect == FORM:
+            kind, what = DiagnosticKind.KEY_FORMAT_MISMATCH, "record keys in different formats"
+        elif aspect == PARTITIONER:
+            kind, what = DiagnosticKind.PARTITIONERS_DIFFER, "different partitioners"
+        self._diagnostics.report(
+            kind,
+            table=self._name,
+            meaning=f"workers have used {self._name} with {what}, so a key can have entries in "
+            "several partitions",
+        )
+
+    def _get_record_keys(self, record: RecordEvent) -> RecordKeys:
+        key_of = record.channel.key_of
+        if record.__class__ is not RecordEvent or not is_part_of_batch(record):
+            run, index = record.batch.run, record.index
+            return RecordKeys([run.keys[index]], lambda _: key_of(run, index))
+        self._list_record = get_current_ref(None)
+        batches = record.list_batches or [record.batch]
+        if batches != self._list_batches:
+            places = [(each.run, index) for each in batches for index in range(len(each.run))]
+            raw = [key for each in batches for key in each.run.keys]
+            self._list_batches = batches
+            self._list_keys = RecordKeys(raw, lambda index: key_of(*places[index]))
+        return self._list_keys
+
+    def _find_form_choices(self, part: Any, raw: bytes, channel: Any) -> dict[str, frozenset[str]]:
+        """Return the forms of a record key, and refuse one that other topics do not have."""
+        is_registered = get_schema_aware_codec(channel.schema.key_serializer) is not None
+        forms = _REGISTRY if is_registered else find_forms(part, raw)
+        if not forms and _is_wrapped(raw, part):
+            forms = frozenset({"wrapped"})
+        if forms and self._rules.find_conflict(self._name, {FORM: forms}):
+            self._diagnostics.refuse(
+                DiagnosticKind.KEY_FORMAT_MISMATCH,
+                table=self._name,
+                meaning=f"the record keys of {channel} are serialized differently from the others "
+                f"that use {self._name}, so equal keys are in different partitions",
+            )
+            return {}
+        return {FORM: forms} if forms else {}
+
+    def _add_shortcut(self, key: Any, shape: str, topic: str, part: Any, raw: bytes) -> None:
+        self.load_rules()
+        place = self._partitions.find_settled_partitioner(topic)
+        template = {to_text(part): b"%b", b'"%b"' % to_text(part): b'"%b"'}.get(raw)
+        selectors = self._rules.get_rule(self._name)[shape]
+        if place is None or template is None:
+            return
+        if topic in self._table.materialized_topics:
+            return  # The table's own agent must not pass for a lookup.
+        if shape == TEXT and part is key:
+            delimiters = "".join({each[-1] for each in selectors}.intersection(DELIMITERS))
+            pattern = re.compile(b"[%b]" % re.escape(delimiters).encode() if delimiters else b"$.")
+            self._shortcuts[topic, key.__class__] = _Shortcut(template, None, pattern.search, place)
+        elif key.__class__ is tuple and len(selectors) == 1 and min(selectors)[1:].isdigit():
+            [selector] = selectors
+            if selector.startswith("."):
+                shortcut = _Shortcut(template, int(selector[1:]), re.compile(b"$.").search, place)
+                self._shortcuts[topic, len(key)] = shortcut
+
+    # -- callbacks --
+
+    def _try_callback(
+        self, shape: str, parts: list[KeyPart], number: int, source: StoredTable, entry_key: Any
+    ) -> bool:
+        """Narrow the rule for an access by the callback of an entry; return whether it is right."""
+        if source.placement is None:
+            return self._try_by_hash(shape, parts, number)
+        rule = self._rules.get_rule(source.name)
+        entry_shape, candidates = split_key(entry_key)
+        owners = [
+            value
+            for each in candidates
+            if not rule.get(entry_shape, {*each.selectors}).isdisjoint(each.selectors)
+            for value in iter_equivalents(each.value)
+        ]
+        texts = {*map(to_text, owners)}
+        found = [each for each in parts if to_text(each.value) in texts or each.value in owners]
+        choices = {aspect: rule[aspect] for aspect in (FORM, PARTITIONER) if aspect in rule}
+        return self._try_narrow(choices | {shape: _join_selectors(found)})
+
+    def _try_by_hash(self, shape: str, parts: Iterable[KeyPart], number: int) -> bool:
+        """Accept a key from a callback that has no record key, if it hashes to the partition."""
+        is_quoted = "plain" not in self._rules.get_rule(self._name).get(FORM, {"plain"})
+        for part in parts:
+            raw = to_text(part.value)
+            raw = b'"%b"' % raw if is_quoted and "json" not in find_forms(part.value, raw) else raw
+            fitting = find_partitioners(raw, number, self._count)
+            if self._try_narrow({shape: frozenset(part.selectors), PARTITIONER: fitting}):
+                return True
+        return False
+
+    def _try_narrow(self, choices: dict[str, frozenset[str]]) -> bool:
+        is_possible = self._rules.find_conflict(self._name, choices) is None
+        if is_possible:
+            self._rules.narrow(self._name, choices)
+        return is_possible
+
+    # -- refusals --
+
+    def _reject_foreign_key(
+        self, key: Any, record: RecordEvent, keys: RecordKeys, *, is_write: bool
+    ) -> bool:
+        if self._is_intended(record, is_write=is_write):
+            return False
+        run = record.batch.run
+        source = self._partitions.name_source(run.topic)
+        evidence = self._partitions.get_evidence(run.topic)
+        subject = f"a record of {run.topic}"
+        if None in keys.raw:
+            if any(run.keys) or self._rules.has_had_right_key(source):
+                raise self._build_record_error(key, f"{subject} has no key")
+            subject += " that has no key"
+        elif evidence.stored >= PROOF_KEYS and evidence.is_exception({to_text(key)}, set()):
+            self._shortcuts.clear()
+            raise self._build_record_error(key, f"{subject} has another key")
+        return self._refuse_key(key, record, subject, is_write=is_write)
+
+    def _reject_other_position(
+        self, key: Any, record: RecordEvent, raw: bytes, *, is_write: bool
+    ) -> bool:
+        if self._is_intended(record, is_write=is_write):
+            return False
+        subject = f"a record of {record.batch.run.topic}"
+        selectors = self._rules.get_rule(self._name).get(split_key(key)[0], ())
+        if any(each[0] in "<>" and ord(each[-1]) in raw for each in selectors):
+            raise self._build_record_error(key, f"the key of {subject} contains the delimiter")
+        self._diagnostics.refuse(
+            self._choose_kind(),
+            table=self._name,
+            key=f"{key!r:.200}",
+            meaning=f"{subject} uses a key of {self._name} that has the record key at another "
+            "position than the table's other keys, so records with different keys can use one "
+            "entry in different partitions",
+            action="keep the record key at one position, as in a tuple that begins with it, or use "
+            "a separate table for each kind of key. After a change of the keys, rename the table",
+        )
+        return False
+
+    def _refuse_key(self, key: Any, record: RecordEvent, subject: str, *, is_write: bool) -> bool:
+        if not self._is_intended(record, is_write=is_write):
+            self._diagnostics.refuse(
+                self._choose_kind(),
+                table=self._name,
+                key=f"{key!r:.200}",
+                meaning=f"{subject} uses a key of {self._name} that does not belong to the record "
+                f"key. The table has {self._count} partitions, and each has entries of its own",
+            )
+        return False
+
+    def _build_record_error(self, key: Any, cause: str) -> DeserializationError:
+        return DeserializationError(
+            f"Table {self._name}: {cause}, so the entry {key!r:.80} may be in another partition. "
+            "The table was not used. Send the record again with the key that the entry belongs to."
+        )
+
+    def _choose_kind(self) -> DiagnosticKind:
+        if self._table.is_global:
+            return DiagnosticKind.GLOBAL_TABLE_CONFLICT
+        if self._table.materialized_topics:
+            return DiagnosticKind.TABLE_KEY_ELSEWHERE
+        return DiagnosticKind.TABLE_KEY_SPLIT
+
+    def _is_intended(self, record: RecordEvent, *, is_write: bool) -> bool:
+        """Return whether the program allows the access: as a lookup, or as part of a scan."""
+        if self._scanner is not None and self._scanner() is record:
+            return True
+        kind = DiagnosticKind.TABLE_KEY_ELSEWHERE
+        return not is_write and self._diagnostics.is_silenced(kind, self._name)
+
+    def check_scan(self, scanned: str) -> None:
+        """Refuse an iteration over one partition of the table, or of its key index ``scanned``."""
+        kind = DiagnosticKind.TABLE_ROWS_ELSEWHERE
+        if not self._diagnostics.is_silenced(kind, scanned):
+            self._diagnostics.refuse(
+                kind,
+                table=self._name,
+                meaning=f"the code uses all entries of {self._name}, but sees only one of its "
+                f"{self._count} partitions",
+            )
+        reference = get_current_ref(None)
+        record = reference and reference()
+        self._scanner = ref(record) if isinstance(record, RecordEvent) else None
+
+    # -- followed topics --
+
+    def check_changes(
+        self, batch: RecordBatch, channel: Any, decode: Callable[[bytes], Any]
+    ) -> None:
+        """Check a batch of the topic that the table follows."""
+        self._partitions.check_all(batch.keys, Partition(batch.topic, batch.partition), batch.blame)
+        raw = batch.keys[0]
+        if raw is not None:
+            self._rules.narrow(self._name, self._find_form_choices(decode(raw), raw, channel))
+
+
+def _match(
+    parts: Iterable[KeyPart], find: Callable[[Any], bytes | None]
+) -> list[tuple[bytes, KeyPart]]:
+    """Return the parts that are the key of a record, each with that key."""
+    return [(raw, each) for each in parts if (raw := find(each.value)) is not None]
+
+
+def _join_selectors(parts: Iterable[KeyPart]) -> frozenset[str]:
+    return frozenset(name for each in parts for name in each.selectors)
+
+
+def _is_wrapped(raw: bytes, part: Any) -> bool:
+    """Return whether a record key is a JSON object or array around the scalar ``part``."""
+    return raw[:1] in (b"{", b"[") and split_key(part)[0] == TEXT
