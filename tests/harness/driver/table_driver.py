@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 import faust
 
+from harness.driver.intents import CHOSEN_PARTITIONS
 from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
 from onceflow.engine.event_time.window_and_timer_callbacks import (
     FailedCallbackTracker,
@@ -36,7 +37,11 @@ SOURCE = "source"
 
 
 def make_app(**options):
-    """Create an app that never connects to a broker."""
+    """Create an app that never connects to a broker.
+
+    Its records have no keys: a test chooses the partition of each, and so of every entry.
+    """
+    options.setdefault("ignore_diagnostics", CHOSEN_PARTITIONS)
     options = {"topic_partitions": PARTITIONS, "web_enabled": False, **options}
     app = faust.App("tables", broker="onceflow://localhost:1", **options)
     app.finalize()

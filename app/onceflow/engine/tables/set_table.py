@@ -561,6 +561,8 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         encodings. And a ``bytes`` key may be embedded unchanged, or as its repr.
         """
         own = self.part_for_read(key)
+        if own is not None and own.placement is not None:
+            own.placement.check(own.get_table_key((key, None)), is_write=False)
         parts = self.parts.values() if own is None or isinstance(self, ReplicatedTable) else [own]
         prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))
         for part in cast("Iterable[SetTablePartition]", parts):

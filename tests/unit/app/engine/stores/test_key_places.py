@@ -1,4 +1,4 @@
-"""Workers and ``onceflow check`` report a producer with a partitioner unlike Java's and ours."""
+"""``onceflow check`` reports a producer with a partitioner unlike Java's and ours."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ import pytest
 
 import onceflow
 from harness.commands.in_memory import CommandAdmin, MemoryReader
-from onceflow.engine.stores.key_mismatch_warnings import find_misplaced_key
-from onceflow.ids import Partition
+from onceflow.engine.stores.partition_check import MURMUR2, find_partitioners
 from onceflow.kafka import changelog_reader
 from onceflow.kafka.cluster_inspection import TopicInspectionResult
-from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.records import RecordRun
+from onceflow.kafka.partitioner import PARTITIONERS, partition_for
 from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.rules import FindingLevel
 from onceflow.testing import TopologyDriver
@@ -25,24 +23,17 @@ def own(key, is_right):
 
 
 @pytest.mark.parametrize("is_right", [True, False])
-async def test_a_worker_and_the_check_report_a_misplaced_key(
-    tmp_path, monkeypatch, caplog, is_right
-):
+async def test_the_check_reports_a_misplaced_key(tmp_path, monkeypatch, is_right):
     app = onceflow.App("shop", topic_partitions=2)
-    counts = app.Table("counts", default=int)
 
     @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
-    async def count(stream):
-        async for event in stream.events():
-            counts[event.key] += 1
+    async def read(stream):
+        async for _ in stream:
+            pass
 
     async with TopologyDriver(app, tmp_path) as driver:
         for key in KEYS:
             await driver.feed("orders", 1, key=key, partition=own(key, is_right))
-        await driver.settle()
-    assert caplog.text.count("record_key_elsewhere") == (0 if is_right else 1)
-    assert ("repartitioning#partitioners" in caplog.text) is not is_right
-
     log = driver._log
     monkeypatch.setattr(
         changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
@@ -107,11 +98,30 @@ async def test_a_topic_with_one_partition_has_no_misplaced_keys():
 
 
 def test_a_key_may_be_partitioned_with_or_without_its_schema_prefix():
-    def run(key):
-        number = partition_for(key, 64)
-        return RecordRun(Partition("t", number), [0], [prefixed], [b""], [0], None, 0, 0)
-
     prefixed = b"\0\0\0\0\7" + b'"a"'
-    assert partition_for(prefixed, 64) != partition_for(b'"a"', 64)
-    assert find_misplaced_key(run(prefixed), 64) is find_misplaced_key(run(b'"a"'), 64) is None
-    assert find_misplaced_key(run(b"c"), 64) is not None
+    numbers = [partition_for(each, 64) for each in (prefixed, b'"a"', b"c")]
+    assert len({*numbers}) == 3
+    found = [MURMUR2 & find_partitioners(prefixed, each, 64) for each in numbers]
+    assert found == [{"murmur2"}, {"murmur2 without schema id"}, set()]
+
+
+@pytest.mark.parametrize(("of_orders", "warned"), [("crc32", []), ("murmur2", ["prices"])])
+async def test_the_check_compares_the_topics_of_a_table(tmp_path, monkeypatch, of_orders, warned):
+    app = onceflow.App("shop", topic_partitions=4)
+
+    @app.agent(app.topic("prices", "orders", key_type=str))
+    async def read(stream):
+        async for _ in stream:
+            pass
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for topic, name in ("prices", "crc32"), ("orders", of_orders):
+            for key in KEYS:
+                await driver.feed(topic, 1, key=key, partition=PARTITIONERS[name](key.encode(), 4))
+    log = driver._log
+    monkeypatch.setattr(
+        changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
+    )
+    sources = [TopicInspectionResult(each, False, 4) for each in ("prices", "orders")]
+    found = await check_key_placement(CommandAdmin(log), None, sources)
+    assert [each.subject for each in found if each.level is FindingLevel.WARNING] == warned
