@@ -81,7 +81,7 @@ def check_partition_counts(components: EngineComponents) -> None:
     that may only be queried with ``lookup()``, is left to `StoredTable.on_first_read`.
     """
     graph = components.graph
-    tables = {e.name: e for e in components.state_registry.list_tables() if not e.is_global}
+    tables = {e.name: e for e in components.state_registry.list_tables() if not e.is_replicated}
     agents: Mapping[str, Any] = components.app.agents
     for name, agent in agents.items():
         if AGENT + name not in graph.expected.declarations:

@@ -58,7 +58,7 @@ class KeyedState(Protocol):
     @property
     def partition_count(self) -> int: ...
     @property
-    def is_global(self) -> bool: ...
+    def is_replicated(self) -> bool: ...
     @property
     def follower(self) -> str | None: ...
     @property
@@ -68,7 +68,7 @@ class KeyedState(Protocol):
 def create_key_placement(state: KeyedState, *, per_partition: bool) -> KeyPlacement | None:
     """Return the check for a table or aggregate; None if it accepts any key."""
     kind = DiagnosticKind.TABLE_KEY_SPLIT
-    kind = DiagnosticKind.GLOBAL_TABLE_CONFLICT if state.is_global else kind
+    kind = DiagnosticKind.GLOBAL_TABLE_CONFLICT if state.is_replicated else kind
     is_intended = per_partition or get_context(state.app).diagnostics.is_silenced(kind, state.name)
     return None if is_intended or state.partition_count == 1 else KeyPlacement(state)
 
@@ -351,7 +351,7 @@ class KeyPlacement:
         )
 
     def _choose_kind(self) -> DiagnosticKind:
-        if self._table.is_global:
+        if self._table.is_replicated:
             return DiagnosticKind.GLOBAL_TABLE_CONFLICT
         if self._table.materialized_topics:
             return DiagnosticKind.TABLE_KEY_ELSEWHERE

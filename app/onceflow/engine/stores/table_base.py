@@ -198,6 +198,8 @@ class StoredTable(TableMapping[K, V]):
             offset.
         per_partition: whether the program means each partition to have entries of its own.
         is_internal: whether the table belongs to an operator, such as a join, not to the program.
+        is_replicated: whether a read finds the entries of all partitions. Faust's ``is_global`` is
+            False for a global set table.
         placement: checks that keys belong to their records; None if any key is right.
         indexed_table: the windowed table whose key index this is, if any.
         late: the topic that receives late records; None if late records are only counted.
@@ -242,6 +244,7 @@ class StoredTable(TableMapping[K, V]):
     pairs_topics: frozenset[str] = frozenset()
     unmatched_join: StoredTable | None = None
     is_internal = False
+    is_replicated = False
     placement: KeyPlacement | None = None
     indexed_table: StoredTable | None = None
 
@@ -382,7 +385,7 @@ class StoredTable(TableMapping[K, V]):
         return self.sender.topic_creator.planned_partition_count(str(self.changelog_topic_name))
 
     def _iter_items(self) -> Iterator[tuple[Any, Any]]:
-        if self.part_for_read() is not None and not self.is_global:
+        if self.part_for_read() is not None and not self.is_replicated:
             self.check_scan()
         return super()._iter_items()
 
@@ -460,6 +463,7 @@ class StoredTable(TableMapping[K, V]):
                 self.name in record.channel.written_tables
                 and batch.partition.topic in self._verified_topics
                 and record.live
+                and (batch.run.keys[record.index] is not None or self.placement is None)
                 and batch.attempt_id is gate.attempt_id
                 and not (gate.is_committing or gate.is_read_only or gate.undo)
                 and get_ident() == gate.loop.thread_id
@@ -501,6 +505,8 @@ class StoredTable(TableMapping[K, V]):
         # The partition is missing only if it was revoked, and then the write is rejected.
         part: Any = self.parts.get(batch.number)
         admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_rollback_point)
+        if self.placement is not None and batch.run.keys[record.index] is None:
+            part.clear_key_indexes()  # The write must fail whether its key is cached or not.
         if self.conflicts.is_watching:
             self.conflicts.on_access(record, key, is_write=True)
         return part
@@ -580,7 +586,7 @@ class StoredTable(TableMapping[K, V]):
         self.gate.hooks.on_first_access(record, Access.USES, self.name)
         topic, own = record.batch.partition.topic, self.partition_count
         count = self.context.topology.partition_counts.get(topic, own)
-        if count != own and not self.is_global:
+        if count != own and not self.is_replicated:
             report_partition_counts(self.context.diagnostics, self.name, own, topic, count)
             self.context.diagnostics.raise_if_refused()
 
@@ -680,8 +686,8 @@ class StoredTable(TableMapping[K, V]):
             return
         if not self.parts:
             self.placement = create_key_placement(self, per_partition=self.per_partition)
-        part.placement = None if self.is_global else self.placement
-        part.write_placement = self.placement if self.is_global else None
+        part.placement = None if self.is_replicated else self.placement
+        part.write_placement = self.placement if self.is_replicated else None
         part.on_bytes_miss = partial(check_bytes_miss, self)
 
     def close_part(self, number: int) -> None:
@@ -796,7 +802,7 @@ class StoredTable(TableMapping[K, V]):
     @property
     def has_comparable_keys(self) -> bool:
         """Whether the store keys show the type of the program's keys."""
-        return self.layout in _KEYS_FROM and not (self.is_internal or self.is_global)
+        return self.layout in _KEYS_FROM and not (self.is_internal or self.is_replicated)
 
     def select_parts(self, numbers: Container[int] | None) -> Mapping[int, TablePartition]:
         """Return the partitions with these numbers or with changes; all of them for None."""

@@ -63,6 +63,8 @@ class ReplicatedTable(Table[K, V]):
     local replica of the remaining partitions.
     """
 
+    is_replicated = True
+
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
         self._replicas = get_replica_manager(app).by_table

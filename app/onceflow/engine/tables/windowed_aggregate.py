@@ -186,7 +186,7 @@ class WindowedAggregate(LookupMixin):
     layout = StoreKeyLayout.PLAIN
     ttl_index_layout = None
     alike: frozenset[str] = frozenset()
-    is_global = False
+    is_replicated = False
     follower = None
 
     def __init__(  # noqa: PLR0913 - the public options

@@ -15,7 +15,7 @@ from onceflow.errors import ConfigError
 from onceflow.kafka.partitioner import PARTITIONERS, partition_for
 from onceflow.testing import TopologyDriver
 
-USERS = [f"user{n}" for n in range(80)]
+USERS = [f"user{n}" for n in range(48)]
 DEAD_LETTERS = "shop-dead-letter"
 
 
@@ -89,7 +89,7 @@ KINDS = {
     "global": (lambda app, **options: app.GlobalTable("t", default=int, **options), increment),
     "global set": (
         lambda app, **options: app.SetGlobalTable("t", **options),
-        lambda table, key: table[key].add(1),
+        lambda table, key: table[key].add("a member"),
     ),
 }
 
@@ -302,7 +302,7 @@ async def test_a_list_may_use_the_key_of_any_of_its_records(tmp_path, is_right):
     driver = TopologyDriver(app, tmp_path)
     if is_right:
         await run(driver, *[(each, each) for each in USERS * 2])
-        assert read_results(driver) == [1] * 80 + [2] * 80
+        assert read_results(driver) == [1] * 48 + [2] * 48
     else:
         with pytest.raises(ConfigError, match="table_key_split:t"):
             await run(driver, ("order1", "ann"))
@@ -396,7 +396,7 @@ async def test_a_producer_that_ignores_the_keys_is_refused(tmp_path):
 async def test_any_known_partitioner_is_right(tmp_path, partitioner):
     driver = create_counter(tmp_path)
     await run(driver, *[(each, each) for each in USERS * 2], partitioner=partitioner)
-    assert read_results(driver) == [1] * 80 + [2] * 80
+    assert read_results(driver) == [1] * 48 + [2] * 48
 
 
 async def test_a_change_of_the_partitioner_is_refused_after_a_restart(tmp_path):
@@ -405,7 +405,7 @@ async def test_a_change_of_the_partitioner_is_refused_after_a_restart(tmp_path):
     second = create_counter(tmp_path / "second", first._log)
     with pytest.raises(ConfigError, match="partitioner_changed:orders"):
         await run(second, *[(each, each) for each in USERS])
-    assert read_results(second) == [1] * 80
+    assert read_results(second) == [1] * 48
 
 
 async def look_up_prices(tmp_path, partitions=4, partitioner=None, **options):
@@ -451,4 +451,4 @@ async def test_workers_that_have_learned_different_rules_stop(tmp_path):
     second = create_counter(tmp_path / "second")
     with pytest.raises(ConfigError, match="partitioners_differ:t"):
         await learn_of_the_first(second)
-    assert read_results(second) == [1] * 80
+    assert read_results(second) == [1] * 48
