@@ -36,7 +36,6 @@ from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.timer_codec import (
     ROWS_FROM,
     due_timers_end_key,
-    extract_table_key_json,
     pack_timer_or_session_row,
     split_timer_index_key,
     timer_index_key,
@@ -65,7 +64,6 @@ def timed_table_kind(
         time_source,
         grace,
         DueTimersOrSessions,
-        extract_table_key_json,
     )
 
 

@@ -487,7 +487,6 @@ class VersionedTable(Table[K, V]):
         materialize_topic(self, topic, write_versions)
         return self
 
-
     if TYPE_CHECKING:
 
         def get(self, key: K, default: Any = ABSENT) -> KeyVersions[V] | MaybeNone: ...
