@@ -461,6 +461,7 @@ class WindowAndTimerCallbackRunner:
         event: RecordEvent,
         failure: BaseException,
     ) -> None:
+        self.context.diagnostics.raise_if_refused()
         action = OversizedResultHandler(self.context, self.sender, table).action
         if isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER:
             if event.has_no_sends_or_writes:
