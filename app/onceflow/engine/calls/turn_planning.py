@@ -158,7 +158,7 @@ class TurnPlanner:
             for _, held in list_in_flight_records([each.cursor for each in users]):
                 held.record.turn = held.record.turn or Turn(is_movable=False)
                 held.record.turn.is_movable = False
-        conflicts.has_due_entries = table in self.punctuator.order_sensitive_tables
+        conflicts.has_due_entries = any(e is table for e in self.punctuator.order_sensitive_tables)
         conflicts.is_exclusive = contention is not None and contention.scope is TurnScope.TASK
         if contention is not None:
             for one, other in product([each.turns for each in users], repeat=2):
