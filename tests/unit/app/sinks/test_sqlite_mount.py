@@ -29,3 +29,4 @@ async def test_only_the_mount_of_the_file_counts(tmp_path, monkeypatch, kind, is
     finding = await _check_sink_opens(sink, "t", Scope.of("cluster", "app"), 60)
     assert finding.level is (FindingLevel.WARNING if is_remote else FindingLevel.OK)
     assert (f"network file system ({kind})" in repr(finding)) == is_remote
+    assert (sink.advice and sink.advice.name) == ("sqlite_on_network_mount" if is_remote else None)

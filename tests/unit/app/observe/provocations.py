@@ -1,0 +1,195 @@
+"""A small program for each diagnostic, and the severity that its users rely on."""
+
+from __future__ import annotations
+
+from textwrap import indent
+from typing import Any, NamedTuple
+
+PRELUDE = """\
+import asyncio, dataclasses, operator, uuid, onceflow
+from contextvars import Context
+
+app = onceflow.App("shop", **settings)
+
+def topic(name, **options):
+    return app.topic(name, **{"key_type": str, "value_serializer": "json"} | options)
+
+def count(name="t", **options):
+    return app.Table(name, default=int, **options)
+
+async def ignore(*_):
+    pass
+
+async def drain(stream):
+    async for _ in stream:
+        pass
+
+usage, out = topic("usage"), topic("out")
+"""
+
+COMMIT = 0
+ONE_RECORD = (("usage", "ann", 5, 0),)
+
+
+class Program(NamedTuple):
+    """Declarations, the loop of an agent, and its input.
+
+    Fields:
+        steps: (topic, key, value, seconds after noon) feeds a record. A number advances the clock.
+    """
+
+    declarations: str = ""
+    body: str = "pass"
+    steps: tuple[Any, ...] = ONE_RECORD
+    agent: str = "usage"
+    loop: str = "k, x in stream.items()"
+    settings: tuple[tuple[str, Any], ...] = ()
+
+    @property
+    def source(self) -> str:
+        head = f"@app.agent({self.agent})\nasync def rate(stream):\n    async for {self.loop}:"
+        return f"{PRELUDE}\n{self.declarations}\n\n{head}\n{indent(self.body, ' ' * 8)}\n"
+
+
+def at(*seconds: float, key: str = "ann") -> tuple[Any, ...]:
+    """Return records of one key that are committed one by one."""
+    return tuple(step for each in seconds for step in (("usage", key, 5, each), COMMIT))
+
+
+TUMBLING = "t = count().tumbling(60, grace=1)"
+FORWARD = "async def forward(key, value):\n    t[key[0]] += value\n"
+
+ERRORS = {
+    "agent_replaced": Program("app.agent(out, name='shop.rate')(drain)"),
+    "subscribed_late": Program(
+        "app.agent(out)(drain)\nasync def copy():\n    await anext(aiter(out.stream()))",
+        "app.add_future(asyncio.create_task(copy(), context=Context()))",
+        (("out", "ann", 5, 0), COMMIT, *at(1), COMMIT),
+    ),
+}
+
+SUSPICIONS = {
+    "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
+    "entry_used_as_value": Program(TUMBLING, "if t[k]:\n    pass"),
+    "overlapping_windows_assigned": Program(
+        "t = count().hopping(120, 60, grace=1)", "t[k] = t[k].value() + x"
+    ),
+    "closed_window_read": Program(TUMBLING, "t[k].delta(60)"),
+    "window_written_for_batch": Program(
+        "t = count().tumbling(60, expires=600)",
+        "t['ann'] += len(batch)",
+        (("usage", "ann", 5, 0), ("usage", "ann", 5, 70)),
+        loop="batch in stream.batches()",
+    ),
+}
+
+WARNINGS = {"late_records_dropped": Program(TUMBLING, "t[k] += x", at(0, 200, 1))}
+
+ADVICE = {
+    "windows_never_close": Program("count().tumbling(60)"),
+    "outage_not_awaited": Program(
+        body="raise ConnectionError",
+        steps=at(*range(5)),
+        settings=(("on_error", "skip"), ("retries_max", 0)),
+    ),
+    "idempotency_key_shared": Program(
+        "@app.agent(usage)\nasync def refund(stream):\n"
+        "    async for _ in stream:\n        onceflow.idempotency_key()",
+        "onceflow.idempotency_key()",
+    ),
+    "response_before_commit": Program(
+        "async def view():\n    await out.send(value=1)",
+        "name = 'starlette.middleware.base'\n"
+        "await asyncio.create_task(view(), name=name, context=Context())",
+    ),
+    "value_changes_in_transit": Program(
+        "@dataclasses.dataclass\nclass Bill:\n    cents: int\n"
+        "@dataclasses.dataclass\nclass Taxed(Bill):\n    tax: int\n"
+        "bills = topic('bills', value_type=Bill)\napp.agent(bills)(drain)",
+        "await bills.send(key=k, value=Taxed(x, 1))",
+    ),
+    "private_fields_omitted": Program(
+        "@dataclasses.dataclass\nclass Bill:\n    cents: int\n    _id: int\n"
+        "bills = topic('bills', value_type=Bill)",
+        "await bills.send(key=k, value=Bill(x, 1))",
+    ),
+    "late_after_silence": Program(TUMBLING, "t[k] += x", (*at(0), 600, *at(100, 101))),
+    "deduplication_late": Program(
+        steps=at(0, 500, 1, key="ann"), loop="x in stream.deduplicate(within=10, grace=1)"
+    ),
+    "ttl_time_ahead": Program("t = count(ttl=60)", "t[k] += x", at(5000, 0)),
+    "implausible_window_time": Program(
+        "windows = onceflow.Windows(size=60_000, expires=600_000, timestamp='at')\n"
+        "t = app.windowed_aggregate('t', windows, output=onceflow.Output(out))",
+        "t.update(batch)",
+        (("usage", "ann", {"at": 1_766_232_000_000_000}, 0),),
+        loop="batch in stream.batches()",
+    ),
+    "callback_before_record": Program(
+        "t = app.Timers('t', on_due=ignore)",
+        "t.set(event.key, event.timestamp + 10)",
+        (*at(0), *at(12, key="bob"), *at(9)),
+        loop="event in stream.events()",
+    ),
+    "event_time_cycle": Program(
+        "async def send(key, value):\n    await usage.send(key=key[0], value=value)\n"
+        "t = count(on_window_close=send).tumbling(60, grace=0)",
+        "t[k] += x",
+        (),
+    ),
+    "expired_window_chained": Program(
+        f"{TUMBLING}\n{FORWARD}first = count('first', on_window_close=forward)"
+        ".tumbling(60, expires=30)",
+        "first[k] += x",
+    ),
+    "concurrency_ignored": Program(
+        TUMBLING, "t[k] += x", agent="usage, concurrency=2, in_order='key'"
+    ),
+    "ambiguous_key": Program(
+        "t = count()", "t[uuid.UUID(int=1)] += x\nt[str(uuid.UUID(int=1))] += x"
+    ),
+    "pattern_topic_rejected": Program(
+        "app.agent(app.topic(pattern='^out.*', time=lambda _: 1), name='all')(drain)",
+        steps=(("out.de", "ann", 5, 0),),
+        agent="app.topic(pattern='.*de$', time=lambda _: 2)",
+    ),
+}
+
+PROGRAMS = {"error": ERRORS, "suspicion": SUSPICIONS, "warning": WARNINGS, "advice": ADVICE}
+
+ELSEWHERE = {
+    "error": {
+        "edge_observed_late": "unit/app/engine/runtime/test_refusals.py",
+        "repartition_topic_shared": "simulation/stored_edges.py",
+    },
+    "suspicion": {
+        "web_server_exposed": "unit/app/engine/runtime/test_diagnostics.py",
+        "state_abandoned": "simulation/test_redeployments.py",
+        "state_reinterpreted": "simulation/test_redeployments.py",
+        "field_renamed": "simulation/test_redeployments.py",
+        "table_keys_changed": "unit/app/engine/tables/test_changed_programs.py",
+        "records_left_behind": "simulation/workers/directed_subscriptions.py",
+    },
+    "warning": {
+        "field_removed": "simulation/test_redeployments.py",
+        "field_dropped": "simulation/test_redeployments.py",
+    },
+    "advice": {
+        "topic_misspelt": "simulation/test_topic_advice.py",
+        "too_many_partitions": "unit/app/engine/commit/test_capacity_advice.py",
+        "commits_slow": "simulation/test_catching_up.py",
+        "sqlite_on_network_mount": "unit/app/sinks/test_sqlite_mount.py",
+        "iceberg_snapshot_lost": "unit/app/sinks/iceberg/test_iceberg_lost_snapshots.py",
+        "sink_topic_truncated": "simulation/test_sink_truncation.py",
+        "window_bounds_conflict": "simulation/calendar_operations.py",
+        "expiry_undid_write": "unit/app/engine/event_time/test_callback_order_warnings.py",
+        "idle_timeout_missing": "simulation/test_delayed_producers.py",
+        "calls_conflict": "unit/app/engine/calls/test_key_order.py",
+        "unsafe_deployment": "simulation/test_unsafe_deployments.py",
+        "copy_is_standby": "simulation/suffixed_copies.py",
+        "added_table_missing": "simulation/test_redeployments.py",
+        "pattern_records_lost": "integration/test_topic_patterns.py",
+        "history_skipped": "simulation/test_topic_advice.py",
+    },
+}
+"""The tests that provoke what needs earlier deployments, several workers, servers or timing."""
