@@ -30,6 +30,13 @@ IDENTIFYING_FIELD = re.compile(r'"(n|user|start|last)": ?([^,}]+)')
 WRONG_RESULTS = {"late_records_dropped", "field_dropped", "records_left_behind", "update_lost"}
 """The diagnostics that a release reports only after a record, an update or a field was lost."""
 
+ONLY_LOGGED = {
+    *("ambiguous_key", "deduplication_late", "implausible_window_time", "late_after_silence"),
+    *("private_fields_omitted", "ttl_time_ahead", "value_changes_in_transit"),
+    "window_bounds_conflict",
+}
+"""The advice that the last release only logs, so that its driver cannot show it."""
+
 
 def list_results(outcome):
     """Map each topic, database, service and table to its rows, each with its time or None."""
@@ -163,10 +170,11 @@ def find_diagnostic_differences(expected, found, has_cause=lambda selector: Fals
     """
     confirmed = {*filter(has_cause, found.diagnostics | found.advice)}
     wrong_results = {each for each in confirmed if each.partition(":")[0] in WRONG_RESULTS}
+    advice = {each for each in found.advice if each.partition(":")[0] not in ONLY_LOGGED}
     changes = {
         "diagnostics:new": found.diagnostics - expected.diagnostics - wrong_results,
         "diagnostics:missing": expected.diagnostics - found.diagnostics - found.advice,
-        "advice:new": found.advice - expected.advice - expected.diagnostics - confirmed,
+        "advice:new": advice - expected.advice - expected.diagnostics - confirmed,
     }
     return {
         f"{change} {each.partition(':')[0]}": each

@@ -6,7 +6,7 @@ from textwrap import indent
 from typing import Any, NamedTuple
 
 PRELUDE = """\
-import asyncio, dataclasses, operator, uuid, onceflow
+import asyncio, dataclasses, operator, uuid, faust, onceflow
 from contextvars import Context
 
 app = onceflow.App("shop", **settings)
@@ -94,8 +94,8 @@ ADVICE = {
     ),
     "idempotency_key_shared": Program(
         "@app.agent(usage)\nasync def refund(stream):\n"
-        "    async for _ in stream:\n        onceflow.idempotency_key()",
-        "onceflow.idempotency_key()",
+        "    async for _ in stream:\n        faust.current_event().idempotency_key()",
+        "faust.current_event().idempotency_key()",
     ),
     "response_before_commit": Program(
         "async def view():\n    await out.send(value=1)",
