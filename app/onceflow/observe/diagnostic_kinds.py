@@ -217,6 +217,25 @@ class DiagnosticKind(StrEnum):
     reported if the record then writes or deletes the key, or if another branch of the function
     assigns the variable. Workers sample this check."""
 
+    VALUE_CHANGES_IN_TRANSIT = _Row(
+        "value_changes_in_transit",
+        Severity.ADVICE,
+        "Unless that is intended, as with a serializer that rounds, declare the topic with a "
+        "class that reads what it writes.",
+    )
+    """An object of the class ``value_type`` was sent to ``topic``, which the application reads
+    itself, and does not arrive as it was sent. ``problem`` names the field."""
+
+    PRIVATE_FIELDS_OMITTED = _Row(
+        "private_fields_omitted",
+        Severity.ADVICE,
+        "To publish them, rename them or send ``dataclasses.asdict(value)``. If they are meant to "
+        "be private, silence the advice.",
+    )
+    """A value was sent to ``topic`` without its private ``fields``, whose names begin with an
+    underscore. They are written only if the application itself reads the topic with a structured
+    value type, such as a dataclass."""
+
     ENTRY_USED_AS_VALUE = _Row(
         "entry_used_as_value",
         Severity.SUSPICION,

@@ -294,6 +294,7 @@ class LogEvent(StrEnum):
 
     Action: Check that partition's consumer lag and its producer. If it is only quiet, give the
     topic an idle timeout (``idle_after=``)."""
+
     CALLBACK_ROWS_DEFERRED = "callback_rows_deferred"
     """warning: A callback of ``table`` and the functions in its ``sink=`` took a quarter of
     ``record_timeout_s``. Its other ``rows`` reach the sinks later, so newer rows can overtake them.

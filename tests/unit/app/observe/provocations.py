@@ -35,7 +35,8 @@ class Program(NamedTuple):
     """Declarations, the loop of an agent, and its input.
 
     Fields:
-        steps: (topic, key, value, seconds after noon) feeds a record. A number advances the clock.
+        steps: (topic, key, value, seconds after noon[, partition]) feeds a record. A number
+            advances the clock by so many seconds.
     """
 
     declarations: str = ""
@@ -58,8 +59,37 @@ def at(*seconds: float, key: str = "ann") -> tuple[Any, ...]:
 
 TUMBLING = "t = count().tumbling(60, grace=1)"
 FORWARD = "async def forward(key, value):\n    t[key[0]] += value\n"
+SPLIT = (("topic_partitions", 4),)
+PRICES = "prices = topic('prices')\nt = app.Table('t').follow(prices)"
 
 ERRORS = {
+    "order_not_kept": Program(
+        "t = count()\n@app.agent(usage)\nasync def forward(stream):\n"
+        "    async for k, x in stream.items():\n        await out.send(key=k, value=x)\n"
+        "@app.agent(topic('other'), order='time')\nasync def add(stream):\n"
+        "    async for k, x in stream.items():\n        t[k] += x",
+        "t['ann'] += len(values)",
+        agent="out, order='time'",
+        loop="values in stream.take(10, within=1)",
+    ),
+    "table_key_split": Program("t = count()", "t['all'] += x", settings=SPLIT),
+    "table_key_elsewhere": Program(PRICES, "t.get('tea')", settings=SPLIT),
+    "table_rows_elsewhere": Program("t = count()", "len(t)", settings=SPLIT),
+    "global_table_conflict": Program("t = app.GlobalTable('t')", "t['all'] = x", settings=SPLIT),
+    "partition_counts_differ": Program(
+        "t = app.Table('t').follow(topic('prices', partitions=2))", "t.get(k)", settings=SPLIT
+    ),
+    "key_format_mismatch": Program(
+        "app.join(usage, topic('other', key_serializer='json'), within=(0, 5), name='t')"
+    ),
+    "group_key_split": Program(
+        steps=tuple(("usage", "ann", each, 0) for n in range(8) for each in (n, float(n))),
+        loop="x in stream.group_by(lambda x: x, name='x')",
+        settings=SPLIT,
+    ),
+    "value_type_missing": Program(
+        "import enum\nPlan = enum.Enum('Plan', 'GOLD')\nt = app.Table('t')", "t[k] = Plan.GOLD"
+    ),
     "agent_replaced": Program("app.agent(out, name='shop.rate')(drain)"),
     "subscribed_late": Program(
         "app.agent(out)(drain)\nasync def copy():\n    await anext(aiter(out.stream()))",
@@ -86,6 +116,11 @@ SUSPICIONS = {
 WARNINGS = {"late_records_dropped": Program(TUMBLING, "t[k] += x", at(0, 200, 1))}
 
 ADVICE = {
+    "table_read_ahead": Program(
+        "t = count()\nasync def call(x):\n    return t.get('ann')",
+        agent="usage, ahead=call",
+        loop="_ in stream",
+    ),
     "windows_never_close": Program("count().tumbling(60)"),
     "outage_not_awaited": Program(
         body="raise ConnectionError",
