@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from textwrap import indent
 from typing import Any, NamedTuple
+from zlib import crc32
 
 PRELUDE = """\
 import asyncio, dataclasses, operator, uuid, faust, onceflow
@@ -57,6 +58,17 @@ def at(*seconds: float, key: str = "ann") -> tuple[Any, ...]:
     return tuple(step for each in seconds for step in (("usage", key, 5, each), COMMIT))
 
 
+def place(topic: str, hash_key: Any) -> tuple[Any, ...]:
+    """Return records of many keys in four partitions. None stands for Java's partitioner."""
+    keys = [f"user{number}" for number in range(100)]
+    return (*[(topic, k, 5, 0, hash_key and hash_key(k.encode()) % 4) for k in keys], COMMIT)
+
+
+LISTS = "values in stream.take(10, within=1)"
+WRITER = """@app.agent(topic('refunds'))
+async def refund(stream):
+    async for k, x in stream.items():
+        t[k] -= x"""
 TUMBLING = "t = count().tumbling(60, grace=1)"
 FORWARD = "async def forward(key, value):\n    t[key[0]] += value\n"
 SPLIT = (("topic_partitions", 4),)
@@ -64,13 +76,16 @@ PRICES = "prices = topic('prices')\nt = app.Table('t').follow(prices)"
 
 ERRORS = {
     "order_not_kept": Program(
-        "t = count()\n@app.agent(usage)\nasync def forward(stream):\n"
-        "    async for k, x in stream.items():\n        await out.send(key=k, value=x)\n"
-        "@app.agent(topic('other'), order='time')\nasync def add(stream):\n"
-        "    async for k, x in stream.items():\n        t[k] += x",
-        "t['ann'] += len(values)",
-        agent="out, order='time'",
-        loop="values in stream.take(10, within=1)",
+        f"t = count()\n{WRITER}", "t['ann'] += len(values)", agent="usage, order='time'", loop=LISTS
+    ),
+    "record_key_elsewhere": Program(
+        "t = count()", "t[k] += x", place("usage", lambda _: 0), settings=SPLIT
+    ),
+    "partitioners_differ": Program(
+        PRICES, "t.get(k)", (*place("prices", None), *place("usage", crc32)), settings=SPLIT
+    ),
+    "partitioner_changed": Program(
+        "t = count()", "t[k] += x", (*place("usage", None), *place("usage", crc32)), settings=SPLIT
     ),
     "table_key_split": Program("t = count()", "t['all'] += x", settings=SPLIT),
     "table_key_elsewhere": Program(PRICES, "t.get('tea')", settings=SPLIT),
@@ -99,6 +114,7 @@ ERRORS = {
 }
 
 SUSPICIONS = {
+    "value_not_assigned": Program("t = app.Table('t', default=list)", "t[k].append(x)"),
     "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
     "entry_used_as_value": Program(TUMBLING, "if t[k]:\n    pass"),
     "overlapping_windows_assigned": Program(
@@ -116,6 +132,13 @@ SUSPICIONS = {
 WARNINGS = {"late_records_dropped": Program(TUMBLING, "t[k] += x", at(0, 200, 1))}
 
 ADVICE = {
+    "order_not_guaranteed": Program(
+        f"t = count()\n{WRITER}\n@app.agent(out)\nasync def repeat(stream):\n"
+        "    async for k, x in stream.items():\n        await usage.send(key=k, value=x)",
+        "t[k] += x\nawait out.send(key=k, value=x)",
+        (),
+        agent="usage, order='time'",
+    ),
     "table_read_ahead": Program(
         "t = count()\nasync def call(x):\n    return t.get('ann')",
         agent="usage, ahead=call",
@@ -194,6 +217,7 @@ PROGRAMS = {"error": ERRORS, "suspicion": SUSPICIONS, "warning": WARNINGS, "advi
 
 ELSEWHERE = {
     "error": {
+        "sink_key_split": "unit/app/engine/delivery/test_upsert_keys.py",
         "edge_observed_late": "unit/app/engine/runtime/test_refusals.py",
         "repartition_topic_shared": "simulation/stored_edges.py",
     },
@@ -206,10 +230,12 @@ ELSEWHERE = {
         "records_left_behind": "simulation/workers/directed_subscriptions.py",
     },
     "warning": {
+        "earlier_records_skipped": "unit/app/engine/stores/test_topic_materialization.py",
         "field_removed": "simulation/test_redeployments.py",
         "field_dropped": "simulation/test_redeployments.py",
     },
     "advice": {
+        "table_wait_over": "unit/app/engine/ordering/test_table_catch_up_wait.py",
         "topic_misspelt": "simulation/test_topic_advice.py",
         "too_many_partitions": "unit/app/engine/commit/test_capacity_advice.py",
         "commits_slow": "simulation/test_catching_up.py",
