@@ -30,7 +30,8 @@ AUTUMN = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
 
 
 def codec_of(kind, serializer="json", **facts):
-    app = onceflow.App("shop")
+    # Other releases stored any value without its type.
+    app = onceflow.App("shop", ignore_diagnostics=["value_type_missing"])
     table = app.Table("table", value_type=kind)
     table.value_serializer = serializer
     codec = ValueCodec(table)

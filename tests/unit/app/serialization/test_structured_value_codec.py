@@ -314,8 +314,10 @@ def test_ordinary_entry_grows_by_two_bytes():
     assert codec_of(Status).encode_value(Status.PAID) == b'"paid"'
 
 
-def test_untyped_table_returns_plain_data_for_other_classes():
-    found = moved([ORDER, Status.PAID, AUTUMN], None, None)
+def test_untyped_table_returns_plain_data_for_other_classes_if_that_is_meant():
+    app = onceflow.App("shop", ignore_diagnostics=["value_type_missing"])
+    codec = ValueCodec(app.Table("table"))
+    found = codec.decode_value(codec.encode_value([ORDER, Status.PAID, AUTUMN]))
     assert repr(found) == repr([{"euros": "1.50", "status": "paid"}, "paid", AUTUMN])
 
 
