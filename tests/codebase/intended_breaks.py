@@ -12,6 +12,7 @@ _EVENTS = (
     "compatibility_kept",
     "entry_overwritten",
     "global_lookup_stale",
+    "expiry_undid_write",
     "grace_shortened",
     "key_order_ignored",
     "local_time_guessed",

@@ -335,14 +335,6 @@ class DiagnosticKind(StrEnum):
     """A timer fired, or ``on_expire`` ran, before an older record that uses its key, so the record
     could not prevent the call. Workers check a sample of the keys."""
 
-    EXPIRY_UNDID_WRITE = _Row(
-        "expiry_undid_write",
-        Severity.ADVICE,
-        "In ``on_expire``, change the key only ``if key not in table``.",
-    )
-    """A key was written again before ``on_expire`` ran for its old entry. The callback then
-    replaced the new value, or deleted the key from a table."""
-
     IDLE_TIMEOUT_MISSING = _Row(
         "idle_timeout_missing",
         Severity.ADVICE,

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
-    from onceflow.engine.stores.table_base import StoredTable
     from onceflow.observe.diagnostics import DiagnosticReporter
 
 _KEYS_MAX: Final = 256
@@ -63,33 +59,3 @@ class FiredEntries:
             action=f"lengthen {self._argument} by the delay between your producers, or by the "
             "grace period of the window, timer or join that the result comes from",
         )
-
-
-@contextmanager
-def check_delayed_expiry(
-    table: StoredTable, number: int, store_key: bytes, tables: Iterable[StoredTable]
-) -> Generator[None]:
-    """Report if an ``on_expire`` call destroys what was written for its key since the expiry.
-
-    A callback that reads its own table knows of the new entry, and may replace it.
-    """
-    part = table.parts[number]
-    written = [
-        (each, cell, cell.row)
-        for each in tables
-        if number in each.parts
-        and (cell := each.parts[number].by_store_key.get(store_key)) is not None
-        and cell.dirty
-        and cell.value is not ABSENT
-    ]
-    part.was_read = False
-    yield
-    for each, cell, row in written:
-        if not part.was_read and (cell.value is ABSENT or (each is table and cell.row != row)):
-            table.context.diagnostics.report(
-                DiagnosticKind.EXPIRY_UNDID_WRITE,
-                table=table.name,
-                meaning="a key was written again before on_expire ran for its old entry, and "
-                f"on_expire then replaced or deleted the new value in {each.name}",
-                action=f"in on_expire, change the key only if it is not in {table.name}",
-            )

@@ -495,21 +495,27 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
     keeps the old value for the callback, which then runs in the same transaction.
     """
 
-    __slots__ = ("on_access", "overwritten", "was_read")
+    __slots__ = ("on_access", "overwritten", "record_time_ms")
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.overwritten: deque[WindowOrTimerCallbackArgs] = deque()
         self.on_access: Callable[[Any, TableCacheEntry], None] | None = None
         """Is told of each key that is used during the epoch; see `overdue_entries`."""
-        self.was_read = False
-        """Whether any entry was read since `check_delayed_expiry` reset this flag."""
+        self.record_time_ms: int | None = None
+        """The wall-clock time at which input records see the table; see `wall_clock_expiry`."""
+
+    def get_reader_time_ms(self) -> int | None:
+        """Return the time that counts as "now" when deciding whether an entry has expired."""
+        record = None if self.record_time_ms is None else current_record()
+        if record is not None and record.batch.__class__ is not CallbackBatch:
+            return self.record_time_ms
+        return super().get_reader_time_ms()
 
     def get_value(self, key: Any) -> Any:
         """Return the value of ``key``, or ABSENT if it is missing or has expired."""
         if self.on_access is not None:
             self.on_access(key, self.cell_to_read(key))
-        self.was_read = True
         return super().get_value(key)
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
@@ -571,3 +577,4 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
         super().clear_epoch_state()
         self.overwritten.clear()
         self.on_access = None
+        self.record_time_ms = None

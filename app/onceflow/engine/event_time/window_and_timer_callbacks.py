@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from msgspec import Struct
 
 from onceflow.engine.context.worker_context import WorkerContext
-from onceflow.engine.event_time.callback_order_warnings import check_delayed_expiry
 from onceflow.engine.execution.callback_requests import finish_requests
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import (
@@ -418,9 +417,7 @@ class WindowAndTimerCallbackRunner:
                 arguments = part.overwritten.popleft()
                 self.context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, table.name)
                 call = arguments, arguments.timestamp_ms, arguments.timestamp_ms
-                tables = self.state.list_tables()
-                with check_delayed_expiry(table, part.number, arguments.text, tables):
-                    await self.run_callbacks(table, part, [call], runs_waiting=False)
+                await self.run_callbacks(table, part, [call], runs_waiting=False)
 
     async def _skip_if_failed(
         self, table: StoredTable, part: TablePartition, arguments: WindowOrTimerCallbackArgs

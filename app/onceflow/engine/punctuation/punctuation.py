@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
-from onceflow.decisions.event_time.watermark_holds import WatermarkHold
+from onceflow.decisions.event_time.watermark_holds import NO_HOLD, WatermarkHold
 from onceflow.decisions.order.order_plan import DisorderCause
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.event_time.timer_queues import DueTimeQueue, TimerQueue, WindowQueue
@@ -52,6 +52,10 @@ from onceflow.engine.punctuation.overdue_windows import OverdueWindowFinder
 from onceflow.engine.punctuation.shared_windows import (
     check_readers_take_turns,
     is_close_order_visible,
+)
+from onceflow.engine.punctuation.wall_clock_expiry import (
+    WallClockExpiryFinder,
+    has_wall_clock_expiry,
 )
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.watermarks.per_record_watermarks import (
@@ -250,12 +254,13 @@ class DueCallbackPunctuator:
         """The tables in which ``close()`` has ended a session since the worker started."""
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
-        self._overdue_commits: dict[Partition, tuple[int | None, int]] = {}
-        """The committed offset at which a partition last delayed a commit, and how often."""
         """The monotonic time since which timer or window callbacks have delayed a commit.
 
         The value is None if no commit is being delayed.
         """
+        self._overdue_commits: dict[Partition, tuple[int | None, int]] = {}
+        """The committed offset at which a partition last delayed a commit, and how often."""
+        self._wall_expiries: WallClockExpiryFinder | None = None
         self._due: _TaskCallbackSchedule | None = None
         """The schedule whose timer or window callbacks are due now, or None.
 
@@ -314,7 +319,11 @@ class DueCallbackPunctuator:
 
         If it has none, streams can skip their calls to `must_pause`.
         """
-        return bool(self.order_sensitive_tables)
+        return bool(self.order_sensitive_tables or self._wall_ttl_tables)
+
+    @cached_property
+    def _wall_ttl_tables(self) -> list[StoredTable]:
+        return [*filter(has_wall_clock_expiry, self.state.list_tables())]
 
     def on_session_closed(self, table: StoredTable, record: RecordEvent) -> None:
         """Note that ``record`` ends a session with ``close()``, which makes order matter.
@@ -355,6 +364,7 @@ class DueCallbackPunctuator:
             or (self._priority is not None and self._should_yield_to_priority_readers(cursor))
             or (cursor.turns is not None and self._must_await_task(cursor, batch.run, index))
             or self._is_callback_due_before_record(cursor, batch.run, index)
+            or (bool(self._wall_ttl_tables) and self._is_wall_expiry_due(batch.partition))
         )
         return is_due and not self._must_skip_pause(batch)
 
@@ -381,6 +391,19 @@ class DueCallbackPunctuator:
 
     def _may_skip_check(self, cursor: SubscriptionCursor, run: RecordRun, index: int) -> bool:
         return bool(index % _CONCURRENT_EVERY) and not self._may_follow_callback(cursor, run, index)
+
+    def _is_wall_expiry_due(self, partition: Partition) -> bool:
+        self._wall_expiries = self._wall_expiries or WallClockExpiryFinder(
+            self.context, self.gate, self.graph, self._wall_ttl_tables
+        )
+        if (found := self._wall_expiries.find(partition, self.skipped.paused)) is None:
+            return False
+        table, queue, now_ms = found
+        due = _TableCallbackSchedule(table, queue.part, queue, (), now_ms, NO_HOLD)
+        task = self.watermarks.tasks[TaskId(table.partition_count, partition.number)]
+        self._due = _TaskCallbackSchedule(task, [due], (), 0)
+        self._paused = partition, env.monotonic()
+        return True
 
     def _schedule_closed_sessions(self, partition: Partition) -> None:
         """Make the callbacks of closed sessions due, once their records have finished.
@@ -969,6 +992,7 @@ class DueCallbackPunctuator:
     def reset(self) -> None:
         """Discard the cached callback schedules, because a new transaction begins."""
         self._schedules.clear()
+        self._wall_expiries = None
         self._awaits_end = False
         self._due = self._paused = self._callbacks = self._delaying_since_s = None
 

@@ -184,11 +184,6 @@ class TablePartition(ExpiringPartition):
     A call is added when a write replaces an expired entry. Only tables with an ``on_expire``
     callback have this attribute.
     """
-    was_read: bool
-    """Whether any entry was read since `check_delayed_expiry` reset this flag.
-
-    Only tables with an ``on_expire`` callback have this attribute.
-    """
     is_plain = True
     """Whether each key has a single value that `write` sets directly.
 

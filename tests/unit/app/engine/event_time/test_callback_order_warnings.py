@@ -1,4 +1,4 @@
-"""Advice about callbacks that ran on the wrong side of a record."""
+"""Callbacks run before later records, and are reported if they ran before an earlier one."""
 
 from __future__ import annotations
 
@@ -8,17 +8,14 @@ import onceflow
 from onceflow.engine.context.worker_context import get_context
 from onceflow.testing import TopologyDriver
 
-UNDONE = ["expiry_undid_write:carts"]
 EARLY = ["callback_before_record:deadlines"]
 
 
-def make_carts_app(action, clock, *, is_guarded):
+def make_carts_app(action, clock):
     app = onceflow.App("shop", topic_partitions=1)
     orders, parsed = (app.topic(e, key_type=str, value_type=int) for e in ("orders", "parsed"))
 
     def expire(key, value):
-        if is_guarded and key in carts:
-            return
         if action in ("renew", "merge"):
             carts[key] = value // 2 + (carts[key] if action == "merge" else 0)
         elif action in ("delete", "clean_up"):
@@ -34,42 +31,32 @@ def make_carts_app(action, clock, *, is_guarded):
         async for key, amount in stream.items():
             await parsed.send(key=key, value=amount)
 
-    @app.agent(parsed, order="arrival")
+    @app.agent(parsed)
     async def add(stream):
         async for key, amount in stream.items():
-            if amount == 100 and clock == "wall":
+            carts[key] = amount
+            totals[key] += amount
+            if amount == 8 and clock == "wall":
                 wall = get_context(app).mode.clock
                 later_ms = wall.wall_ms() + 61_000
                 wall.wall_ms = lambda at_ms=later_ms: at_ms
-            carts[key] = amount
-            totals[key] += amount
 
     return app
 
 
 @pytest.mark.parametrize("clock", ["wall", "event"])
 @pytest.mark.parametrize(
-    ("action", "is_guarded", "expected"),
-    [
-        ("renew", False, (4, 108, UNDONE)),
-        ("renew", True, (100, 108, [])),
-        ("delete", False, (None, 108, UNDONE)),
-        ("clean_up", False, (100, None, UNDONE)),
-        ("clean_up", True, (100, 108, [])),
-        ("merge", False, (104, 108, [])),
-        ("subtract", False, (100, 100, [])),
-    ],
+    ("action", "total"),
+    [("renew", 108), ("delete", 108), ("clean_up", 100), ("merge", 108), ("subtract", 100)],
 )
-async def test_on_expire_is_reported_if_it_undoes_a_newer_write(
-    tmp_path, clock, action, is_guarded, expected
-):
-    app = make_carts_app(action, clock, is_guarded=is_guarded)
+async def test_on_expire_cannot_undo_a_later_write(tmp_path, clock, action, total):
+    app = make_carts_app(action, clock)
     async with TopologyDriver(app, tmp_path) as driver:
         for at, amount in (1000, 8), (1061, 100):
             await driver.feed("orders", amount, key="a", timestamp=at)
         await driver.settle()
         values = [driver.table(each).get("a") for each in ("carts", "totals")]
-        assert (*values, [each.selector for each in driver.advice]) == expected
+        assert (values, driver.advice) == ([100, total], [])
 
 
 def make_deadlines_app(kind, extra_s):
