@@ -46,7 +46,7 @@ EXTENDED_SHARES = {
     ("quiet",): 0.1,  # A partition of "a" has only one old record. All callbacks must run.
     ("two senders",): 0.07,
     ("small limits",): 0.4,
-    ("no order",): 0.08,  # No agent has order="time", even if it needs that.
+    ("no order",): 0.08,  # No agent has order="time", so no sort waits for quiet producers.
     CYCLES: 0.06,
 }
 """The share of the designs that draw one feature of each group."""
@@ -102,12 +102,14 @@ class Design:
         return not self.names.isdisjoint(names)
 
     @property
-    def needs_explicit_order(self) -> bool:
+    def may_have_explicit_order(self) -> bool:
         return self.has(*SENDS, "join", *DERIVED_PRICES) or not self.has("timers", "ttl", "sliding")
 
     @property
     def order(self) -> str | None:
-        return "time" if self.needs_explicit_order and not self.has("no order") else None
+        """Most designs rely on the default. A cycle with ``order="time"`` would be refused."""
+        is_explicit = self.may_have_explicit_order and self.partitions == 3
+        return "time" if is_explicit and not self.has("no order", *CYCLES) else None
 
 
 def draw_design(seed: int, rng: Random) -> Design:
@@ -121,7 +123,7 @@ def draw_design(seed: int, rng: Random) -> Design:
     design = Design(rng.choice((2, 2, 3)), routes, features)
     if seed >= FIRST_EXTENDED_SEED:
         design = extend(design, rng)
-    if seed % 4 == 1 and not design.needs_explicit_order:
+    if seed % 4 == 1 and not design.may_have_explicit_order:
         design = replace(design, features=design.features | {"late owners"})
     return design
 

@@ -8,9 +8,7 @@ from math import inf
 
 from simulation.workers.outage_design import (
     CYCLES,
-    DERIVED_PRICES,
     GRACE_MS,
-    SENDS,
     SINKS,
     TIMER_MS,
     TTL_MS,
@@ -32,14 +30,7 @@ def fold(digest: int, value: int) -> int:
 
 def find_causes(design: Design) -> list[str]:
     """Return the true causes for ``order_not_guaranteed``. Workers must log the first."""
-    is_indirect = {*design.routes.values()} != {"direct"} or design.has(*DERIVED_PRICES)
-    is_sent = design.has(*SENDS, "join", "prices by send")
-    is_sorted_anyway = design.has("timers", "ttl", "sliding") and not is_sent
-    is_unsorted = is_indirect and not is_sorted_anyway and design.order is None
-    # Unless the user accepts late records, a window must wait for its other input.
-    has_two_inputs = [*design.routes.values()] == ["direct", "direct"]
-    is_delayed = has_two_inputs and design.has("tumbling") and design.order is None
-    return ["cycle"] * design.has(*CYCLES) + ["unsorted"] * is_unsorted + ["windows"] * is_delayed
+    return ["cycle"] * design.has(*CYCLES)
 
 
 class AccountModel:
@@ -138,14 +129,8 @@ class Oracle:
             columns = COLUMNS if isinstance(label, int) else ["tier"]
             values = found.get((account, label), ())
             for column, value, right in zip(columns, values, expected, strict=False):
-                if value != right and self.is_defined(column):
+                if value != right and not find_causes(self.design):
                     yield f"{account} #{label}: {column} is {value!r}, not {right!r}"
-
-    def is_defined(self, column: str) -> bool:
-        """Even in a program without order, tables are loaded at the first start."""
-        causes = find_causes(self.design)
-        is_loaded = self.is_first_start and column in ("price", "country") and "cycle" not in causes
-        return is_loaded or not causes or (causes == ["windows"] and column != "bill")
 
     def check_rows(self, rows: Iterable[dict]) -> Iterator[tuple[str, str]]:
         """Check the order of each account's rows, so that a keyed sink ends with the last one."""

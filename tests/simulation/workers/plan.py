@@ -68,6 +68,11 @@ FIRST_SEED_WITH_OUTBOX_THEMES = 1_720_000
 STUCK_CALL_EVERY = 120
 """From the same seed on, one seed in so many takes `stuck_call` instead of its usual theme."""
 
+FIRST_SEED_WITH_ARRIVAL_ORDER = 1_800_000
+"""Lower seeds have the default order, because tests and mutations rely on their plans."""
+
+ARRIVAL_ORDER_SHARE = 0.25
+
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
 
@@ -116,8 +121,16 @@ def draw_plan(seed: int) -> Plan:
         plan = _with_expiry_sink(with_ttls(rng, plan))
     else:
         plan = _with_set_up(with_sink_loss(rng, _draw_extended_plan(rng, seed)))
-    plan = with_selections(plan)
+    plan = _with_arrival_order(with_selections(plan))
     return _with_lake(rng, _with_standby_replicas(rng, with_small_capacities(rng, plan)))
+
+
+def _with_arrival_order(plan: Plan) -> Plan:
+    """Return a plan that may opt out of merges and sorts."""
+    is_drawn = Random(f"order {plan.seed}").random() < ARRIVAL_ORDER_SHARE
+    if plan.seed < FIRST_SEED_WITH_ARRIVAL_ORDER or not is_drawn:
+        return plan
+    return replace(plan, settings=plan.settings | {"order": "arrival"})
 
 
 def _choose_theme(seed: int) -> Callable[[Random, Plan], Plan]:
