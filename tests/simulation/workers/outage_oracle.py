@@ -83,7 +83,6 @@ class Oracle:
     def __init__(self, design: Design, events: list[Event], backlog: int) -> None:
         self.design, self.events, self.outputs = design, events, []
         self.accounts = defaultdict(lambda: AccountModel(design.features))
-        self.is_first_start = backlog == len(events)
         self.entries, self.passed_ms = Counter(), {}
         loaded_first = sorted(events[:backlog], key=lambda e: e.topic not in ("prices", "tiers"))
         for event in loaded_first + events[backlog:]:

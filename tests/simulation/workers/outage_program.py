@@ -111,7 +111,9 @@ class Bank:
             options = (
                 {"on_due": self.yield_on_due, "sink": sinks} if sinks else {"on_due": self.on_due}
             )
-            self.timers = app.Timers("timers", **options)
+            self.timers = app.Timers(
+                "timers", per_partition="other keys" in self.features, **options
+            )
         if "ttl" in self.features:
             ttl = TTL_MS / 1000
             self.recent = app.Table("recent", default=int, ttl=ttl, on_expire=self.on_expire)

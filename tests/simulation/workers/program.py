@@ -62,6 +62,7 @@ SELECT_OPTIONS = {
     "key": ', select=lambda key, headers: not key.startswith(b"other")',
     "header": ', select=lambda key, headers: headers.get("type") != b"other"',
 }
+KEY_DIAGNOSTICS = "table_key_split", "table_key_elsewhere", "global_table_conflict"
 ENGINE_RETRIES_MAX = 1000
 """Retries of joins, repartitions and callbacks: too many for crashes to use up."""
 
@@ -140,6 +141,8 @@ def source_of(plan: Plan, version: Version) -> str:
         **({} if plan.idle_after_s else {"idle_after_ms": 3_600_000}),
         **plan.settings,
     }
+    if ignored := [*_iter_ignored_diagnostics(plan, version)]:
+        settings["ignore_diagnostics"] = ignored
     if plan.producer_queue:
         settings["kafka"] = {"queue.buffering.max.messages": plan.producer_queue, "linger.ms": 2}
     flags = _arguments(_upgrade_settings(plan, version))
@@ -156,6 +159,17 @@ def source_of(plan: Plan, version: Version) -> str:
         parts += [TABLE_JOIN_CODE.format(how=join.how, by=by)] * ("tables" not in version.omitted)
     # Agents that share a table or a channel declare it once.
     return "\n".join(dict.fromkeys(parts)) + "\n"
+
+
+def _iter_ignored_diagnostics(plan: Plan, version: Version) -> Iterator[str]:
+    """Yield what a program does on purpose, in order to test the documented result."""
+    for agent in plan.all_agents:
+        has_big_key = any(each.error is Error.OVERSIZED for each in agent.failures)
+        for step in agent.steps:
+            has_fee = step is Step.BALANCE and Step.TIMER in agent.steps  # A timer has its own key.
+            if has_fee or (has_big_key and step in OVERSIZED_WRITE_CODE):
+                name = plan.name_in(version, agent.table(step))
+                yield from (f"{each}:{name}" for each in KEY_DIAGNOSTICS)
 
 
 def _upgrade_settings(plan: Plan, version: Version) -> dict[str, Any]:

@@ -96,11 +96,11 @@ async def expire_{table}(key, tags):
 EXPIRY_ROW_CODE = """
     yield {{"tag": f"{table} {{tags[-1]}}", "is_rejected": 0}}"""
 
-_LISTS = '{table} = app.Table("{name}", default=list{value_type}).'
+_LISTS = '{table} = app.Table("{name}", default=list{value_type}, per_partition=True).'
 
 TABLE_CODE = {
-    Step.MAPPING: '{table} = app.Table("{name}")',
-    Step.MEMBERS: '{table} = app.SetTable("{name}")',
+    Step.MAPPING: '{table} = app.Table("{name}", per_partition=True)',
+    Step.MEMBERS: '{table} = app.SetTable("{name}", per_partition=True)',
     Step.WINDOW_READS: _LISTS + "tumbling({size}{window_options})",
     # No record is late for these, and their windows are still there at the end of a run.
     Step.GRACE_READS: _LISTS + "tumbling({size}, grace=86_400)",
@@ -121,7 +121,7 @@ async def fire_{table}(tag, key):{fee}
         await out.send(key=key, value=padding)
     await service.finish_timer(tag)
 
-{table} = app.Timers("{name}", on_due=fire_{table}, grace={grace})""",
+{table} = app.Timers("{name}", on_due=fire_{table}, grace={grace}, per_partition=True)""",
     Step.DEADLINE: _DEADLINE.replace("NOW", "faust.current_event().timestamp").replace(
         "OPTIONS", "grace={grace}"
     ),

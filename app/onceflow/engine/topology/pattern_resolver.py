@@ -205,10 +205,10 @@ class PatternResolver:
     def _find_state(self, pattern: MatchedTopics) -> tuple[list[str], list[str]]:
         """Return the changelogs that depend on a pattern's partitioning, and their named inputs."""
         groups = self.dependence.list_copartitioned_groups()
-        groups = [each for each in groups if not each.written.keys().isdisjoint(pattern)]
+        groups = [each for each in groups if not {*each.topics}.isdisjoint(pattern)]
         tables = {table for each in groups for table in each.tables}
         sources = self.dependence.state.list_state_sources()
-        inputs = {topic for each in groups for topic in each.written}
+        inputs = {topic for each in groups for topic in each.topics}
         return (
             [str(each.changelog_topic_name) for each in sources if each.name in tables],
             sorted(inputs & self.topic_creator.plans.keys() - self._topology.patterns.keys()),
