@@ -64,7 +64,7 @@ def place(topic: str, hash_key: Any) -> tuple[Any, ...]:
     return (*[(topic, k, 5, 0, hash_key and hash_key(k.encode()) % 4) for k in keys], COMMIT)
 
 
-LISTS = "values in stream.take(10, within=1)"
+LISTS = "values in stream.take(10, within=0.05)"
 WRITER = """@app.agent(topic('refunds'))
 async def refund(stream):
     async for k, x in stream.items():
@@ -98,7 +98,10 @@ ERRORS = {
         "app.join(usage, topic('other', key_serializer='json'), within=(0, 5), name='t')"
     ),
     "group_key_split": Program(
-        steps=tuple(("usage", "ann", each, 0) for n in range(8) for each in (n, float(n))),
+        "t = count()",
+        "t[x] += 1",
+        tuple(("amounts", "ann", each, 0) for n in range(8) for each in (n, float(n))),
+        agent="topic('amounts', key_type=None, key_serializer='json')",
         loop="x in stream.group_by(lambda x: x, name='x')",
         settings=SPLIT,
     ),
@@ -133,11 +136,7 @@ WARNINGS = {"late_records_dropped": Program(TUMBLING, "t[k] += x", at(0, 200, 1)
 
 ADVICE = {
     "order_not_guaranteed": Program(
-        f"t = count()\n{WRITER}\n@app.agent(out)\nasync def repeat(stream):\n"
-        "    async for k, x in stream.items():\n        await usage.send(key=k, value=x)",
-        "t[k] += x\nawait out.send(key=k, value=x)",
-        (),
-        agent="usage, order='time'",
+        f"t = count()\n{WRITER}", "t['ann'] += len(values)", loop=LISTS
     ),
     "table_read_ahead": Program(
         "t = count()\nasync def call(x):\n    return t.get('ann')",
