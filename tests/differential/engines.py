@@ -153,19 +153,38 @@ def build_app(scenarios, api, mode, is_wrong):
     return app, lanes, queues
 
 
+async def send(driver, t, partition, topic, key, value, ms):
+    sent = {"v": value} if t.is_aggregate and value is not None else value
+    await driver.feed(getattr(t, topic), sent, key=key, partition=partition, timestamp=ms / 1000)
+
+
 async def feed(driver, queues, op, mode):
     # An as-of lookup waits for the changes that exist, so a backlog has all of them at once.
     share, rng = 0 if op == "versioned_table" else 0.03, random.Random(sum(map(len, queues)))
     for number, step in enumerate(itertools.zip_longest(*queues)):
-        for t, partition, topic, key, value, ms in filter(None, step):
-            sent = {"v": value} if t.is_aggregate and value is not None else value
-            await driver.feed(
-                getattr(t, topic), sent, key=key, partition=partition, timestamp=ms / 1000
-            )
+        for row in filter(None, step):
+            await send(driver, *row)
         if mode == "live" or (number > 60 and rng.random() < share):
             await driver.settle()
-    await driver.settle()
-    await driver.finish()
+
+
+async def feed_before_start(driver, queues, directory):
+    """Write all input to the log of a driver that has not started."""
+    app = onceflow.App("producer", topic_partitions=3, web_enabled=False)
+    producer = TopologyDriver(app, directory / "producer")
+    producer._log = driver._log
+    lanes = [
+        SimpleNamespace(
+            is_aggregate=False,
+            a=app.topic(f"p{lane}-a", key_type=str, value_serializer="json"),
+            b=app.topic(f"p{lane}-b", key_type=str, value_serializer="json"),
+        )
+        for lane in range(len(queues))
+    ]
+    async with producer:
+        for t, queue in zip(lanes, queues, strict=True):
+            for _, *row in queue:
+                await send(producer, t, *row)
 
 
 def get_event_time_ms(record):
@@ -177,8 +196,14 @@ async def run_onceflow(scenarios, api, mode, is_wrong):
     op, (app, lanes, queues) = scenarios[0].program["op"], build_app(scenarios, api, mode, is_wrong)
     found, late = collections.defaultdict(list), collections.defaultdict(list)
     with temporary_run_directory() as directory:
-        async with TopologyDriver(app, directory, settle_s=170) as driver:
-            await feed(driver, queues, op, mode)
+        driver = TopologyDriver(app, directory, settle_s=170)
+        if mode == "first_start":
+            await feed_before_start(driver, queues, directory)
+        async with driver:
+            if mode != "first_start":
+                await feed(driver, queues, op, mode)
+            await driver.settle()
+            await driver.finish()
             for t, numbers in lanes:
                 for record in driver.outputs(t.out):
                     read_result(found, op, api, record, t.is_aggregate)

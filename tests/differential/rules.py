@@ -14,6 +14,7 @@ from differential.scenarios import (
 
 LONG = 200_000  # a grace period that no scenario exceeds
 AT_END = "the result of a window has the time of its end"
+FIRST_VALUE = "at a first start, the first value of a key also holds for earlier times"
 IN_GRACE = (
     "a record within the grace period finds all its matches, and is not reported as unmatched"
 )
@@ -75,6 +76,8 @@ def rewrite(scenario, got, api, mode):
     op = scenario.program["op"]
     if op == "versioned_table":
         return rewrite_lookups(scenario, got, mode)
+    if op == "stream_table" and mode == "first_start":
+        return [FIRST_VALUE], prepend_first_values(scenario), got
     rules, rewritten, late = [], scenario, late_by_manual(scenario, api)
     if op in WINDOWS - {"join_then_windows"} | {"session", "sliding"}:
         rules, rewritten = rewrite_windows(scenario, late, api)
@@ -143,6 +146,12 @@ def rewrite_windows(scenario, late, api):
     return rules, Scenario(p, [r._replace(ms=r.ms + p.get("shift", 0)) for r in records])
 
 
+def prepend_first_values(scenario):
+    firsts = {r.key: r for r in reversed(scenario.records) if r.topic == "b"}
+    early = [r._replace(ms=1 - LEAD) for r in firsts.values()]
+    return Scenario(scenario.program, early + scenario.records)
+
+
 def rewrite_lookups(scenario, got, mode):
     p, records, rules = dict(scenario.program), scenario.records, []
     newest, old = -LEAD, set()
@@ -157,10 +166,10 @@ def rewrite_lookups(scenario, got, mode):
     rules.append(
         "history= limits lookups (HistoryGone), not changes"
         if mode == "live"
-        else "after= waits for the changes that exist"
+        else "a lookup waits for the changes that exist"
     )
     p["history"] = LONG
-    if mode == "backlog":
+    if mode != "live":
         records = sorted(records, key=lambda r: r.topic == "a")
     return rules, Scenario(p, records), got
 
@@ -193,7 +202,7 @@ def translate_table_join_time(scenario, row, mode):
     (key, pair, ms), is_foreign = row, scenario.program["op"] == "foreign_key_join"
     records = [r for r in scenario.records if r.key is not None]
     sides = [r for r in records if r.value is not None and r.value in (pair or ())]
-    if mode == "backlog" and len(sides) == 1:
+    if mode != "live" and len(sides) == 1:
         [own] = sides
         other = "ab".replace(own.topic, ""), own.value // 100 if is_foreign else key, None
         times_ms = {own.ms, *(max(own.ms, r.ms) for r in records if r[:3] == other)}

@@ -19,6 +19,7 @@ JOINS, LOOKUPS, TABLE_JOINS = (
     {"table_join", "foreign_key_join"},
 )
 TWO_TOPICS = {"cogroup", "join_then_windows", "stream_join"} | LOOKUPS | TABLE_JOINS
+HAS_FOLLOWED_TABLE = LOOKUPS | TABLE_JOINS
 HAS_BATCH_API = {"tumbling", "hopping", "regrouped_windows", "session", "versioned_table"} | JOINS
 OPERATORS = sorted(WINDOWS | JOINS | LOOKUPS | TABLE_JOINS | {"session", "sliding"})
 
@@ -105,7 +106,7 @@ def make_scenario(p, rng, mode):
         ):
             value = None
         records.append(Record(topic, key, value, ms))
-    if mode == "backlog" and op == "stream_table":  # Both engines merge a backlog in this order.
+    if mode != "live" and op == "stream_table":  # Both engines merge a backlog in this order.
         records.sort(key=lambda r: (r.ms, r.topic == "a"))
     return Scenario(p, records)
 

@@ -11,6 +11,7 @@ from differential.engines import run_onceflow, start_kafka_streams
 from differential.rules import late_by_manual, restore, rewrite, translate_time
 from differential.scenarios import (
     HAS_BATCH_API,
+    HAS_FOLLOWED_TABLE,
     OPERATORS,
     Scenario,
     make_program,
@@ -25,6 +26,8 @@ SCENARIOS = int(os.environ.get("DIFFERENTIAL_SCENARIOS", "120"))
 PROGRAMS = 6
 EQUAL = "equal"
 APIS = [(op, "record") for op in OPERATORS] + [(op, "batch") for op in sorted(HAS_BATCH_API)]
+CASES = [(op, api, mode) for op, api in APIS for mode in ("live", "backlog")]
+CASES += [(op, api, "first_start") for op, api in APIS if op in HAS_FOLLOWED_TABLE]
 
 
 @pytest.fixture(scope="module")
@@ -92,8 +95,7 @@ def minimize(streams, scenario, result, api, mode):
         scenario, result = smaller[0]
 
 
-@pytest.mark.parametrize("mode", ["live", "backlog"])
-@pytest.mark.parametrize(("op", "api"), APIS)
+@pytest.mark.parametrize(("op", "api", "mode"), CASES)
 def test_the_manual_explains_every_difference(streams, op, api, mode):
     scenarios = draw_scenarios(op, mode)
     results = compare(streams, scenarios, api, mode)

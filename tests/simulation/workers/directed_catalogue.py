@@ -2,6 +2,7 @@
 
 from simulation.workers import directed
 from simulation.workers.directed_batches import BATCH_SCENARIOS
+from simulation.workers.directed_first_start import FIRST_START_SCENARIOS
 from simulation.workers.directed_growth import GROWTH_SCENARIOS
 from simulation.workers.directed_key_order import KEY_ORDER_SCENARIOS
 from simulation.workers.directed_partial_commits import PARTIAL_COMMIT_SCENARIOS
@@ -27,6 +28,7 @@ SCENARIOS = {
     **WAIT_SCENARIOS,
     **PARTIAL_COMMIT_SCENARIOS,
     **PROGRESS_SCENARIOS,
+    **FIRST_START_SCENARIOS,
     **KEY_ORDER_SCENARIOS,
     **REJECTION_SCENARIOS,
     **SELECTION_SCENARIOS,
