@@ -94,7 +94,8 @@ class InitialLoads:
                     load = InitialLoad(ends[partition], is_undecided=is_empty)
                 load.needs_first_values = load.extends_to(starts[partition].offset)
                 self._store(partition, load)
-            load.needs_first_values &= load.extends_to(starts[partition].offset)
+            offset = starts[partition].offset  # It is negative in the backlog of a rescale.
+            load.needs_first_values &= offset >= 0 and load.extends_to(offset)
             self.resume(partition, load)
 
     def resume(self, partition: Partition, load: InitialLoad) -> None:

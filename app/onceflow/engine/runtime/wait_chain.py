@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from onceflow.decisions.progress.initial_load import OPEN
 from onceflow.decisions.progress.tracker import Scope, Target
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.ids import Partition
@@ -35,7 +36,11 @@ def _format(partition: Partition) -> str:
 def find_order_wait(intake: RecordIntake, at: InputPartition) -> OrderWait | None:
     """Return which other partition the next record of ``at`` waits for, if any."""
     tracker, sorter = intake.inputs.tracker, intake.sorted.sorters.get(at.partition)
-    if (peer := intake.merged.find_awaited_partition(at)) is not None:
+    source = tracker.find_slowest_source(Target(at.partition.topic))
+    if (peer := intake.merged.find_awaited_partition(at)) == at.partition:
+        is_open = at.progress.load.end == OPEN
+        return OrderWait("loading the tables that follow it", source if is_open else None)
+    if peer is not None:
         return OrderWait(f"merging: waiting for older records of {_format(peer)}", peer)
     if at.held_by is DeliveryWaitReason.TABLES:
         return _find_table_wait(intake, at)
@@ -43,7 +48,6 @@ def find_order_wait(intake: RecordIntake, at: InputPartition) -> OrderWait | Non
         slowest = (e.slowest for e in tracker.sources.values() if at.partition in e.upstream.inputs)
         reason = "paused, because it is far ahead of the other sources of a sorted topic"
         return OrderWait(reason, next(filter(None, slowest), None))
-    source = tracker.find_slowest_source(Target(at.partition.topic))
     if sorter and sorter.held and source and not at.unfinished:
         reason = f"sorting: {sorter.held:,} records wait for older ones from {_format(source)}"
         return OrderWait(reason, source)

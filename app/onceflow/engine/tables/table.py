@@ -306,7 +306,9 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         """Materialize a topic in this table: keep the latest value of each key.
 
         The last record of a key wins, regardless of its timestamp, and a tombstone deletes the key.
-        Agents may read the table (a stream-table join) but must not write it.
+        Agents may read the table (a stream-table join) but must not write it. A lookup sees the
+        table as of its record's event time. At the first start, a key's first value also holds for
+        all earlier times, because the topic may be compacted.
 
         Args:
             topic: The source topic. It needs the same partition count as the table, and it should
@@ -324,7 +326,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             valued = app.topic("valued", key_type=str, value_type=int)
 
 
-            @app.agent(app.topic("sales", key_type=str, value_type=int), after=[prices])
+            @app.agent(app.topic("sales", key_type=str, value_type=int))
             async def value(stream):
                 async for item, count in stream.items():
                     await valued.send(key=item, value=count * prices.get(item, 0))

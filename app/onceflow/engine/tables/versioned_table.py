@@ -417,7 +417,7 @@ class VersionedTable(Table[K, V]):
         valued = app.topic("valued", key_type=str, value_serializer="json")
 
 
-        @app.agent(orders, after=[prices])
+        @app.agent(orders)
         async def value(stream):
             async for item, order in stream.items():
                 price = prices[item].at(order["placed_at"])
