@@ -83,7 +83,10 @@ class Run:
         self.expected = compute_results(design, self.inputs)
         self.restart_ms = 0
         limits = {"run_records": rng.choice((1, 3)), "commit_records": rng.choice((2, 5, 99))}
-        self.program = ProgramWriter(design, 0, limits if design.has("small_capacities") else {})
+        settings = limits if design.has("small_capacities") else {}
+        if design.has("time_order"):  # The results of callbacks can follow newer records.
+            settings = {**settings, "ignore_diagnostics": ["order_not_kept"]}
+        self.program = ProgramWriter(design, 0, settings)
 
     def run(self) -> None:
         simulation, design, arrivals = self.simulation, self.design, self.arrivals

@@ -84,8 +84,9 @@ class Oracle:
         self.design, self.events, self.outputs = design, events, []
         self.accounts = defaultdict(lambda: AccountModel(design.features))
         self.entries, self.passed_ms = Counter(), {}
-        loaded_first = sorted(events[:backlog], key=lambda e: e.topic not in ("prices", "tiers"))
-        for event in loaded_first + events[backlog:]:
+        # At a first start, a key's first value also holds for all earlier times.
+        loaded = [each for each in events[:backlog] if each.topic in ("prices", "tiers")]
+        for event in [*reversed(loaded), *events]:
             self.process(event)
         for name, account in self.accounts.items() if design.has("quiet") else ():
             account.run_callbacks(inf)
