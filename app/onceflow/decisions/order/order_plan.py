@@ -146,7 +146,7 @@ class OrderPlan:
         return agent in self.followers or agent in self._ordered_agents
 
     def splits_batches(self, agent: str) -> bool:
-        """Return whether an agent takes part in its merge even if it reads ``batches()``."""
+        """Return whether an agent takes part in its merge even if it reads lists or batches."""
         return self._can_merge(agent)
 
     def _get_ordered_inputs(self, agents: Iterable[str]) -> frozenset[AgentInput]:

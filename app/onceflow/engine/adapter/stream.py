@@ -269,6 +269,11 @@ class Stream(UnsupportedJoinsMixin[V_co]):
     def _ack_mode(self) -> AckMode:
         return AckMode.AUTOMATIC if self.enable_acks else AckMode.MANUAL
 
+    @property
+    def _joins_merges(self) -> bool:
+        """Whether a list or batch ends where a record of a merged input comes next."""
+        return get_runtime(self.app).graph.order.splits_batches(self.reader.agent)
+
     def _report_reader_exit(
         self,
         held: list[RecordEvent],
@@ -461,8 +466,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         channel = cast("Topic", self.channel)
         event: RecordEvent | None = None
         task = asyncio.current_task()
-        is_ordered = get_runtime(self.app).graph.order.splits_batches(self.reader.agent)
-        started_here = await self._start_reading(AckMode.AUTOMATIC, is_ordered=is_ordered)
+        started_here = await self._start_reading(AckMode.AUTOMATIC, is_ordered=self._joins_merges)
         hooks = SensorHooks.for_stream(self.app, self)
         try:
             while not self.should_stop:
@@ -580,7 +584,9 @@ class Stream(UnsupportedJoinsMixin[V_co]):
     ) -> AsyncGenerator[Sequence[V_co], None]:
         """Iterate over lists of values. All values of a list come from one partition.
 
-        Records in an incomplete list count as unread, so a crash does not lose them.
+        Records in an incomplete list count as unread, so a crash does not lose them. If the agent
+        shares state with other agents, a list also ends where one of their records comes next,
+        unless the agent has `order="arrival"`.
 
         Args:
             max_: The maximum length of a list.
@@ -649,7 +655,8 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         within_s = want_seconds(within) if within else None
         buffer = TakeBuffer(self, self.reader, self.processed, channel, max_size, within_s)
         task = asyncio.current_task()
-        started_here = await self._start_reading(acks, is_ordered=False, is_list=True)
+        is_ordered = acks is AckMode.AUTOMATIC and self._joins_merges
+        started_here = await self._start_reading(acks, is_ordered=is_ordered, is_list=True)
         handed_out: list[RecordEvent] = []
         hooks = SensorHooks.for_stream(self.app, self)
         try:

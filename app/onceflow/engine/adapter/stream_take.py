@@ -89,6 +89,8 @@ class TakeBuffer:
             events = await self._take_due_events(partition)
             if events:
                 yield events
+            if (merge := self.cursor.find_merge(partition)) is not None:
+                merge.on_batch_left()
 
     def ack_events(self, events: list[RecordEvent]) -> None:
         for event in events:

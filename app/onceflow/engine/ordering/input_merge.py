@@ -8,6 +8,9 @@ time, so an abort, a retry or a rebalance leaves nothing to repair.
 Several merged agents on one partition get each record in the order of their declaration. Any other
 reader of the partition *trails* them. If it were ahead, a commit would force them to catch up.
 
+The records that ``take()`` has collected are the head of their input. Their list ends as soon as
+another reader waits for them.
+
 The one exception to time order is a record that has failed for lack of a table entry: the inputs
 that supply the table overtake it; see `ordering.entry_waits`.
 """
@@ -24,7 +27,7 @@ from onceflow.engine.execution.agent_handoff import AgentHandoff, Turn
 from onceflow.ids import MIN_OFFSET
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.cursor import SubscriptionCursor
+    from onceflow.engine.execution.cursor import BufferedTakeRecords, SubscriptionCursor
     from onceflow.engine.execution.input_partition import InputPartitions
     from onceflow.engine.execution.missed_lookups import EntryWait, EntryWaits
     from onceflow.engine.execution.stream_reader import InFlightBatch
@@ -72,17 +75,34 @@ class MergedInput:
             if cursor.in_progress and _may_be_processing(cursor, self.partition):
                 return cursor, None, 0
             batch, index = cursor.batch, cursor.index
-            if batch is None or batch.partition != self.partition:
+            if cursor.collected and (held := self._find_list(cursor)):
+                batch, index = held.records[0]
+            elif batch is None or batch.partition != self.partition:
                 batch = cursor.batches.get_head(self.partition)
                 index = 0 if batch is None else cursor.begun.get(batch, 0)
             if batch is not None and batch.run.offsets[index] < lowest:
                 found, lowest = (cursor, batch, index), batch.run.offsets[index]
         return found
 
+    def _find_list(self, cursor: SubscriptionCursor) -> BufferedTakeRecords | None:
+        own = (each for each in cursor.collected if each.partition == self.partition)
+        return next((each for each in own if each.records), None)
+
+    def end_list(self, cursor: SubscriptionCursor) -> bool:
+        """Make ``take()`` deliver the records that it has collected. Return whether it has any."""
+        held = self._find_list(cursor)
+        if held is not None and held.due_s > -math.inf:
+            held.due_s = -math.inf
+            cursor.waiters.wake_all()
+        return held is not None
+
     def find_head_ms(self, arrived_s: float) -> float:
+        """Return the time of this input's next record, for which the caller may have to wait."""
         if (found := self.find_next()) is None:
             return self.find_undelivered_ms(arrived_s)
-        _, batch, index = found
+        cursor, batch, index = found
+        if cursor.collected:
+            self.end_list(cursor)
         return UNKNOWN_HEAD_MS if batch is None else self.get_times(batch.run)[index]
 
     def find_limit(self, arrived_s: float) -> tuple[float, MergedInput]:
@@ -202,8 +222,9 @@ class MergeReader:
         if cursor not in merged.cursors:
             return stop if cursor.gate.closed else self._find_trailing_stop(batch, start, stop)
         if len(merged.cursors) > 1:
+            first = cursor if (found := merged.find_next()) is None else found[0]
             is_busy = cursor.turns is not None and cursor.turns.is_busy(batch.number)
-            if is_busy or ((found := merged.find_next()) is not None and found[0] is not cursor):
+            if (first.collected and merged.end_list(first)) or is_busy or first is not cursor:
                 return start
             stop = start + 1
         elif merged.is_overtaking:
@@ -212,6 +233,9 @@ class MergeReader:
         return stop if cursor.gate.closed else merged.find_stop(run, start, stop)
 
     def _find_trailing_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
+        for each in self._input.cursors:
+            if each.collected:
+                self._input.end_list(each)
         position = min([each.get_reached_offset(batch.partition) for each in self._input.cursors])
         if batch.only and position < batch.next_offset:
             return start  # The reader may skip the batch as a whole.
@@ -253,8 +277,9 @@ class MergeReader:
         if found is not None and found[0] is cursor:
             found = self._input.find_limit(batch.run.arrived_s)[1].find_next()
         rival, theirs, _ = found or (cursor, None, 0)
+        is_busy = rival.in_progress or rival.collected
         # A subscription with turns may have several readers, and only one could park.
-        if theirs is None or rival.in_progress or cursor.turns or cursor not in self._input.cursors:
+        if theirs is None or is_busy or cursor.turns or cursor not in self._input.cursors:
             cursor.set_batch_aside()
             return _NoWait()
         if rival.batch is not theirs:

@@ -27,9 +27,8 @@ if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
 
 _REQUEST_CALLS: Final = frozenset({"ask", "ask_nowait", "map", "kvmap", "join", "kvjoin"})
-_BATCH_CALLS: Final = frozenset(
-    {"batches", "take", "take_events", "take_with_timestamp", "noack", "noack_take"}
-)
+_MANUAL_ACK_CALLS: Final = frozenset({"noack", "noack_take"})
+_BATCH_CALLS: Final = _MANUAL_ACK_CALLS | {"batches", "take", "take_events", "take_with_timestamp"}
 
 
 @dataclass(frozen=True)
@@ -150,7 +149,7 @@ class OrderPlanner:
         return find_implied_waits(flow, tables, readers, self._map_awaited_topics(local))
 
     def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:
-        calls = _BATCH_CALLS - {"batches"} if splits_batches else _BATCH_CALLS
+        calls = _MANUAL_ACK_CALLS if splits_batches else _BATCH_CALLS
         own = self._agents[agent]
         is_mixed = own.concurrency > 1 and own.order is RecordOrder.ARRIVAL
         return is_mixed or bool(self.find_names(agent) & calls)

@@ -331,6 +331,33 @@ async def test_other_ways_to_read_lose_no_update(tmp_path, read, topics, concurr
     assert program.tables["t"] == {"all": 28}
 
 
+@pytest.mark.parametrize(
+    ("source", "lists", "seen"),
+    [
+        ("b", [[0, 1, 2], [4, 5, 6]], [2, 6]),
+        ("a", [[0], [1], [2], [4], [5], [6]], [0, 1, 2, 4, 5, 6]),
+    ],
+)
+async def test_a_list_ends_where_a_merged_agent_has_its_turn(tmp_path, source, lists, seen):
+    program = Program()
+    table = program.app.Table("t")
+
+    @program.app.agent(program.topic("a"))
+    async def write(stream):
+        async for numbers in stream.take(100, within=None):
+            table["x"] = await program.call(numbers[-1])
+            await program.out.send(key="lists", value=numbers)
+
+    @program.app.agent(program.topic(source))
+    async def read(stream):
+        async for _ in stream:
+            await program.out.send(key="seen", value=table["x"])
+
+    if source == "a":
+        program.agent(lambda *_: asyncio.sleep(0), "b")
+    assert await program.run(tmp_path, "x" * 8, "aaab") == {"lists": lists, "seen": seen}
+
+
 async def test_concurrent_lists_keep_the_order_of_a_key(tmp_path):
     program = Program()
 
