@@ -20,8 +20,8 @@ _REMEDIES: Final = {
     "tolerate a delay, and add this diagnostic to ignore_diagnostics",
     DisorderCause.CALLBACK: "let a callback update the table itself. Otherwise make the program "
     "tolerate a delay, and add this diagnostic to ignore_diagnostics",
-    DisorderCause.BATCHES: "process them one at a time: without take(), batches(), noack(), "
-    "at_once() and concurrency=",
+    DisorderCause.BATCHES: "process them one at a time: without take(), batches(), noack() "
+    'and at_once(), and with concurrency= only in an agent without order="arrival" or in_order=',
     DisorderCause.LOOKUP: "let only versioned tables follow {origin}, and give its readers no "
     "after=. If its changes are always in timestamp order, add this diagnostic to "
     "ignore_diagnostics",

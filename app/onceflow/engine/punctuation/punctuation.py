@@ -20,7 +20,7 @@ any that are due.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
-from onceflow.decisions.event_time.watermark_holds import NO_HOLD, WatermarkHold
+from onceflow.decisions.event_time.watermark_holds import NO_HOLD
 from onceflow.decisions.order.order_plan import DisorderCause
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.event_time.timer_queues import DueTimeQueue, TimerQueue, WindowQueue
@@ -47,6 +47,10 @@ from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittab
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.metadata import kinds
 from onceflow.engine.ordering.order_reports import is_disorder_accepted, report_disorder
+from onceflow.engine.punctuation.callback_schedules import (
+    TableCallbackSchedule,
+    TaskCallbackSchedule,
+)
 from onceflow.engine.punctuation.overdue_entries import OverdueEntryFinder
 from onceflow.engine.punctuation.overdue_windows import OverdueWindowFinder
 from onceflow.engine.punctuation.shared_windows import (
@@ -107,120 +111,6 @@ order skips updates only while nothing is due by the record's time.
 """
 
 
-@dataclass(slots=True, eq=False)
-class _TableCallbackSchedule:
-    """The timers or windows of one table partition, and the watermark that fires them.
-
-    Fields:
-        queue: The timers or windows, ordered by due time. None if the table has no user callback.
-        readers: The streams whose progress advances the watermark. Empty if the watermark advances
-            only at commits.
-        overdue: Finds the entries that fire before a record, ahead of the watermark.
-        overdue_windows: Finds the windows to which the watermark advances before a record.
-    """
-
-    table: StoredTable
-    part: TablePartition
-    queue: DueTimeQueue | None
-    readers: Sequence[ReaderWatermark]
-    watermark_ms: int
-    hold: WatermarkHold
-    overdue: OverdueEntryFinder | None = None
-    overdue_windows: OverdueWindowFinder | None = None
-
-    def set_watermark(self, watermark_ms: int) -> None:
-        self.part.set_watermark(None if watermark_ms <= UNKNOWN_MS else watermark_ms)
-
-
-@dataclass(slots=True, eq=False)
-class _TaskCallbackSchedule:
-    """Determines which timer or window callback runs next for one task, in one transaction.
-
-    A task processes the partitions with the same number in co-partitioned topics. ``tables``
-    is sorted: if callbacks of two tables are due at the same time, the earlier table goes
-    first. See `decisions.event_time.timer_firing_order`.
-    """
-
-    task: Task
-    tables: Sequence[_TableCallbackSchedule]
-    readers: Sequence[ReaderWatermark]
-    limit_ms: int
-    """The latest plausible event time."""
-    overdue: tuple[int, int, bytes, int] | None = None
-    """An overdue entry's due time, table index and store key, and the waiting record's time."""
-    all_tables: Sequence[_TableCallbackSchedule] = ()
-    """Includes the tables that `exclude_paused` has left out; empty until it is called."""
-
-    def exclude_paused(self, paused: Container[tuple[int, str]]) -> None:
-        """Restrict ``tables`` and ``readers`` to the callbacks that do not pause now."""
-        every = self.all_tables = self.all_tables or self.tables
-        running = [each for each in every if (self.task.id.number, each.table.name) not in paused]
-        if running != self.tables:
-            self.tables, self.overdue = running, None
-            self.readers = [*{id(e): e for table in running for e in table.readers}.values()]
-
-    def find_overdue_entry(
-        self, cursor: SubscriptionCursor, run: RecordRun, index: int, record_ms: int
-    ) -> bool:
-        """Set ``overdue`` to what must fire before a record, and return whether there is any."""
-        self.overdue = None
-        for rank, each in enumerate(self.tables):
-            found = each.overdue and each.overdue.find(cursor, run, index, record_ms)
-            if found and (self.overdue is None or found[0] < self.overdue[0]):
-                self.overdue = found[0], rank, found[1], record_ms
-        return self.overdue is not None
-
-    def find_first_due_entry(self, ahead_ms: int = 0) -> tuple[int, int] | None:
-        """Find the timer or window that fires next, if the watermark advances by ``ahead_ms``.
-
-        Return the input watermark at which it is due and the index of its table, or None.
-        """
-        first = None
-        for rank, each in enumerate(self.tables):
-            limit_ms = each.watermark_ms + ahead_ms
-            due_ms = None if each.queue is None else each.queue.first_due_ms(limit_ms)
-            if due_ms is not None and each.hold.stages:
-                due_ms = each.hold.to_input_ms(due_ms)
-            if due_ms is not None and (first is None or due_ms < first[0]):
-                first = due_ms, rank
-        return first
-
-    def has_entry_due_by(self, time_ms: int) -> bool:
-        """Return whether anything could be due once the watermarks have reached ``time_ms``."""
-        time_ms = min(time_ms, self.limit_ms)
-        return any(
-            each.queue.first_due_ms(max(each.watermark_ms, time_ms)) is not None
-            for each in self.tables
-            if each.queue is not None
-        )
-
-    def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
-        """Return whether a callback is waiting only for slower readers of ``partition``.
-
-        Several subscriptions can read one partition, and the slowest of them holds back the
-        watermark. The result is True if a callback would be due once the other subscriptions
-        have caught up with ``cursor``.
-        """
-        for each in self.tables:
-            rest = [
-                reader
-                for reader in each.readers
-                if reader.cursor is cursor or reader.input.partition != partition
-            ]
-            is_shared = 0 < len(rest) < len(each.readers)
-            if (
-                is_shared
-                and each.queue
-                # Otherwise the active version holds the watermark back, and no reader can help.
-                and each.watermark_ms
-                >= each.hold.to_table_ms(min_reader_watermark_ms(each.readers))
-                and each.queue.first_due_ms(each.hold.to_table_ms(min_reader_watermark_ms(rest)))
-                is not None
-            ):
-                return True
-        return False
-
-
 @dataclass(eq=False)
 class DueCallbackPunctuator:
     """Pauses processing between two records to run due timer and window callbacks.
@@ -248,7 +138,7 @@ class DueCallbackPunctuator:
     skipped: FailedCallbackTracker
 
     def __post_init__(self) -> None:
-        self._schedules: dict[Partition, _TaskCallbackSchedule | None] = {}
+        self._schedules: dict[Partition, TaskCallbackSchedule | None] = {}
         self._callbacks: WindowAndTimerCallbackRunner | None = None
         self._closed_on_request: set[str] = set()
         """The tables in which ``close()`` has ended a session since the worker started."""
@@ -261,7 +151,7 @@ class DueCallbackPunctuator:
         self._overdue_commits: dict[Partition, tuple[int | None, int]] = {}
         """The committed offset at which a partition last delayed a commit, and how often."""
         self._wall_expiries: WallClockExpiryFinder | None = None
-        self._due: _TaskCallbackSchedule | None = None
+        self._due: TaskCallbackSchedule | None = None
         """The schedule whose timer or window callbacks are due now, or None.
 
         While it is set, all streams pause so that the callbacks can run.
@@ -399,9 +289,9 @@ class DueCallbackPunctuator:
         if (found := self._wall_expiries.find(partition, self.skipped.paused)) is None:
             return False
         table, queue, now_ms = found
-        due = _TableCallbackSchedule(table, queue.part, queue, (), now_ms, NO_HOLD)
+        due = TableCallbackSchedule(table, queue.part, queue, (), now_ms, NO_HOLD)
         task = self.watermarks.tasks[TaskId(table.partition_count, partition.number)]
-        self._due = _TaskCallbackSchedule(task, [due], (), 0)
+        self._due = TaskCallbackSchedule(task, [due], (), 0)
         self._paused = partition, env.monotonic()
         return True
 
@@ -413,7 +303,7 @@ class DueCallbackPunctuator:
         closed = self.gate.closed_sessions
         for cursor, task_id in closed.closers:
             if not cursor.in_progress or len(closed.waiting) >= _CONCURRENT_EVERY:
-                self._due = _TaskCallbackSchedule(self.watermarks.tasks[task_id], (), (), 0)
+                self._due = TaskCallbackSchedule(self.watermarks.tasks[task_id], (), (), 0)
                 read = (each for each in sorted(self._due.task.partitions) if each in cursor.done)
                 self._paused = next(read, partition), env.monotonic()
                 return
@@ -467,7 +357,7 @@ class DueCallbackPunctuator:
 
     def _reach_overdue_window(
         self,
-        schedule: _TaskCallbackSchedule,
+        schedule: TaskCallbackSchedule,
         cursor: SubscriptionCursor,
         run: RecordRun,
         index: int,
@@ -491,8 +381,8 @@ class DueCallbackPunctuator:
         return True
 
     def _list_chain(
-        self, tables: Sequence[_TableCallbackSchedule], last: StoredTable
-    ) -> list[_TableCallbackSchedule]:
+        self, tables: Sequence[TableCallbackSchedule], last: StoredTable
+    ) -> list[TableCallbackSchedule]:
         """Return ``last`` and the tables whose callbacks write it, which must not be behind it."""
         written = self.graph.flow.downstream_tables
         return [e for e in tables if e.table is last or last.name in written[e.table.name]]
@@ -600,7 +490,7 @@ class DueCallbackPunctuator:
 
     def _advance_watermarks(
         self,
-        schedule: _TaskCallbackSchedule,
+        schedule: TaskCallbackSchedule,
         cursor: SubscriptionCursor,
         partition: Partition,
         offset: int,
@@ -626,7 +516,7 @@ class DueCallbackPunctuator:
             ):
                 self._raise_watermark(each, schedule.task, reached_ms)
 
-    def _raise_watermark(self, due: _TableCallbackSchedule, task: Task, reached_ms: int) -> None:
+    def _raise_watermark(self, due: TableCallbackSchedule, task: Task, reached_ms: int) -> None:
         bounded_ms: int | None = reached_ms
         if due.hold.stages or self.context.upgrade.policy.is_shadow:
             bounded_ms = derive_table_watermark_ms(self.watermarks, due.table, task, reached_ms)
@@ -634,7 +524,7 @@ class DueCallbackPunctuator:
             due.watermark_ms = bounded_ms
             due.set_watermark(bounded_ms)
 
-    async def _fire_due_entries(self, schedule: _TaskCallbackSchedule) -> None:
+    async def _fire_due_entries(self, schedule: TaskCallbackSchedule) -> None:
         """Run the due timer and window callbacks of ``schedule``, for at most `_TURN_S` seconds.
 
         If a commit is requested during that time, the commit waits.
@@ -669,7 +559,7 @@ class DueCallbackPunctuator:
         else:
             await asyncio.sleep(0)
 
-    async def _fire_overdue_entry(self, schedule: _TaskCallbackSchedule) -> None:
+    async def _fire_overdue_entry(self, schedule: TaskCallbackSchedule) -> None:
         if schedule.overdue is None:
             return
         (due_ms, rank, store_key, record_ms), schedule.overdue = schedule.overdue, None
@@ -684,7 +574,7 @@ class DueCallbackPunctuator:
         self._end_epoch_if_callback_skipped()
 
     async def _fire_first_due_callback(
-        self, schedule: _TaskCallbackSchedule, due_ms: int, rank: int
+        self, schedule: TaskCallbackSchedule, due_ms: int, rank: int
     ) -> None:
         """Delete the earliest due timer or window of ``schedule``, and run its callback.
 
@@ -727,7 +617,7 @@ class DueCallbackPunctuator:
         return self._callbacks
 
     async def _run_callback(
-        self, due: _TableCallbackSchedule, arguments: WindowOrTimerCallbackArgs, due_ms: int
+        self, due: TableCallbackSchedule, arguments: WindowOrTimerCallbackArgs, due_ms: int
     ) -> None:
         self.context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, due.table.name)
         await self._get_callback_runner().run_callbacks(
@@ -765,7 +655,7 @@ class DueCallbackPunctuator:
         if self.gate.rejected is not None:
             self.failures.inbox.on_send_rejected(self.gate.rejected)
 
-    def _resume_record_processing(self, schedule: _TaskCallbackSchedule) -> None:
+    def _resume_record_processing(self, schedule: TaskCallbackSchedule) -> None:
         """Let the paused streams continue, after the timer and window callbacks have run.
 
         While a callback runs, the watermarks of the tables are held back to that callback's
@@ -782,7 +672,7 @@ class DueCallbackPunctuator:
         self._fired.set()
         self._fired.clear()
 
-    def _get_task_schedule(self, partition: Partition) -> _TaskCallbackSchedule | None:
+    def _get_task_schedule(self, partition: Partition) -> TaskCallbackSchedule | None:
         """Return the schedule of timer and window callbacks for the task of ``partition``.
 
         All input partitions of a task share one schedule. Return None if no callback has to run
@@ -802,7 +692,7 @@ class DueCallbackPunctuator:
                 )
         return self._schedules[partition]
 
-    def _build_task_schedule(self, task: Task) -> _TaskCallbackSchedule:
+    def _build_task_schedule(self, task: Task) -> TaskCallbackSchedule:
         watermarks, context = self.watermarks, self.context
         limit_ms = context.mode.clock.wall_ms() + context.settings.clock_ahead_ms
         times: dict[tuple[Partition, SubscriptionCursor], ReaderWatermark] = {}
@@ -831,7 +721,7 @@ class DueCallbackPunctuator:
             reader.is_idle &= partition not in holding
             return reader
 
-        tables: list[_TableCallbackSchedule] = []
+        tables: list[TableCallbackSchedule] = []
         timed = [
             each
             for each, _ in watermarks.event_time_tables(task)
@@ -852,12 +742,12 @@ class DueCallbackPunctuator:
             start_ms = watermarks.compute_table_watermark_ms(table, task, task.watermarks)
             queue = _create_due_queue(part) if _has_event_time_callback(table) else None
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
-            tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms, hold))
+            tables.append(TableCallbackSchedule(table, part, queue, readers, start_ms, hold))
             if queue is not None and readers:
                 tables[-1].overdue = self._create_overdue_finder(table, queue, readers)
         for each in tables:
             each.overdue_windows = self._create_window_finder(task, each, tables)
-        return _TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
+        return TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
 
     def _find_awaited_inputs(self, table: StoredTable, task: Task, limit_ms: int) -> set[Partition]:
         watermarks = self.watermarks
@@ -924,7 +814,7 @@ class DueCallbackPunctuator:
         return not (others or is_sent or topic in graph.origins)
 
     def _create_window_finder(
-        self, task: Task, due: _TableCallbackSchedule, tables: Sequence[_TableCallbackSchedule]
+        self, task: Task, due: TableCallbackSchedule, tables: Sequence[TableCallbackSchedule]
     ) -> OverdueWindowFinder | None:
         if due.queue is None or has_timers_or_ttl(due.table):
             return None

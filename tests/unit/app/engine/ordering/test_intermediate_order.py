@@ -58,6 +58,11 @@ async def look_up_lists(stream):
     async for _ in stream.take(2, within=0.01):
         await out.send(key="k", value=[table.get("k")])
 
+async def look_up_and_ack(stream):
+    async for event in stream.noack().events():
+        await out.send(key="k", value=[table.get("k")])
+        event.ack()
+
 async def on_due(key, value):
     await mid.send(key=key, value=value)
 
@@ -183,8 +188,9 @@ GAPS = {
     f"app.agent(a)(forward_lists); {SORTED}": (ERROR, "batches"),
     f"{TTL}; app.agent(a)(forward_lists); app.agent(mid)(look_up)": (ERROR, "batches"),
     f"{TTL}; app.agent(a)(forward_lists); app.agent(mid, order='arrival')(look_up)": None,
-    "app.agent(a)(look_up_lists); app.agent(b)(update)": (ADVICE, "batches"),
-    "app.agent(a)(look_up_lists); app.agent(b, order='time')(update)": (ERROR, "batches"),
+    "app.agent(a)(look_up_lists); app.agent(b, order='time')(update)": None,
+    "app.agent(a)(look_up_and_ack); app.agent(b)(update)": (ADVICE, "batches"),
+    "app.agent(a)(look_up_and_ack); app.agent(b, order='time')(update)": (ERROR, "batches"),
     f"{TIMERS}; app.agent(a)(set_timers); app.agent(mid)(look_up)": None,
     f"{TIMERS}; app.agent(a)(set_timers); {SORTED}": (ERROR, "callback"),
     "app.agent(table.follow(a).join(app.Table('b').follow(b)), order='time')(emit)": (
