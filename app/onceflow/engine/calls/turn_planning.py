@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,7 +21,6 @@ from itertools import product
 from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.order.order_plan import RecordOrder
-from onceflow.engine.execution.callback_requests import is_in_flight
 from onceflow.engine.execution.in_flight_records import list_in_flight_records
 from onceflow.engine.execution.record_turns import SubscriptionTurns, Turn, TurnScope
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
     from onceflow.engine.stores.table_base import StoredTable
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
+    from onceflow.engine.watermarks.state_registry_protocol import EventTimeStateView
     from onceflow.ids import Partition
 
 EXCLUSIVE_S_MIN: Final = 30.0
@@ -74,7 +74,7 @@ class _Contention:
     relaxed_s: float = 0.0
 
 
-@dataclass(eq=False, kw_only=True)
+@dataclass(eq=False)
 class TurnPlanner:
     """Sets up the `SubscriptionTurns` and the conflict detectors of one worker."""
 
@@ -83,7 +83,7 @@ class TurnPlanner:
     inbox: CommitEventInbox
     graph: DataflowGraph
     punctuator: DueCallbackPunctuator
-    list_tables: Callable[[], Sequence[StoredTable]]
+    state: EventTimeStateView
 
     def __post_init__(self) -> None:
         self._subscriptions: dict[SubscriptionCursor, _Subscription] = {}
@@ -103,7 +103,7 @@ class TurnPlanner:
         if not own.can_overlap and (
             (is_concurrent and (agent is None or agent.key_order is None))
             or len(own.tasks) > 1
-            or (acks is AckMode.MANUAL and self.list_tables())
+            or (acks is AckMode.MANUAL and self.state.list_tables())
         ):
             own.can_overlap = True
             own.turns.keeps_order = agent is not None and agent.order is not RecordOrder.ARRIVAL
@@ -111,17 +111,17 @@ class TurnPlanner:
         for name in sorted(channel.used_tables):  # A new subscription does not report them again.
             self._try_add_user(own, name)
 
-    def on_first_access(self, record: RecordEvent, name: str) -> None:
+    def on_table_used(self, record: RecordEvent, name: str) -> None:
         """Note that ``record`` is about to use a table, perhaps as its subscription's first."""
         channel = record.channel
-        if not (channel.is_read and is_in_flight(self.gate, record)):
+        if not channel.is_read:
             return
         own = self._get_subscription(channel)
         if self._try_add_user(own, name) and own.tables[name].conflicts.is_exclusive:
             self._repeat(f"A record has used table {name} without waiting for its turn.")
 
     def _try_add_user(self, own: _Subscription, name: str) -> bool:
-        table = next((each for each in self.list_tables() if each.name == name), None)
+        table = next((each for each in self.state.list_tables() if each.name == name), None)
         # The engine alone writes the other tables.
         if table is None or table.materialized_topics or table.fed_by or name in own.tables:
             return False

@@ -126,6 +126,7 @@ class EdgeGuard:
         self.observer.observe(Edge(processor, access, target))
         if access is not Access.SENDS:
             self.gate.hooks.on_partition_access(record, access, target)
+            self.gate.hooks.on_table_used(record, target)
         (channel.output_topics if access is Access.SENDS else channel.used_tables).add(target)
         if access is Access.WRITES:
             channel.written_tables.add(target)

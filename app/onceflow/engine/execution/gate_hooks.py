@@ -31,6 +31,7 @@ class GateHooks:
         on_missing_time: An agent has reached a record without an event time.
         check_oversized: A record has ended while a table entry is too large for Kafka.
         on_first_access: A record is the first of its subscription to use a table or topic.
+        on_table_used: The same for a table, once its edge is in the dataflow graph.
         on_partition_access: A record uses state, or names a partition, so that its result may
             depend on the partition count.
     """
@@ -44,6 +45,7 @@ class GateHooks:
     on_missing_time: Callable[[InFlightBatch, str], None]
     check_oversized: Callable[[], None]
     on_first_access: Callable[[Any, Access, str], None]
+    on_table_used: Callable[[Any, str], None]
     on_partition_access: Callable[[Any, Access, str], None]
 
 
@@ -61,6 +63,7 @@ NO_HOOKS: Final = GateHooks(
     on_missing_time=_ignore,
     check_oversized=_ignore,
     on_first_access=_ignore,
+    on_table_used=_ignore,
     on_partition_access=_ignore,
 )
 """The hooks of a gate whose records belong to no transaction, such as the replies of ``ask``."""

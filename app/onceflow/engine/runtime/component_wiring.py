@@ -13,7 +13,6 @@ from functools import partial
 from faust.types import AppT
 
 from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
-from onceflow.decisions.dataflow import Access
 from onceflow.decisions.error_policy import FailurePolicy
 from onceflow.engine.calls.async_call_manager import AsyncCallManager
 from onceflow.engine.calls.effect_applier import EffectApplier
@@ -59,7 +58,6 @@ from onceflow.engine.event_time.window_and_timer_callbacks import FailedCallback
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
 from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.gate_hooks import GateHooks
-from onceflow.engine.execution.record_event import RecordEvent
 from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
@@ -372,12 +370,7 @@ class EngineComponents:
         self.edge_observer = EdgeObserver(context, self.graph, self.offset_backup)
         self._resolver = self._create_pattern_resolver()
         self.turns = TurnPlanner(
-            context=context,
-            gate=self.gate,
-            inbox=self.inbox,
-            graph=self.graph,
-            punctuator=self.punctuator,
-            list_tables=self.state_registry.list_tables,
+            context, self.gate, self.inbox, self.graph, self.punctuator, self.state_registry
         )
         self.edge_guard = EdgeGuard(
             context=context,
@@ -576,7 +569,8 @@ class EngineComponents:
                 on_exhausted=self.failures.skipper.on_exhausted_record,
                 on_missing_time=self.failures.on_missing_event_time,
                 check_oversized=self.failures.check_oversized_entries,
-                on_first_access=self._on_first_access,
+                on_first_access=self.edge_guard.on_first_access,
+                on_table_used=self.turns.on_table_used,
                 on_partition_access=self.growth.on_partition_access,
             )
         )
@@ -586,13 +580,6 @@ class EngineComponents:
         self.offset_backup.build_checkpoint_records = self.changelog_guard.build_checkpoint_records
         self.sender.sort_keys.get_watermark_ms = self.tasks.watermarks.get_highest_time_ms
         self.membership.explain_assignment = self.growth.explain_assignment
-
-    def _on_first_access(self, record: RecordEvent, access: Access, target: str) -> None:
-        try:
-            self.edge_guard.on_first_access(record, access, target)
-        finally:  # The access is reported only once, even if it is rejected.
-            if access is not Access.SENDS:
-                self.turns.on_first_access(record, target)
 
     def get_epochs(self) -> EpochDriver:
         """Return the driver of the commit protocol, which exists only once a worker has started."""
