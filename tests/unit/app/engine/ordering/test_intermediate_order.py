@@ -139,7 +139,8 @@ async def test_a_table_is_loaded_when_its_sources_are(tmp_path, table, options):
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, "a", 0, key="k")
         await feed(driver, "b", 10, 12)
-        assert await results(driver) == [[12]]
+        is_merged = table != GLOBAL and "arrival" not in options
+        assert await results(driver) == [[10 if is_merged else 12]]
 
 
 async def test_after_waits_for_each_change_of_a_global_table(tmp_path):
