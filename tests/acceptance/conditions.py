@@ -75,7 +75,7 @@ def late_record(run: Run) -> None:
     run.plan_live(45, BUSY_KEYS)
     run.wait(30)
     run.plan_late_record(600, QUIET_KEYS)
-    run.true_warnings |= {"late_after_silence", "records_reordered"}
+    run.true_warnings |= {"late_after_silence"}
 
 
 def two_hour_outage(run: Run) -> None:

@@ -5,6 +5,7 @@ from simulation.workers.directed_batches import BATCH_SCENARIOS
 from simulation.workers.directed_first_start import FIRST_START_SCENARIOS
 from simulation.workers.directed_growth import GROWTH_SCENARIOS
 from simulation.workers.directed_key_order import KEY_ORDER_SCENARIOS
+from simulation.workers.directed_order import ORDER_SCENARIOS
 from simulation.workers.directed_partial_commits import PARTIAL_COMMIT_SCENARIOS
 from simulation.workers.directed_progress import PROGRESS_SCENARIOS
 from simulation.workers.directed_rebalances import REBALANCE_SCENARIOS
@@ -28,6 +29,7 @@ SCENARIOS = {
     **WAIT_SCENARIOS,
     **PARTIAL_COMMIT_SCENARIOS,
     **PROGRESS_SCENARIOS,
+    **ORDER_SCENARIOS,
     **FIRST_START_SCENARIOS,
     **KEY_ORDER_SCENARIOS,
     **REJECTION_SCENARIOS,
