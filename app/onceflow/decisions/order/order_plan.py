@@ -41,6 +41,7 @@ class DisorderCause(StrEnum):
     CYCLE = "cycle"
     CALLBACK = "callback"
     BATCHES = "batches"
+    NOACK = "noack"
     LOOKUP = "lookup"
     SHARED = "shared"
     SLOW = "slow"

@@ -11,7 +11,7 @@ import asyncio
 import inspect
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from copy import deepcopy
 from functools import cached_property
@@ -22,7 +22,7 @@ import faust
 from faust.agents import agent as faust_agent
 from faust.agents.actor import AsyncIterableActor
 from faust.agents.replies import ReplyPromise
-from faust.types import TP, AppT, ChannelT, StreamT
+from faust.types import TP, ChannelT, StreamT
 from mode.utils.futures import maybe_async
 from mode.utils.logging import CompositeLogger
 from mode.utils.times import want_seconds
@@ -30,6 +30,7 @@ from mode.utils.types.trees import NodeT
 
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.deduplication import declare_state
+from onceflow.engine.adapter.in_memory_tables import open_in_memory_tables
 from onceflow.engine.adapter.key_order import KeyOrderMixin
 from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
@@ -66,7 +67,6 @@ from onceflow.engine.topology.agent_inspection import (
 from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
-from onceflow.kafka.record_size import RecordSizeLimit
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -100,42 +100,6 @@ The interval is short because a partition revocation must finish within 5 s.
 _current_agent = cast("Any", faust_agent)._current_agent  # noqa: SLF001 - faust.current_agent()
 _current_actor: ContextVar[ActorRef] = ContextVar("current_actor")
 """The agent instance (actor) that runs in the current asyncio task."""
-
-
-class EmptyStateStoreStub:
-    """A state store without entries, which backs in-memory tables in unit tests."""
-
-    version = 0
-
-    def get(self, table: str, key: bytes) -> None:
-        """Return None, because the store is empty."""
-
-    def first_key(self, table: str) -> None:
-        """Return None, because the store is empty."""
-
-    def last_key(self, table: str, limit: bytes | None = None) -> None:
-        """Return None, because the store is empty."""
-
-    def scan(self, *_: object) -> Iterator[tuple[bytes, bytes]]:
-        """Return an empty iterator."""
-        return iter(())
-
-    def scan_keys(self, *_: object) -> Iterator[bytes]:
-        """Return an empty iterator."""
-        return iter(())
-
-
-def open_in_memory_tables(app: AppT) -> None:
-    """Give each of the app's tables an empty in-memory partition, for unit tests.
-
-    Do nothing if the app's worker is running in this process.
-    """
-    runtime = get_runtime(app)
-    if not runtime.inbox.is_running:
-        for table in runtime.state_registry.list_tables():
-            table.test_partition = table.test_partition or table.open_part(0, EmptyStateStoreStub())
-            table.test_partition.size_limit = RecordSizeLimit(table.name, {}, is_enforced=False)
-            table.test_partition.result_size_checks = ()
 
 
 class _LazyDebugLogger(CompositeLogger):

@@ -53,12 +53,7 @@ class OrderPlanner:
     ) -> OrderPlan:
         local = [each for each in self.list_tables() if not each.is_global]
         tables = [each for each in local if each.is_merged_if_shared]
-        switched_off = self.context.topology.switched_off_agents
-        agents = {
-            name: each
-            for name, each in self._agents.items()
-            if not (is_onceflow_function(each.fun) or name in switched_off)
-        }
+        agents = self._find_running_agents()
         deduplicating = {n: e for n, e in self._agents.items() if e.deduplication is not None}
         unmatched = [
             Edge(CALLBACK + each.name, Access.SENDS, topic)
@@ -80,12 +75,7 @@ class OrderPlanner:
                 for each in self.list_tables()
                 if each.fed_by is None and not each.materialized_topics
             ],
-            followed_tables={
-                each.name: each.materialized_topics
-                for each in self.list_tables()
-                if each.materialized_topics and (each.is_global or each.is_merged_if_shared)
-                if self.context.settings.order != RecordOrder.ARRIVAL
-            },
+            followed_tables=self._map_followed_tables(),
             sensitive_tables=[each.name for each in tables if each.is_order_sensitive],
             timer_tables=[
                 each.name
@@ -126,6 +116,25 @@ class OrderPlanner:
             },
             unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
         )
+
+    def _find_running_agents(self) -> dict[str, Any]:
+        """Return the application's own agents, except those that are switched off."""
+        switched_off = self.context.topology.switched_off_agents
+        return {
+            name: each
+            for name, each in self._agents.items()
+            if not (is_onceflow_function(each.fun) or name in switched_off)
+        }
+
+    def _map_followed_tables(self) -> dict[str, Collection[str]]:
+        """Return the tables whose last values depend on the order of their topics."""
+        if self.context.settings.order == RecordOrder.ARRIVAL:
+            return {}
+        return {
+            each.name: each.materialized_topics
+            for each in self.list_tables()
+            if each.materialized_topics and (each.is_global or each.is_merged_if_shared)
+        }
 
     def _find_implied_waits(self, flow: Dataflow, agents: Mapping[str, Any]) -> ImpliedWaits:
         followed = [each for each in self.list_tables() if each.materialized_topics]

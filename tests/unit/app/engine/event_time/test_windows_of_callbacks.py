@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import operator
+from contextlib import nullcontext
 
 import pytest
 
@@ -12,6 +13,7 @@ from harness.awaiting import until
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.punctuation import punctuation
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
 START_S = 1_699_999_200
@@ -102,25 +104,38 @@ async def test_unmerged_agents_that_share_such_a_window_are_reported(tmp_path, c
     assert "only at commits" in message
 
 
-async def test_records_that_overtake_callbacks_for_a_commit_are_reported(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_lasting", [False, True])
+async def test_no_record_overtakes_callbacks_for_a_commit(tmp_path, monkeypatch, is_lasting):
     monkeypatch.setattr(punctuation, "_COMMIT_DELAY_SHARE", -1)
-    app, fired = onceflow.App("shop", topic_partitions=1), []
+    app, attempts = onceflow.App("shop", topic_partitions=1), []
     orders = app.topic("orders", key_type=str, value_type=int)
-    silence = app.Timers("silence", on_due=lambda key, _: fired.append(key), grace=0)
+    alarms = app.topic("alarms", value_type=int)
+
+    async def alarm(_, at_s):
+        await alarms.send(value=at_s)
+
+    silence = app.Timers("silence", on_due=alarm, grace=0)
 
     @app.agent(orders)
     async def archive(stream):
         async for at_s in stream:
-            if at_s == 400:
+            if at_s == 400 and (is_lasting or len(attempts) == 1):
                 get_runtime(app).failures.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
 
     @app.agent(orders)
     async def watch(stream):
+        attempts.append(stream)
         async for event in stream.events():
-            if event.value == 100:  # A new reader gets its first record alone.
+            # A new reader gets its first record alone.
+            if event.value == 100 and (is_lasting or len(attempts) == 1):
                 await until(lambda: get_runtime(app).gate.closed)
-            silence.set(event.key, at=event.timestamp + 10)
+            silence.set(event.key, at=event.timestamp + 10, value=event.value)
 
-    _, messages = await play(app, tmp_path, (0, 100, 200, 300, 400))
-    assert len(fired) < 5
-    assert ["delayed a commit" in each for each in messages] == [True]
+    times_s = [0, 100, 200, 300, 400]
+    with pytest.raises(ConfigError, match="delayed a commit") if is_lasting else nullcontext():
+        async with TopologyDriver(app, tmp_path) as driver:
+            for at_s in times_s:
+                await driver.feed("orders", at_s, key="a", timestamp=START_S + at_s)
+            await driver.finish()
+    assert [int(each.value) for each in driver.outputs("alarms")] == times_s * (not is_lasting)
+    assert len(attempts) > 1
