@@ -11,6 +11,7 @@ _EVENTS = (
     "compatibility_differs",
     "compatibility_kept",
     "entry_overwritten",
+    "entry_used_as_value",
     "global_lookup_stale",
     "expiry_undid_write",
     "grace_shortened",

@@ -11,7 +11,7 @@ FIRSTS = {
     DiagnosticKind.OUTAGE_NOT_AWAITED: "External services and web views",
     DiagnosticKind.TOO_MANY_PARTITIONS: "Capacity",
     DiagnosticKind.SQLITE_ON_NETWORK_MOUNT: "Targets of sinks",
-    DiagnosticKind.ENTRY_USED_AS_VALUE: "Values, windows and lookups",
+    DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED: "Values, windows and lookups",
     DiagnosticKind.TABLE_KEY_SPLIT: "Keys and partitions",
     DiagnosticKind.STATE_ABANDONED: "Changes between deployments",
 }

@@ -208,14 +208,14 @@ class DiagnosticKind(StrEnum):
 
     VALUE_NOT_ASSIGNED = _Row(
         "value_not_assigned",
-        Severity.SUSPICION,
-        "Keep the value in a variable, change it, and assign it: ``table[key] = value``. For a "
-        "change that is not meant to be stored, use ``copy.deepcopy(value)``.",
+        Severity.ERROR,
+        "To store the change, read the entry once, change the value, and assign it on every path: "
+        "``table[key] = value``. Otherwise change a ``copy.deepcopy(value)``.",
     )
-    """A value was read from a table and changed in place, as in ``table[key].cents += 1`` or
-    ``table.setdefault(key, []).append(x)``. A read returns a copy, so the change is lost. It is not
-    reported if the record then writes or deletes the key, or if another branch of the function
-    assigns the variable. Workers sample this check."""
+    """A table value was changed in place, and the change can be neither stored nor safely
+    discarded. The code assigns something made from the value on another path, as in ``if len(cart)
+    > 9: table[key] = cart[-9:]``. Or it has changed two copies of one entry, or a value that it has
+    kept from an earlier record. If this is silenced, such a change is discarded."""
 
     VALUE_CHANGES_IN_TRANSIT = _Row(
         "value_changes_in_transit",
@@ -236,40 +236,33 @@ class DiagnosticKind(StrEnum):
     underscore. They are written only if the application itself reads the topic with a structured
     value type, such as a dataclass."""
 
-    ENTRY_USED_AS_VALUE = _Row(
-        "entry_used_as_value",
-        Severity.SUSPICION,
-        "Use ``table[key].value()``, or ``key in table``.",
-    )
-    """``table[key]`` of a windowed or versioned table was used like a value: in ``if``, ``len()``,
-    ``in``, a loop or an assignment. It stands for the values of the key at all times, so the
-    operation ignores the current value."""
-
     OVERLAPPING_WINDOWS_ASSIGNED = _Row(
         "overlapping_windows_assigned",
-        Severity.SUSPICION,
-        "Use ``table[key] += 1`` or ``table[key].apply(function, x)``.",
+        Severity.ERROR,
+        "Update each window from its own value: ``table[key] += x``, or "
+        "``table[key].apply(function, x)``.",
     )
-    """A record read a hopping or sliding window and then assigned a value, as in ``table[key] =
-    table[key].value() + 1``. The read sees one window, but the assignment affects all that contain
-    the record. Assigning zero, an empty container, a boolean or a string is not reported."""
+    """A record read a hopping or sliding window, and assigned a value that depends on it, as in
+    ``table[key] = table[key].value() + 1``, or changed the value in place. The read sees one
+    window, but the record belongs to several."""
 
     CLOSED_WINDOW_READ = _Row(
         "closed_window_read",
-        Severity.SUSPICION,
-        "Lengthen ``grace=``, or let ``on_window_close`` keep the previous result in another "
-        "table.",
+        Severity.ERROR,
+        "Make ``grace=`` at least as long as the argument of ``delta()``, or let "
+        "``on_window_close`` keep the previous result in another table.",
     )
-    """``delta()`` went further back than the grace period. Closed windows are deleted, so the
-    result can be the default, or too low."""
+    """``delta()`` went back to a window whose grace period had passed at the record's time. Closed
+    windows are deleted, so the result would be the default, or too low."""
 
     WINDOW_WRITTEN_FOR_BATCH = _Row(
         "window_written_for_batch",
-        Severity.SUSPICION,
-        "Iterate over single records, or pass each record of ``take_events()`` to ``apply``.",
+        Severity.ERROR,
+        "Iterate over single records, or use ``take_events()`` and pass each one: "
+        "``table[key].apply(function, x, event)``.",
     )
     """A windowed table was written while processing a list or batch whose records belong to
-    different windows. They all count in the windows of one record."""
+    different windows. They would all count in the windows of one record."""
 
     LATE_RECORDS_DROPPED = _Row(
         "late_records_dropped",

@@ -6,6 +6,8 @@ import ast
 import inspect
 import linecache
 import sysconfig
+from collections.abc import Mapping
+from types import CodeType
 from typing import Final, NamedTuple
 
 _FRAMEWORKS: Final = frozenset({"onceflow", "faust", "mode"})
@@ -40,6 +42,13 @@ def list_function_nodes(line: SourceLine) -> list[ast.AST]:
     return [*ast.walk(functions[-1])] if functions else []
 
 
+def is_application_code(code: CodeType, namespace: Mapping[str, object]) -> bool:
+    """Return whether code with these globals is outside onceflow, Faust and Python's library."""
+    file = code.co_filename
+    is_standard = file.startswith(_STANDARD_LIBRARY) and not file.startswith(_INSTALLED)
+    return not is_standard and str(namespace.get("__name__")).partition(".")[0] not in _FRAMEWORKS
+
+
 def find_calling_line() -> SourceLine | None:
     """Return the innermost line of the application on the stack of the current task."""
     frame = inspect.currentframe()
@@ -47,9 +56,7 @@ def find_calling_line() -> SourceLine | None:
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package == "asyncio":
             break  # The outer frames have only started the event loop.
-        file = frame.f_code.co_filename
-        is_standard = file.startswith(_STANDARD_LIBRARY) and not file.startswith(_INSTALLED)
-        if package not in _FRAMEWORKS and not is_standard:
-            return SourceLine(file, frame.f_lineno)
+        if is_application_code(frame.f_code, frame.f_globals):
+            return SourceLine(frame.f_code.co_filename, frame.f_lineno)
         frame = frame.f_back
     return None

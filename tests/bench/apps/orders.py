@@ -51,6 +51,20 @@ if "totals" in STAGES:
             await totals_out.send(key=order.customer, value=total)
 
 
+if "dicts" in STAGES:
+    dict_totals = app.Table("dicts", default=lambda: {"orders": 0, "cents": 0})
+    dicts_out = app.topic(f"{OUTPUT}-dicts", key_type=str, value_serializer="json")
+
+    @app.agent(orders)
+    async def add_to_dict(stream):
+        async for order in stream:
+            total = dict_totals[order.customer]
+            total["orders"] += 1
+            total["cents"] += order.cents
+            dict_totals[order.customer] = total
+            await dicts_out.send(key=order.customer, value=total)
+
+
 if "sales" in STAGES:
     sales_out = app.topic(f"{OUTPUT}-sales", key_type=str, value_type=int)
 

@@ -25,7 +25,7 @@ def _live(partitions: int, epoch_orders: int) -> Case:
     return Case(STAGES, partitions, epoch_orders, 10, order_interval_ms=50, epochs_per_poll=5)
 
 
-REGULAR_WORKLOADS = {stage: Case((stage,)) for stage in STAGES + MODEL_STAGES} | {
+REGULAR_WORKLOADS = {stage: Case((stage,)) for stage in (*STAGES, *MODEL_STAGES, "dicts")} | {
     "whole": Case(STAGES),
     "live-4": _live(4, epoch_orders=50),
     "live-48": _live(48, epoch_orders=5),

@@ -61,7 +61,7 @@ class Portion:
     orders: list[Record] = field(default_factory=list)
     payments: list[Record] = field(default_factory=list)
     results: dict[str, list[Result]] = field(
-        default_factory=lambda: {stage: [] for stage in STAGES + MODEL_STAGES}
+        default_factory=lambda: {stage: [] for stage in (*STAGES, *MODEL_STAGES, "dicts")}
     )
 
 
@@ -123,6 +123,7 @@ class OrderGenerator:
         count, total_cents = self._totals.get(customer, (0, 0))
         total = self._totals[customer] = (count + 1, total_cents + cents)
         portion.results["totals"].append((customer, b'{"orders":%d,"cents":%d}' % total))
+        portion.results["dicts"].append(portion.results["totals"][-1])
         spending = (customer, SPENDING % (*divmod(total[1], 100), *time.gmtime(at_ms // 1000)[:6]))
         for stage in MODEL_STAGES:
             portion.results[stage].append(spending)

@@ -122,6 +122,8 @@ class TableDriver:
         token = current_event_ref.set(CurrentRecordWeakRef(event))
         try:
             yield event
+            if event.held_values:
+                event.held_values.store_changes(event)
         finally:
             event.live = False
             current_event_ref.reset(token)

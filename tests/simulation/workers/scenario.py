@@ -382,5 +382,4 @@ def _has_partitions(worker: SimulatedWorker) -> bool:
 def _is_on_purpose(diagnostic: StructuredLogMessage) -> bool:
     """Return whether a step does what is reported, in order to test the documented result."""
     steps = MODELLED_STEPS if diagnostic.event.startswith("table_") else ()
-    steps = (Step.NESTED,) if diagnostic.event == "value_not_assigned" else steps
     return str(diagnostic.keys.get("table")).startswith(steps)

@@ -241,11 +241,13 @@ entry.add(item.tag)
 {table}[item.key] = entry
 entry.add("changed after the write")""",
     Step.NESTED: """\
-entry = {table}.get(item.key) or {{"nested": {{"tags": []}}}}
-entry["nested"]["tags"].append(item.tag)
-{table}[item.key] = entry
-entry["nested"]["tags"].append("changed after the write")
-{table}[item.key]["nested"]["tags"].clear()""",
+entry = {table}.setdefault(item.key, {{"nested": {{"tags": []}}}})
+entry["nested"]["tags"].append("replaced after the write")
+{table}[item.key]["nested"]["tags"][-1] = item.tag
+declined = {table}[item.key]
+declined["nested"]["tags"].clear()
+if not item.tag:
+    {table}[item.key] = declined""",
     Step.SET: """\
 {table}[item.key].add(item.tag + " twice" if item.tag in {table}[item.key] else item.tag)""",
     Step.BALANCE: """\

@@ -92,8 +92,14 @@ class DetachedActor:
         # Not `Task.cancelling`: a failed task group can leave that set.
         if self._outcome.cancelled():  # The agent has swallowed its cancellation.
             raise asyncio.CancelledError
-        self._report(None)
+        self._finish_record()
         return await self._records.get()
+
+    def _finish_record(self) -> None:
+        event = self.stream.current_event
+        if isinstance(event, DetachedEvent) and event.held_values:
+            event.held_values.store_changes(event)
+        self._report(None)
 
     def _report(self, error: BaseException | None) -> None:
         on_finished, self._on_finished, self._may_run = self._on_finished, None, None
@@ -108,7 +114,7 @@ class DetachedActor:
         watch_engine_faults(runtime.context, runtime.gate)
         try:
             await self._pause_during_rebalances(self._agent.call_detached(self))
-            self._report(None)
+            self._finish_record()
         except asyncio.CancelledError as error:
             message = f"the agent awaited something that was cancelled ({repr_error(error)})"
             self._report(ProcessingError(message))

@@ -380,6 +380,8 @@ class Repartitioner:
                 self._is_one_by_one |= key is _NEEDS_HEADER
                 self._discard_key_result(new)
                 break
+            if event.held_values:
+                event.held_values.store_changes(event)
             event.live = False
             if gate.oversized:
                 gate.hooks.check_oversized()

@@ -357,11 +357,14 @@ class Stream(UnsupportedJoinsMixin[V_co]):
                         await self._halt_after_abort()
                     elif not self.enable_acks and value is not FILTERED:
                         track_unacknowledged(event)
-                    elif event.live is False or gate.oversized:  # pyright: ignore[reportUnnecessaryComparison]
-                        event.ack()  # Checks the entries, unless the agent has called it already.
                     else:
-                        event.live = False
-                        cursor.in_progress -= 1
+                        if event.held_values:
+                            event.held_values.store_changes(event)
+                        if event.live is False or gate.oversized:  # pyright: ignore[reportUnnecessaryComparison]
+                            event.ack()  # Checks the entries, unless the agent has called it.
+                        else:
+                            event.live = False
+                            cursor.in_progress -= 1
                     if turns:
                         end_turn([event])
                     if not index % _RECORDS_PER_TIME_CHECK and env.monotonic() > self._turn_ends_s:

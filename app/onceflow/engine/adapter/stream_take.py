@@ -268,6 +268,7 @@ class TakeBuffer:
             # The last record that was decoded may have been filtered out.
             self.stream.current_event = events[-1]
             events[-1].list_batches = [*dict.fromkeys(map(itemgetter(0), due))]
+            events[-1].listed_with = events[:-1]
             current_event_ref.set(CurrentRecordWeakRef(events[-1]))
             self.stream.events_total += len(events)
         self.gate.signal_progress()
@@ -303,6 +304,8 @@ class TakeBuffer:
         current_event_ref.set(CurrentRecordWeakRef(event))
         self.stream.current_event = event
         event.value = await self.process(value)
+        if event.held_values:
+            event.held_values.store_changes(event, is_final=event.value is FILTERED)
         if event.value is FILTERED:
             event.live = False
             if self.gate.oversized:

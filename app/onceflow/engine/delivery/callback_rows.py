@@ -166,6 +166,8 @@ class CallbackRowWriter(EpochListener):
             try:
                 is_awaited = row_id in self._awaited
                 await self._write_row(agent, batch, record)
+                if record.held_values:
+                    record.held_values.store_changes(record)
                 if is_awaited:
                     self._on_awaited_row_written(row_id)
             finally:

@@ -25,6 +25,7 @@ from onceflow.decisions.event_time.window_closing_rules import (
 )
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
+from onceflow.engine.event_time.window_values import store_window_changes
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowSet,
@@ -139,6 +140,8 @@ class GraceWindowSet(WindowSet):
             part: TablePartition = wrapper.table.part_for_write(self.key)
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
+        if (held := wrapper.table.held).is_used:
+            store_window_changes(wrapper, self.key, event or self.event, held.outdate)
         for cell in wrapper.select_open_cells(part, self.key, event or self.event):
             present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
@@ -158,12 +161,16 @@ class MergedWindowSet(WindowSet):
       time, or just ``operand`` if ``op`` is None.
     """
 
+    is_merged = True
+
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
         """Replace the key's value with ``op(old value, value)``.
 
         The timestamp of the record that is being processed selects the window to update.
         """
         wrapper: Any = self.wrapper
+        if (held := wrapper.table.held).is_used:
+            store_window_changes(wrapper, self.key, event or self.event, held.outdate)
         wrapper.change(self.key, event or self.event, op, value)
         return self
 
@@ -234,7 +241,7 @@ class GraceWindowWrapper(WindowWrapper):
         # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
         if value.__class__ is self.ValueType and value.wrapper is self and value.key is key:
             return
-        if admit_assignment(self, key, value, overlaps=self.overlaps):
+        if admit_assignment(self, key, value):
             self._write_open_windows(key, value)
 
     @callable_from_any_thread
@@ -247,7 +254,7 @@ class GraceWindowWrapper(WindowWrapper):
     def __delitem__(self, key: Any) -> None:
         table = self.table
         part = cast("GraceWindowPartition", table.part_for_write(key))
-        table.copies.on_write(key)
+        store_window_changes(self, key, then=table.held.release)
         for window_range in self.select_open_windows(part, current_record()):
             del table[(key, window_range)]
 

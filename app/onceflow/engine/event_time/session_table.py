@@ -44,6 +44,7 @@ from onceflow.engine.event_time.timer_table_partition import (
     timed_table_kind,
 )
 from onceflow.engine.event_time.window_and_timer_callbacks import DueCall, WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.window_values import store_window_changes
 from onceflow.engine.event_time.windowed_table import WindowWrapper, admit_assignment
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.engine_faults import report_engine_fault
@@ -426,6 +427,7 @@ class SessionWindowSet(MergedWindowSet):
         part = cast("SessionTablePartition", table.part_for_write(self.key))
         if record is not None:
             check_write_has_single_record(table, record)
+        store_window_changes(self.wrapper, self.key, self.event, table.held.release)
         at_ms = round(self.wrapper.get_timestamp(self.event) * 1000)
         cell = part.get_timer_or_session_cell(self.key)
         if not (touched := part.find_touched_sessions(cell, at_ms)):
@@ -496,6 +498,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
     """A table with session windows."""
 
     ValueType = SessionWindowSet
+    overlaps = False
+    dependent_writes = frozenset[Any]()
 
     def __getitem__(self, key: Any) -> SessionWindowSet:
         reference = get_current_ref(None)
@@ -611,6 +615,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         return ABSENT
 
     def __contains__(self, key: Any) -> bool:
+        if cast("StoredTable", self.table).held.is_used:
+            store_window_changes(self, key)
         if self.at(key, self.get_timestamp()) is not ABSENT:
             return True
         self.table.note_missed_lookup(key, has_cell=False)
@@ -620,14 +626,14 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
         if value.__class__ is SessionWindowSet and value.wrapper is self and value.key is key:
             return
-        if admit_assignment(self, key, value, overlaps=False):
+        if admit_assignment(self, key, value):
             self.change(key, current_record(), None, value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
         part = cast("SessionTablePartition", cast("StoredTable", self.table).part_for_write(key))
+        store_window_changes(self, key, then=cast("StoredTable", self.table).held.release)
         cell = part.get_timer_or_session_cell(key)
-        cast("StoredTable", self.table).copies.on_write(key)
         touched = part.find_touched_sessions(cell, round(self.get_timestamp() * 1000))
         if touched:
             part.replace_sessions(cell, touched, None)

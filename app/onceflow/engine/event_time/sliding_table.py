@@ -354,6 +354,14 @@ class SlidingWindowWrapper(GraceWindowWrapper):
 
     ValueType = MergedWindowSet
 
+    def __init__(self, table: StoredTable, **options: Any) -> None:
+        super().__init__(table, **options)
+        self.overlaps = True
+
+    def find_deletion_ms(self, timestamp: float) -> int:
+        """Return the event time from which the window that ends at ``timestamp`` loses values."""
+        return round(timestamp * 1000) + self._sliding.grace_ms + 1
+
     @cached_property
     def _sliding(self) -> SlidingWindows:
         return cast("SlidingWindows", self.table.grace)
@@ -424,8 +432,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         return False
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        # A value may be merged into a minimum or maximum any number of times.
-        if admit_assignment(self, key, value, overlaps=self._sliding.merge not in (min, max)):
+        if admit_assignment(self, key, value):
             self.change(key, current_record(), None, value)
 
     @callable_from_any_thread

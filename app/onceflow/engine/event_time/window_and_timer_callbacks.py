@@ -368,7 +368,7 @@ class WindowAndTimerCallbackRunner:
                 event: RecordEvent = RecordEvent(topic, batch, 0, None)
                 token = current_event_ref.set(CurrentRecordWeakRef(event))
                 try:
-                    failure = await self._invoke_callback(batch, arguments)
+                    failure = await self._invoke_callback(event, batch, arguments)
                 finally:
                     event.live = False
                     current_event_ref.reset(token)
@@ -509,7 +509,7 @@ class WindowAndTimerCallbackRunner:
             raise _build_aborted_error(table) from lost
 
     async def _invoke_callback(
-        self, batch: CallbackBatch, arguments: WindowOrTimerCallbackArgs
+        self, event: RecordEvent, batch: CallbackBatch, arguments: WindowOrTimerCallbackArgs
     ) -> BaseException | None:
         """Run the callback, and return its exception, or None if it succeeded."""
         failure: BaseException | None = None
@@ -523,6 +523,8 @@ class WindowAndTimerCallbackRunner:
                 batch.prepare_tables()
                 async with asyncio.timeout(self.context.settings.record_timeout_s):
                     await _resume_coroutine(running, waited_for)
+            if event.held_values:
+                event.held_values.store_changes(event)
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise

@@ -1,71 +1,61 @@
-"""Reports uses of a windowed table that run, but do not do what they seem to."""
+"""Refuses the uses of a windowed table that would run, but not do what they seem to."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 
+from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.observe.source_lines import find_calling_line
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.window_grid import WindowGrid
     from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.observe.source_lines import SourceLine
 
 
-def _report(table: StoredTable, name: DiagnosticKind, meaning: str, action: str) -> None:
-    diagnostics = table.context.diagnostics
-    if diagnostics.is_wanted(name, table.name):
-        line = find_calling_line()
-        diagnostics.report(name, table=table.name, code=line, meaning=meaning, action=action)
-
-
-def report_entry_used_as_value(table: StoredTable, use: str) -> None:
-    _report(
-        table,
-        DiagnosticKind.ENTRY_USED_AS_VALUE,
-        f"table[key] stands for the key's values at all times, so {use} ignores the current value",
-        "use table[key].value(), or test the key with: key in table",
-    )
-
-
-def check_assignment_after_read(table: StoredTable, value: object) -> None:
-    """Report an assignment to overlapping windows by a record that has read one of them."""
-    is_empty = isinstance(value, int | float | list | dict | set | tuple) and not value
-    if is_empty or value is None or isinstance(value, bool | str):
-        return  # A reset or a flag is meant for all windows.
-    _report(
-        table,
+def refuse_overlapping_update(table: StoredTable, line: SourceLine | None = None) -> None:
+    table.context.diagnostics.refuse(
         DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED,
-        "a record reads one window and then assigns to all windows that contain the record. They "
-        "overlap, so the others get a value that was not computed from their own",
-        "update each window from its own value: table[key] += x, or table[key].apply(function, x)",
+        table=table.name,
+        code=line,
+        meaning="a record updates the table from the value of one window, but belongs to several. "
+        "They overlap, so the others would not get a value that is computed from their own",
     )
 
 
-def report_closed_window_read(table: StoredTable) -> None:
-    _report(
-        table,
-        DiagnosticKind.CLOSED_WINDOW_READ,
-        "delta() goes further back than the grace period, where values are deleted, so it can "
-        "return too little",
-        "make grace= at least as long as the argument of delta(), or have on_window_close keep "
-        "the previous result in another table",
-    )
+def check_is_retained(table: StoredTable, record: RecordEvent, until_ms: int) -> None:
+    """Refuse a read of values that are deleted once event time reaches ``until_ms``.
+
+    The record's own time decides, and not the watermark, so that a late record stops no worker.
+    """
+    batch = record.batch
+    is_callback = isinstance(batch, CallbackBatch) and batch.table.follows_clock
+    if (batch.due_ms if is_callback else batch.run.event_times[record.index]) >= until_ms:
+        table.context.diagnostics.refuse(
+            DiagnosticKind.CLOSED_WINDOW_READ,
+            table=table.name,
+            meaning="delta() goes back to a window whose grace period has passed, so that its "
+            "values are deleted",
+        )
 
 
 def check_batch_in_one_pane(table: StoredTable, record: RecordEvent, grid: WindowGrid) -> None:
-    """Report a write for a list or batch whose records belong to different windows."""
-    delivered, run = identify_failure_suspects(record)[2], record.batch.run
-    first = bisect_left(run.offsets, delivered.offset)
-    times_ms = run.event_times[first : first + delivered.records]
+    """Refuse a write for a list or batch whose records belong to different windows."""
+    run = record.batch.run
+    if record.listed_with is None:
+        delivered = identify_failure_suspects(record)[2]
+        first = bisect_left(run.offsets, delivered.offset)
+        times_ms = run.event_times[first : first + delivered.records]
+    else:
+        times_ms = [
+            each.batch.run.event_times[each.index] for each in (*record.listed_with, record)
+        ]
     if times_ms and max(times_ms) >= grid.find_slice_ms(min(times_ms))[1]:
-        _report(
-            table,
+        table.context.diagnostics.refuse(
             DiagnosticKind.WINDOW_WRITTEN_FOR_BATCH,
-            "the records of a list or batch belong to different windows, but are all counted in "
-            "those of one record",
-            "iterate over single records, or use take_events() and pass each one: "
-            "table[key].apply(function, x, event)",
+            table=table.name,
+            meaning="the records of a list or batch belong to different windows, but would all be "
+            "counted in those of one record",
         )

@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, KeysView
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, cast
 
 from faust.tables.wrappers import WindowSet as FaustWindowSet
@@ -35,16 +36,28 @@ from onceflow.engine.event_time import window_diagnostics
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
 from onceflow.engine.event_time.grid_windows import GridWindow
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.window_values import (
+    hold_window_value,
+    prepare_assignment,
+    store_window_changes,
+)
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
-from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
+from onceflow.engine.execution.record_event import (
+    RecordEvent,
+    current_record,
+    get_current_ref,
+    is_part_of_batch,
+)
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.engine.stores.value_operand import ValueOperand
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.serialization.tables.value_snapshots import SCALARS
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
 from onceflow.state.window_key_codec import (
@@ -232,7 +245,7 @@ class DueExpiredWindows(ClosedWindowCollector):
                     of_index.delete(cell)
 
 
-class WindowSet(FaustWindowSet[Any, V]):
+class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
     """The windows of one key, as returned by `table[key]` on a windowed table.
 
     Operators such as `+=` update every window that contains the current record. A read, such as
@@ -242,15 +255,19 @@ class WindowSet(FaustWindowSet[Any, V]):
     - With sliding windows, it uses the window that ends at that time.
     - With session windows, it uses the session that a record at that time would belong to.
 
+    `if`, `len()`, `in`, loops and comparisons use the result of `value`.
+
     Internal:
         cell: the cache entry of the newest window that `apply` has changed, if any.
             `current` reads it to save a lookup.
         panes: the partition's ``panes`` cache at the time when ``cell`` was set. An eviction
             replaces that cache. So if the partition now has a different cache object, ``cell``
             may be stale.
+        is_merged: whether a value is merged from several stored ones, instead of having a window.
     """
 
     cell: TableCacheEntry | None = None
+    is_merged = False
 
     if TYPE_CHECKING:  # Faust's annotations of the operators lose the type of the values.
 
@@ -291,19 +308,14 @@ class WindowSet(FaustWindowSet[Any, V]):
 
     __hash__: Any = None
 
-    # Faust applies the following operations to the whole table, and programs may rely on that.
+    def __bool__(self) -> bool:
+        try:
+            return bool(self.get_operand())
+        except KeyError:
+            return False
 
-    def __len__(self) -> int:
-        window_diagnostics.report_entry_used_as_value(self.table, "if or len()")
-        return super().__len__()
-
-    def __iter__(self) -> Iterator[Any]:
-        window_diagnostics.report_entry_used_as_value(self.table, "a loop over it")
-        return super().__iter__()
-
-    def __contains__(self, key: object) -> bool:
-        window_diagnostics.report_entry_used_as_value(self.table, "the operator in")
-        return super().__contains__(key)
+    def get_operand(self) -> Any:
+        return self.now() if self.event is None else self.value()
 
     def _validate_window(self, w: Any) -> Any:
         if isinstance(w, EventT) or (isinstance(w, tuple | list) and len(w) == _BOUNDS):
@@ -315,7 +327,7 @@ class WindowSet(FaustWindowSet[Any, V]):
             f"{name}[key].value(), and change it with {name}[key].apply(function, argument)"
         )
 
-    def apply(self, op: Callable[[V, Any], V], value: Any, event: Any = None) -> Self:
+    def apply(self, op: Callable[[V, Any], V], value: Any, event: Any = None) -> Self:  # noqa: C901 - hot path
         """Update the key in every open window that contains the record.
 
         Args:
@@ -329,6 +341,8 @@ class WindowSet(FaustWindowSet[Any, V]):
             part: TablePartition = table.part_for_write(self.key)
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
+        if table.held.is_used:
+            store_window_changes(wrapper, self.key, event or self.event, table.held.outdate)
         record: Any = event or self.event
         if wrapper.is_by_record and record.__class__ is RecordEvent:
             timestamp = record.batch.run.event_times[record.index] / 1000.0
@@ -370,7 +384,7 @@ class WindowSet(FaustWindowSet[Any, V]):
             event: The record whose time selects the window. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        return self._read(wrapper.get_timestamp(event or self.event))
+        return self._read(wrapper.get_timestamp(event or self.event), event)
 
     def current(self, event: Any = None) -> V:
         """Return the value of the window at the record's timestamp, ignoring `relative_to_*`.
@@ -384,7 +398,7 @@ class WindowSet(FaustWindowSet[Any, V]):
             if value is not ABSENT:
                 return value
         table = self.table
-        return self._read(table.get_event_time_s(event or self.event))
+        return self._read(table.get_event_time_s(event or self.event), event)
 
     def delta(self, d: Duration | str, event: Any = None) -> V:
         """Return the value of an earlier window, if that window is still stored.
@@ -395,12 +409,12 @@ class WindowSet(FaustWindowSet[Any, V]):
         """
         wrapper: Any = self.wrapper
         table, back_s = wrapper.table, want_seconds(d)
-        if table.follows_clock and table.windows is not None:
-            # The newest window that contains a time ends at least this long after it.
-            open_s = table.windows.size_s - table.windows.step_s
-            if back_s > open_s + table.callback_delay_ms / 1000:
-                window_diagnostics.report_closed_window_read(table)
-        return self._get_value_at_time(wrapper.get_timestamp(event or self.event) - back_s)
+        record = event or self.event
+        at_s = wrapper.get_timestamp(record) - back_s
+        is_closing = table.follows_clock and isinstance(wrapper, WindowWrapper)
+        if is_closing and record.__class__ is RecordEvent:
+            window_diagnostics.check_is_retained(table, record, wrapper.find_deletion_ms(at_s))
+        return self._read(at_s, event)
 
     def close(self) -> bool:
         """Close the record's session without waiting for its gap. The table must have sessions.
@@ -421,11 +435,16 @@ class WindowSet(FaustWindowSet[Any, V]):
             "'onceflow docs event-time#close-a-session-early'."
         )
 
-    def _read(self, timestamp: float) -> Any:
+    def _read(self, timestamp: float, event: Any = None) -> Any:
         wrapper: Any = self.wrapper
-        wrapper.last_reader = self.event
-        table, value = wrapper.table, self._get_value_at_time(timestamp)
-        return table.copies.watch(self.key, value)
+        if not (wrapper.overlaps or wrapper.table.held.is_used):
+            value = self._get_value_at_time(timestamp)
+            if value.__class__ in SCALARS:
+                return value
+        if event is None and self.event is not current_record():
+            event = self.event
+        load = partial(self._get_value_at_time, timestamp)
+        return hold_window_value(wrapper, self.key, timestamp, event, load)
 
     def _get_value_at_time(self, timestamp: float) -> Any:
         table = self.table
@@ -445,20 +464,17 @@ class WindowSet(FaustWindowSet[Any, V]):
         return table.__missing__(place) if value is ABSENT else value
 
 
-def admit_assignment(wrapper: Any, key: object, value: object, *, overlaps: bool) -> bool:
-    """Check ``wrapper[key] = value`` for mistakes, and return whether there is a value to write.
+def admit_assignment(wrapper: Any, key: object, value: object) -> bool:
+    """Prepare ``wrapper[key] = value``, and return whether the caller has to write the value.
 
     ``table[key] += 1`` ends by assigning the `WindowSet`, which has done the update already.
     """
-    table = wrapper.table
     if isinstance(value, WindowSet):
-        if value.table is not table or (value.key is not key and value.key != key):
-            window_diagnostics.report_entry_used_as_value(table, "assigning it")
+        if value.table is not wrapper.table or (value.key is not key and value.key != key):
+            wrapper[key] = value.get_operand()
         return False
-    if table.copies.watched:
-        table.copies.on_write(key, value)
-    if overlaps and wrapper.last_reader is not None and wrapper.last_reader is current_record():
-        window_diagnostics.check_assignment_after_read(table, value)
+    if value.__class__ not in SCALARS or wrapper.overlaps or wrapper.table.held.is_used:
+        prepare_assignment(wrapper, key, value)
     return True
 
 
@@ -483,14 +499,16 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         is_tumbling: whether the windows are tumbling, so that each record falls into one window.
         pane_s: the length of a pane, in seconds. A pane is a slice of time. Its cache entries are
             found by its number, if all its records fall into the same windows.
-        last_reader: the last record that has read a window's value.
-        checked_batch: the last batch for which `check_batch` was called.
+        overlaps: whether a record can fall into several windows.
+        dependent_writes: the instructions that assign what was computed from one such window.
+        checked_batch: the last batch that has passed `check_batch` and is read record by record.
     """
 
     table: StoredTable  # pyright: ignore[reportIncompatibleVariableOverride]
     is_by_record: bool
-    last_reader: object = None
+    dependent_writes = frozenset[Any]()
     checked_batch: object = None
+    _checked_list: object = None
 
     ValueType = WindowSet
 
@@ -502,7 +520,6 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         def relative_to_stream(self) -> Self: ...
         def keys(self) -> KeysView[K]: ...
         def __iter__(self) -> Iterator[K]: ...
-        def __delitem__(self, key: K) -> None: ...
         async def lookup(  # pyright: ignore[reportIncompatibleMethodOverride] - a property
             self,
             key: K,
@@ -678,7 +695,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     def __setitem__(self, key: K, value: V | WindowSet[V]) -> None:
         if type(value) is WindowSet and value.wrapper is self and value.key is key:
             return  # The fast path of `+=`.
-        if not admit_assignment(self, key, value, overlaps=self.overlaps):
+        if not admit_assignment(self, key, value):
             return
         table = self.table
         try:
@@ -694,14 +711,29 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             part.write(cell, value)
         part.stream_time = max(part.stream_time, timestamp)
 
-    def check_batch(self, record: RecordEvent) -> None:
-        self.checked_batch = record.batch
-        if record.channel.is_read:
-            window_diagnostics.check_batch_in_one_pane(self.table, record, self._windows.grid)
+    def __delitem__(self, key: K) -> None:
+        store_window_changes(self, key, then=self.table.held.release)
+        super().__delitem__(key)
 
-    def on_del_key(self, key: Any) -> None:
-        self.table.copies.on_write(key)
-        super().on_del_key(key)
+    def check_batch(self, record: RecordEvent) -> None:
+        if not is_part_of_batch(record):
+            self.checked_batch = record.batch
+        elif self._checked_list is not (reference := get_current_ref(None)):
+            window_diagnostics.check_batch_in_one_pane(self.table, record, self._windows.grid)
+            self._checked_list = reference
+
+    def find_deletion_ms(self, timestamp: float) -> int:
+        """Return the event time from which the window of ``timestamp`` is closed."""
+        grace: Any = self.table.grace
+        return grace.due_ms(self.find_latest_window(timestamp)[0])
+
+    def _keys(self) -> Iterator[Any]:
+        self.table.held.store_all_changes()  # A changed default adds its key to the index.
+        return super()._keys()
+
+    def __len__(self) -> int:
+        self.table.held.store_all_changes()
+        return super().__len__()
 
     def _items(self, event: Any = None) -> Iterator[tuple[Any, Any]]:
         return self._iter_items_at_time(self.get_timestamp(event))
@@ -728,7 +760,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             if self._shifted is not None:
                 window = self.find_window_of_key(key, timestamp)
             if table.default is not None or (key, window) in table:
-                yield key, table[(key, window)]
+                yield key, self[key]._read(timestamp)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def _share_pane(

@@ -108,6 +108,8 @@ class RecordEvent(Event, Generic[V_co]):
         `RecordUndoLog`. ``missed_lookups`` is kept only if the application has merged inputs.
         ``turn`` is set if the record can overlap with others; see `record_turns`.
         ``list_batches`` has the batches of a ``take()`` list, in the event of its last record.
+        ``held_values`` has the mutable table values that the record uses; see `HeldValues`.
+        ``listed_with`` has the earlier records of the list of ``take()`` that this one ends.
         ``closed_count`` is the number of sessions that the record has closed.
     """
 
@@ -126,8 +128,10 @@ class RecordEvent(Event, Generic[V_co]):
     channel: SubscribedTopic
     closed_count = 0
     has_effects: bool | RecordUndoLog
+    held_values: Any = None
     index: int
     list_batches: list[InFlightBatch] | None = None
+    listed_with: list[RecordEvent] | None = None
     live: bool | None
     missed_lookups: list[MissedLookup] | None = None
     turn: Turn | None = None
@@ -314,6 +318,8 @@ class RecordEvent(Event, Generic[V_co]):
         """
         if self.live is False:
             return False
+        if self.held_values:
+            self.held_values.store_changes(self)
         self.live = False
         self.channel.cursor.acknowledge(self.batch, self.index)
         return True
@@ -463,6 +469,8 @@ def track_unacknowledged(event: RecordEvent) -> None:
     immediately.
     """
     if event.live:
+        if event.held_values:
+            event.held_values.store_changes(event, is_final=False)
         event.channel.cursor.unacknowledged[event.batch.partition, event.offset] = event.batch
     else:
         event.ack()  # its reader never finishes a skipped or dead-lettered record

@@ -534,7 +534,7 @@ class FailureHandler(EpochListener):
         if isinstance(error, GeneratorExit) and self._is_clean_exit(task):
             if acks is AckMode.AUTOMATIC:
                 for event in unfinished:
-                    event.ack()
+                    self._acknowledge_after_exit(reader, event)
                 return
             if reader.is_restarted:
                 return  # The agent may acknowledge them yet.
@@ -546,6 +546,13 @@ class FailureHandler(EpochListener):
             return
         if cursor.in_progress and (unfinished or len(cursor.readers) == 1):
             self._abort_for_exited_reader(reader)
+
+    def _acknowledge_after_exit(self, reader: StreamReader, event: RecordEvent) -> None:
+        """Finish a record whose agent has left its loop, and so cannot get an error any more."""
+        try:
+            event.ack()
+        except Exception as error:  # noqa: BLE001 - loop root: a changed value cannot be stored
+            self._on_reader_task_failed(reader, [event], error)
 
     def _is_clean_exit(self, task: asyncio.Task[Any] | None) -> bool:
         """Return whether an ``async for`` loop over a stream ended by ``break`` or ``return``.

@@ -48,9 +48,9 @@ from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.access_conflicts import ALL_KEYS, ConflictDetector
 from onceflow.engine.stores.cache_entry import ABSENT
-from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.detached_partition import get_detached_part
+from onceflow.engine.stores.held_values import ValueTracker
 from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.key_mismatch_warnings import (
     check_bytes_miss,
@@ -74,6 +74,7 @@ from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper
+from onceflow.serialization.tables.value_snapshots import SCALARS
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.ttl_index import TtlIndexLayout
@@ -285,7 +286,7 @@ class StoredTable(TableMapping[K, V]):
         self.key_index_table: StoredTable | None = None
         diagnostics = self.context.diagnostics
         diagnostics.record_declaration(self.name)
-        self.copies = ChangedCopyWatcher(self.name, self.context, self.gate)
+        self.held = ValueTracker(self)
         self.conflicts = ConflictDetector(
             self.name, lambda: self.layout is not StoreKeyLayout.PLAIN
         )
@@ -635,7 +636,7 @@ class StoredTable(TableMapping[K, V]):
         if found is ABSENT:
             found = self.found(key)
         value = self.__missing__(key) if found is ABSENT else found
-        return self.copies.watch(key, value)
+        return value if value.__class__ in SCALARS else self.held.hold(key, value)
 
     def _relative_event(self, event: Any = None) -> float:
         if event is None:
@@ -675,7 +676,7 @@ class StoredTable(TableMapping[K, V]):
         part.size_limit = self.sender.size_limits[str(self.changelog_topic_name)]
         part.oversized = None if self.materialized_topics else self.gate.oversized
         part.result_size_checks = self.result_size_checks
-        self.copies.is_enabled = not self.materialized_topics and self.callback != "on_due"
+        self.held.is_enabled = not self.materialized_topics and self.layout in _KEYS_FROM
         self._attach_key_checks(part)
         self.parts[number] = part
         self._unchecked_partitions.add(number)
@@ -775,7 +776,8 @@ class StoredTable(TableMapping[K, V]):
 
         Also report the diagnostics that the transaction's reads and writes show.
         """
-        self.copies.check()
+        if self.held.is_used:
+            self.held.check_kept_values()
         self.conflicts.clear()
         numbers = self.context.visited_numbers
         parts = self.select_parts(numbers)
@@ -826,7 +828,7 @@ class StoredTable(TableMapping[K, V]):
 
     def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
-        self.copies.watched.clear()
+        self.held.forget_kept_values()
         self.conflicts.clear()
         self.unknown_fields.clear()
         for part in self.parts.values():

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from faust import Table as FaustTable
+from faust.tables.wrappers import WindowWrapper
 
 from onceflow.engine.api_types import K, MaybeNone, V
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
@@ -16,8 +17,9 @@ from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.stores.access_conflicts import ALL_KEYS, ConflictDetector
 from onceflow.engine.stores.cache_entry import ABSENT
-from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
+from onceflow.engine.stores.held_values import ValueTracker
 from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.serialization.tables.value_snapshots import SCALARS
 
 _MISSED_LOOKUPS_MAX: Final = 64
 """How many of its latest misses a record remembers."""
@@ -27,7 +29,7 @@ class TableMapping(FaustTable[K, V]):
     """Implements a table's dict interface on top of its partitions."""
 
     parts: dict[int, TablePartition]
-    copies: ChangedCopyWatcher
+    held: ValueTracker
     conflicts: ConflictDetector
     gate: RecordDeliveryGate
 
@@ -82,16 +84,26 @@ class TableMapping(FaustTable[K, V]):
         except WrongThreadError as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return
-        if self.copies.watched:
-            self.copies.on_write(key, value)
+        if value.__class__ not in SCALARS or self.held.is_used:
+            self.held.hold(key, value, is_read=False)
         cell = part.cells.get(key) if key.__class__ is str and part.is_plain else None
         part.write(cell or part.cell_to_write(key), value)
+
+    def store_changed_value(self, key: K, value: V) -> None:
+        """Store a value that the current record has changed in place."""
+        self[key] = value
+
+    def is_accessed_through(self, candidate: object) -> bool:
+        """Return whether an object is this table, or its wrapper for windows."""
+        return self is (candidate.table if isinstance(candidate, WindowWrapper) else candidate)
 
     def __delitem__(self, key: K) -> None:
         self._remove(key)
 
     def __contains__(self, key: object) -> bool:
-        return self.found(key) is not ABSENT
+        if self.found(key) is not ABSENT:
+            return True
+        return self.held.is_used and self.held.store_changes(key)  # It may be a changed default.
 
     def committed(self, key: Any) -> Any:
         """Return the committed value of ``key`` in this worker's partitions, or ABSENT."""
@@ -107,6 +119,7 @@ class TableMapping(FaustTable[K, V]):
             yield from part.iter_pairs(part.iter_committed_rows())
 
     def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
+        self.held.store_all_changes()
         try:
             self.part_for_read()
         except WrongThreadError as wrong:
@@ -127,15 +140,14 @@ class TableMapping(FaustTable[K, V]):
             default: The result for a missing key. If it is omitted, the result is the table's own
                 default, or None if the table has none.
         """
-        found = self.found(key)
-        value: Any = None
-        if found is not ABSENT:
-            value = self.copies.watch(key, found)
-        elif default is not ABSENT:
-            value = default
-        elif self.default is not None:
-            value = self.copies.watch(key, self.default())
-        return value
+        value = self.found(key)
+        if value is ABSENT and self.held.is_used and self.held.store_changes(key):
+            value = self.found(key)
+        if value is ABSENT and default is not ABSENT:
+            return default
+        if value is ABSENT:
+            value = None if self.default is None else self.default()
+        return value if value.__class__ in SCALARS else self.held.hold(key, value)
 
     def pop(self, key: K, *default: Any) -> V | MaybeNone:
         """Delete a key and return its value.
@@ -149,8 +161,10 @@ class TableMapping(FaustTable[K, V]):
     @callable_from_any_thread
     def _remove(self, key: K, *default: Any) -> Any:
         part = self.part_for_write(key)
+        if self.held.is_used:
+            self.held.store_changes(key)
+            self.held.release(key)
         cell = part.cell_to_write(key)
-        self.copies.on_write(key)
         value = cell.value if cell.fresh else part.decode_cell(cell)
         if value is ABSENT:
             self.note_missed_lookup(key)
@@ -170,7 +184,7 @@ class TableMapping(FaustTable[K, V]):
         if key in self:
             return self[key]
         self[key] = cast("V", default)
-        return self.copies.watch(key, default)
+        return default
 
     def update(self, *args: Any, **kwargs: Any) -> None:
         """Set several keys, as `dict.update` does.
@@ -187,8 +201,9 @@ class TableMapping(FaustTable[K, V]):
     def clear(self) -> None:
         """Delete all keys in the partition of the current record."""
         part = self.part_for_write()
+        self.held.store_all_changes()
         for key, _ in list(part.items()):
-            self.copies.on_write(key)
+            self.held.release(key)
             part.delete(part.cell_to_write(key))
 
     def keys(self) -> KeysView[K]:
@@ -205,10 +220,10 @@ class TableMapping(FaustTable[K, V]):
         In an agent, the list covers the partition of the current record. Elsewhere it covers the
         committed entries of this worker's partitions. A global table lists all partitions.
         """
-        watch = self.copies.watch
-        pairs = [(key, watch(key, value)) for key, value in self._iter_items_any_thread()]
+        hold = self.held.hold
+        pairs = [(key, hold(key, value)) for key, value in self._iter_items_any_thread()]
         return cast("ItemsView[K, V]", pairs)
 
     def copy(self) -> dict[K, V]:
         """Return the entries of `items` as a dict."""
-        return dict(self._iter_items_any_thread())
+        return dict(self.items())

@@ -188,7 +188,7 @@ class ReplicatedTable(Table[K, V]):
     def __setitem__(self, key: Any, value: Any) -> None:
         part = self.part_for_write(key)
         cell = part.cell_to_write(key)
-        self.copies.on_write(key, value)
+        self.held.hold(key, value, is_read=False)
         part.write(cell, value)
 
 

@@ -241,6 +241,8 @@ class Timers(Table[K, Timer[V]]):
                 "Unix timestamp in seconds, or a datetime."
             )
         part = cast("TimerPartition", self.part_for_write(key))
+        if self.held.is_used:
+            self.held.release(key)
         at_ms = round(at_s * 1000)
         cell = part.get_timer_or_session_cell(key, at_ms)
         timer = self._build_stored_timer(part, at_ms, value)
@@ -249,6 +251,9 @@ class Timers(Table[K, Timer[V]]):
             timer = TimerOrSession(timer.first_ms, max(timer.last_ms, floor_ms), timer.row)
         part.check_span_size(cell, timer)
         part.store_timers_or_sessions(cell, (timer,))
+
+    def store_changed_value(self, key: K, value: Timer[V]) -> None:
+        self.set(key, value.at, value.value)
 
     def set_first_timer_of_key(self, key: Any, at_ms: int, value: Any) -> None:
         """Set the timer of a key that never had one, without reading the store."""
@@ -267,6 +272,8 @@ class Timers(Table[K, Timer[V]]):
             key: The key of the timer.
         """
         part = cast("TimerPartition", self.part_for_write(key))
+        if self.held.is_used:
+            self.held.release(key)
         part.store_timers_or_sessions(part.get_timer_or_session_cell(key), ())
 
 

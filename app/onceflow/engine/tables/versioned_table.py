@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, cast
 
@@ -35,7 +34,6 @@ from onceflow.engine.context.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
-from onceflow.engine.event_time.window_diagnostics import report_entry_used_as_value
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
@@ -49,6 +47,7 @@ from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
+from onceflow.engine.stores.value_operand import ValueOperand
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import metric_definitions
@@ -337,8 +336,11 @@ def _floor_to_ms(at_s: float) -> int:
     return at_ms - 1 if at_ms / 1000 - at_s > _INEXACT_S else at_ms
 
 
-class KeyVersions(Generic[V_co]):
-    """The current and earlier values of one key. `table[key]` of a `VersionedTable` returns it."""
+class KeyVersions(ValueOperand, Generic[V_co]):
+    """The current and earlier values of one key. `table[key]` of a `VersionedTable` returns it.
+
+    `if`, `len()`, `in`, loops and comparisons use the result of `value`.
+    """
 
     __slots__ = ("_key", "_table")
 
@@ -346,14 +348,8 @@ class KeyVersions(Generic[V_co]):
         self._table = table
         self._key = key
 
-    def __bool__(self) -> bool:
-        # A program may go on to read another time, so the result stays True.
-        record = current_record()
-        if record is not None and not is_part_of_batch(record):
-            with suppress(HistoryGone):
-                if self._key not in self._table:
-                    report_entry_used_as_value(self._table, "if")
-        return True
+    def get_operand(self) -> Any:
+        return self.value()
 
     def __eq__(self, other: object) -> bool:
         return self.value() == other

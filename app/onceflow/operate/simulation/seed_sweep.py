@@ -328,10 +328,7 @@ class _SeedOutcomeCollector:
         for each in reference.diagnostics:
             summary = f"{each.selector}: {each.message}."
             finding = Finding(FindingKind.DIAGNOSTIC, summary, f"{each.fix}.", each.code)
-            is_often_right = each.name in (
-                DiagnosticKind.TABLE_ROWS_ELSEWHERE,
-                DiagnosticKind.VALUE_NOT_ASSIGNED,
-            )
+            is_often_right = each.name == DiagnosticKind.TABLE_ROWS_ELSEWHERE
             if each.stops_worker(is_strict=reference.is_strict or not is_often_right):
                 findings.append(finding)
             else:

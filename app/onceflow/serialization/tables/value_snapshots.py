@@ -1,18 +1,26 @@
 """Takes snapshots of values, to find out later whether they were changed in place.
 
 The table's codec is no use for this: a serializer may have side effects, or give other bytes each
-time.
+time. Most snapshots are made by `marshal`, which is many times faster than a walk in Python.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from enum import Enum
+import marshal
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, auto
+from functools import cached_property
+from inspect import getattr_static
+from types import MemberDescriptorType, ModuleType
 from typing import Any, Final
+from uuid import UUID
 
 from faust import Record
 
-from onceflow.serialization.libraries.instance_state import ATTRIBUTE
 from onceflow.serialization.tables.object_attribute_access import (
     declares_fields,
     get_instance_state_accessor,
@@ -20,31 +28,118 @@ from onceflow.serialization.tables.object_attribute_access import (
 
 SCALARS: Final[frozenset[Any]] = frozenset({int, float, bool, str, bytes, type(None)})
 
+MARSHAL_VERSION: Final = 2
+"""The last version without back references, in which equal values have equal bytes."""
 
-def take_snapshot(value: Any) -> object:
-    """Return an object that equals a later snapshot of ``value`` unless the value has changed."""
+_IMMUTABLE: Final = SCALARS | {Decimal, UUID, date, datetime, time, timedelta, frozenset}
+_CONTAINERS: Final = (dict, list, tuple, set, deque, bytearray)
+_EVALUATED: Final = "__evaluated_fields__"
+"""The attribute in which a Faust model notes the fields that it has converted."""
+
+
+class Mutability(Enum):
+    """Where the objects of a class keep what can change."""
+
+    NOWHERE = auto()
+    ATTRIBUTES = auto()
+    """In ``__dict__`` alone."""
+    ELSEWHERE = auto()
+
+
+class _MutabilityByClass(dict[type, Mutability]):
+    def __missing__(self, cls: type) -> Mutability:
+        found = Mutability.ELSEWHERE
+        if cls in _IMMUTABLE or issubclass(cls, Enum | type | ModuleType):
+            found = Mutability.NOWHERE
+        elif declares_fields(cls) and cls.__dictoffset__ and not _has_other_state(cls):
+            found = Mutability.ATTRIBUTES
+        self[cls] = found
+        return found
+
+
+MUTABILITY: Final = _MutabilityByClass()
+
+
+def _has_other_state(cls: Any) -> bool:
+    """Return whether ``__dict__`` lacks some of an object's state, or has more than that."""
+    members = [getattr_static(cls, name, None) for name in dir(cls) if not name.startswith("__")]
+    return (
+        issubclass(cls, _CONTAINERS)
+        or any(isinstance(each, MemberDescriptorType | cached_property) for each in members)
+        or get_instance_state_accessor(cls).has_extras
+        or bool(getattr(cls, "__private_attributes__", None))
+    )
+
+
+def take_snapshot(value: Any) -> Any:
+    """Return an object that equals a later snapshot of ``value`` only if the value is unchanged.
+
+    It is the result of `marshal` for the value or its `Mutability.ATTRIBUTES`, if there is one.
+    """
+    has_attributes = MUTABILITY[value.__class__] is Mutability.ATTRIBUTES
+    try:
+        return marshal.dumps(value.__dict__ if has_attributes else value, MARSHAL_VERSION)
+    except ValueError:
+        return take_general_snapshot(value)
+
+
+def take_general_snapshot(value: Any) -> Any:
+    """Return the snapshot of a value that `marshal` rejects."""
+    if MUTABILITY[value.__class__] is Mutability.ATTRIBUTES:
+        attributes: dict[str, Any] = value.__dict__.copy()
+        attributes.pop(_EVALUATED, None)
+        if _IMMUTABLE.issuperset(map(type, attributes.values())):
+            return attributes
+    try:
+        return _describe(value)
+    except RecursionError:
+        return [value.__class__, RecursionError]  # No table can store it either.
+
+
+def is_unchanged(snapshot: Any, cls: type, value: Any) -> bool:
+    """Return whether ``value`` has the state that an object of ``cls`` had at ``snapshot``."""
+    if value.__class__ is not cls:
+        return False
+    if take_snapshot(value) == snapshot:
+        return True
+    if not issubclass(cls, Record):
+        return False
+    # Faust converts a field in place when it is first read.
+    if isinstance(snapshot, bytes | dict):
+        earlier = object.__new__(cls)
+        attributes = marshal.loads(snapshot) if isinstance(snapshot, bytes) else snapshot  # noqa: S302
+        vars(earlier).update({_EVALUATED: set[str]()} | attributes)
+        snapshot = _describe(earlier)
+    return _describe(value) == snapshot
+
+
+def _describe(value: Any) -> object:
+    """Return a copy of a value's state, made of lists and immutable objects."""
     cls = value.__class__
-    if cls in SCALARS or isinstance(value, Enum | type):
+    if MUTABILITY[cls] is Mutability.NOWHERE:
         return value
-    if isinstance(value, dict):
-        items = [(key, take_snapshot(each)) for key, each in value.items()]
-        # Reading a missing key of a defaultdict adds it.
-        return [each for each in items if each[1]] if isinstance(value, defaultdict) else items
-    if isinstance(value, list | tuple | deque | bytearray):
-        return [*value] if SCALARS.issuperset(map(type, value)) else [*map(take_snapshot, value)]
     if isinstance(value, set):
-        return frozenset(value)
-    if declares_fields(cls) or cls.__eq__ is object.__eq__:
-        return _take_object_snapshot(value)
-    return id(value) if cls.__hash__ is None else value  # An array has no usable ==.
+        return [cls, frozenset(value)]
+    if isinstance(value, _CONTAINERS):
+        members: list[Any] = [*value, *value.values()] if isinstance(value, dict) else [*value]
+        is_flat = _IMMUTABLE.issuperset(map(type, members))
+        return [cls, members if is_flat else [*map(_describe, members)]]
+    with suppress(ValueError):
+        return [cls, marshal.dumps(value, MARSHAL_VERSION)]  # It is a buffer, such as an array.
+    if declares_fields(cls) or cls.__hash__ in (None, object.__hash__):
+        return [cls, *_describe_attributes(value)]
+    return value
 
 
-def _take_object_snapshot(value: Any) -> object:
+def _describe_attributes(value: Any) -> Iterator[tuple[str, object]]:
     accessor = get_instance_state_accessor(value.__class__)
-    if isinstance(value, Record):  # Faust converts a field in place when it is first read.
+    if isinstance(value, Record):  # Reading its fields would convert them.
         clone = object.__new__(value.__class__)
-        vars(clone).update(vars(value), __evaluated_fields__={*value.__evaluated_fields__})
-        value = clone
-    state = accessor.get_state(value).items()
-    # An undeclared private attribute is usually a cache.
-    return [(name, take_snapshot(each)) for name, each in state if name[:2] != ATTRIBUTE + "_"]
+        vars(clone).update(vars(value) | {_EVALUATED: {*value.__evaluated_fields__}})
+        try:
+            state = accessor.get_state(clone)
+        except Exception:  # noqa: BLE001 - a field that cannot be converted fails when it is read
+            state = vars(value) | {_EVALUATED: None}
+    else:
+        state = accessor.get_state(value)
+    return ((name, _describe(each)) for name, each in state.items())

@@ -114,22 +114,24 @@ ERRORS = {
         "app.add_future(asyncio.create_task(copy(), context=Context()))",
         (("out", "ann", 5, 0), COMMIT, *at(1), COMMIT),
     ),
-}
-
-SUSPICIONS = {
-    "value_not_assigned": Program("t = app.Table('t', default=list)", "t[k].append(x)"),
-    "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
-    "entry_used_as_value": Program(TUMBLING, "if t[k]:\n    pass"),
+    "value_not_assigned": Program(
+        "t = app.Table('t', default=list)",
+        "v = t[k]\nv.append(x)\nif len(v) > 9:\n    t[k] = v[1:]",
+    ),
     "overlapping_windows_assigned": Program(
         "t = count().hopping(120, 60, grace=1)", "t[k] = t[k].value() + x"
     ),
-    "closed_window_read": Program(TUMBLING, "t[k].delta(60)"),
+    "closed_window_read": Program(TUMBLING, "t[k].delta(60)", at(30)),
     "window_written_for_batch": Program(
         "t = count().tumbling(60, expires=600)",
         "t['ann'] += len(batch)",
         (("usage", "ann", 5, 0), ("usage", "ann", 5, 70)),
         loop="batch in stream.batches()",
     ),
+}
+
+SUSPICIONS = {
+    "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
 }
 
 WARNINGS = {"late_records_dropped": Program(TUMBLING, "t[k] += x", at(0, 200, 1))}

@@ -141,7 +141,7 @@ async def test_merging_may_change_its_arguments(tmp_path):
         for at in range(3):
             with driver.record(timestamp=at):
                 carts["a"].apply(gathered, {"apples": [at]})
-                carts["a"].value()["apples"].append("not stored")
+                carts.at("a", at)["apples"].append("not stored")
         await driver.commit()
         driver.close()
         driver.open()

@@ -4,13 +4,11 @@ import json
 import runpy
 import time
 from contextlib import nullcontext
-from dataclasses import replace
 from textwrap import indent
 
 import pytest
 
 from onceflow.engine.context.worker_context import get_context
-from onceflow.engine.stores.changed_copies import FIRST_READS, SAMPLING_INTERVAL
 from onceflow.errors import ConfigError
 from onceflow.http.status_page import render_status_page
 from onceflow.observe.diagnostic_kinds import DiagnosticKind, Severity
@@ -68,35 +66,6 @@ def read_outputs(driver):
 
 
 MISTAKES = {
-    "value_not_assigned": [
-        (ACCOUNTS, "t[k].cents += x  #!"),
-        (ACCOUNTS, "t[k] = Account()\nt[k].cents += x  #!"),
-        (ACCOUNTS, "a = t.get(k)  #!\na.cents += x"),
-        (ACCOUNTS, "t[k].cents -= x  #!\nt[k + 'x'] = Account(x)"),
-        (LISTS, "t[k].append(x)  #!", "k, x in stream.items()", ", concurrency=2, in_order='key'"),
-        (LISTS, "t.setdefault(k, []).append(x)  #!"),
-        (LISTS, "t[k].append(x)  #!\nt[k] = t[k]"),
-        (LISTS, "t[k, x] = {'a': ([],)}\nt[k, x]['a'][0].append(x)  #!"),
-        (LISTS, "t[k] = Cart(Item(0))\nt[k].item.cents = x  #!"),
-        ("app.Table('t', default=set, ttl=600)", "t[k].add(x)  #!"),
-        ("app.GlobalTable('t')", "t[k] = []\nfor v in t.values():  #!\n    v.append(x)"),
-        (f"{LISTS}.tumbling(60)", "t[k].current().append(x)  #!"),
-        (f"{LISTS}.session(60, merge=operator.add)", "t[k].value().append(x)  #!"),
-    ],
-    "entry_used_as_value": [
-        (TUMBLING, "if t[k]:  #!\n    pass"),
-        (TUMBLING, "t[k] = t[k + 'x']  #!"),
-        (VERSIONED, "if t[k]:  #!\n    pass", "k in stream", ", after=[t]"),
-    ],
-    "overlapping_windows_assigned": [
-        (HOPPING, "t[k] = t[k].value() + x  #!"),
-        (f"{LISTS}.hopping(120, 60)", "v = t[k].current()\nv.append(x)\nt[k] = v  #!"),
-        (f"{COUNTS}.sliding(60, merge=operator.add)", "t[k] = t[k].value() + x  #!"),
-    ],
-    "closed_window_read": [(TUMBLING, "t[k].delta(60)  #!")],
-    "window_written_for_batch": [
-        (f"{COUNTS}.tumbling(60)", "t[batch.keys[0]] += 1  #!", "batch in stream.batches()")
-    ],
     "callback_never_called": [("app.Table('t', on_window_close=print).tumbling(60)  #!", "pass")],
     "table_key_split": [(COUNTS, "t['all'] += x  #!")],
     "table_key_elsewhere": [(COUNTS, "t.get('ann')  #!\nt[k] = x")],
@@ -143,7 +112,7 @@ CORRECT = [
     (f"{LISTS}.tumbling(60, grace=1)", "v = t[k].value()\nv.append(x)\nt.__setitem__(k, v)"),
     (HOPPING, "t[k] += x\nif t[k].value() > 6:\n    t[k] = 0"),
     (HOPPING, "t[k] = x\nt[k].value()\nt[k].delta(60)"),
-    (f"{COUNTS}.sliding(60, merge=max)", "t[k] = max(t[k].value(), x)"),
+    (f"{COUNTS}.sliding(60, merge=max)", "t[k].apply(max, x)\nt[k].value()"),
 ]
 
 
@@ -155,7 +124,7 @@ async def test_correct_code_runs_in_strict_mode(tmp_path, program):
         assert len(driver.outputs("shop-dead-letter")) == ("1 / " in program[1])
 
 
-@pytest.mark.parametrize("name", ["value_not_assigned", "table_key_split", "table_key_elsewhere"])
+@pytest.mark.parametrize("name", ["table_key_split", "table_key_elsewhere"])
 async def test_strict_mode_commits_nothing_even_if_the_agent_catches_all(
     tmp_path, monkeypatch, name
 ):
@@ -250,16 +219,6 @@ async def test_dropped_late_records_are_shown_but_stop_nothing(tmp_path, caplog,
     assert caplog.text.count("late_records_dropped") == (late is None)
     assert ("late_records_dropped:t" in page) == (late is None)
     assert ('{name="late_records_dropped",subject="t"} 1.0' in metrics) == (late is None)
-
-
-async def test_sampling_finds_a_mistake_that_begins_after_the_first_reads(tmp_path):
-    app = create(tmp_path, ACCOUNTS, "t[k].cents += x")
-    async with TopologyDriver(app, tmp_path) as driver:
-        get_context(app).mode = replace(get_context(app).mode, samples_checks=True)
-        await feed(driver, [("ann", 0, 0)] * FIRST_READS + [("ann", 1, 0)])
-        assert not driver.diagnostics
-        await feed(driver, [("ann", 1, 0)] * SAMPLING_INTERVAL)
-        assert driver.diagnostics
 
 
 @pytest.mark.parametrize("windows", ["tumbling(600)", "session(600, merge=operator.add)"])

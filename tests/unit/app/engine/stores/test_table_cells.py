@@ -86,10 +86,11 @@ async def test_a_tuple_is_read_once_unless_something_in_it_can_change(app, tmp_p
         assert table["plain"] == plain
         assert table["plain"] is table["plain"]
         table["other"][0].append(2)
-        assert table["other"] == other
+    await driver.commit()
+    assert (table["other"], other) == (([1, 2], "a"), ([1], "a"))
 
 
-async def test_models_are_copies_at_every_read(app, tmp_path):
+async def test_a_record_has_one_object_for_an_entry(app, tmp_path):
     class Account(faust.Record):
         total: int = 0
 
@@ -100,9 +101,10 @@ async def test_models_are_copies_at_every_read(app, tmp_path):
         account.total = 5
         table["k"] = account
         account.total = 7
-        assert table["k"].total == 5
-        table["k"].total = 9
-        assert table["k"].total == 5
+        assert table["k"] is account
+        table["k"].total += 2
+    await driver.commit()
+    assert table["k"] == Account(9)
 
 
 async def test_many_writes_of_a_key_are_one_changelog_record(app, tmp_path):
@@ -137,9 +139,9 @@ def test_a_write_of_an_aborted_attempt_is_dropped(app, tmp_path):
             table["k"] = 1
 
 
-@pytest.mark.parametrize(("is_aborted", "advice"), [(False, ["value_not_assigned"]), (True, [])])
-def test_a_copy_that_an_aborted_attempt_cannot_assign_is_no_mistake(
-    app, tmp_path, is_aborted, advice
+@pytest.mark.parametrize(("is_aborted", "stored"), [(False, [1]), (True, [])])
+def test_a_change_in_place_is_stored_unless_its_attempt_was_aborted(
+    app, tmp_path, is_aborted, stored
 ):
     table = app.Table("t", default=list)
     driver = TableDriver(app, tmp_path).open()
@@ -148,7 +150,7 @@ def test_a_copy_that_an_aborted_attempt_cannot_assign_is_no_mistake(
             driver.abort()
         table["k"].append(1)
     driver.commit_now()
-    assert [each.name for each in get_runtime(app).context.diagnostics.found] == advice
+    assert table["k"] == stored
 
 
 def test_a_source_with_another_partition_count_is_rejected(app, tmp_path):
@@ -193,12 +195,10 @@ async def test_a_flat_list_or_mapping_is_a_copy_with_the_bytes_of_any_other(app,
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
     with driver.record():
-        given = value.copy()
-        table["k"] = given
-        given.clear()
+        given = table["k"] = value.copy()
+    with driver.record():
         assert table["k"] == value
-        table["k"].clear()
-        assert table["k"] == value
+        assert table["k"] is not given
     [(_, row)] = (await driver.commit())[("t", 0)]
     assert row.strip() == write_table_json(value)
     assert table["k"] == value

@@ -1,0 +1,53 @@
+"""Finds the object that an expression of `symbolic_stack` names, without running its code."""
+
+from __future__ import annotations
+
+import inspect
+from collections import ChainMap
+from collections.abc import Mapping
+from contextlib import suppress
+from types import FunctionType, MemberDescriptorType, MethodType
+from typing import Any, TypeAlias
+
+from onceflow.engine.stores.symbolic_stack import Expression
+
+Scope: TypeAlias = Mapping[str, Any]
+
+
+def look_up(expression: Expression, scope: Scope) -> Any:
+    """Return the object of a variable, an attribute or an item of a dict; None if it is unknown."""
+    kind, *operands = expression
+    if kind == "name":
+        return scope.get(operands[0])
+    if kind == "const":
+        return operands[0]
+    if kind == "attr":
+        return _look_up_attribute(look_up(operands[0], scope), operands[1])
+    if kind == "item" and (owner := look_up(operands[0], scope)).__class__ is dict:
+        key = look_up(operands[1], scope)
+        return owner.get(key) if isinstance(key, str | int) else None
+    return None
+
+
+def _look_up_attribute(owner: Any, name: str) -> Any:
+    found: Any = inspect.getattr_static(owner, name, None)
+    if isinstance(found, staticmethod | classmethod | MemberDescriptorType):
+        return getattr(owner, name, None)
+    is_method = found is inspect.getattr_static(owner.__class__, name, None)
+    return MethodType(found, owner) if is_method and isinstance(found, FunctionType) else found
+
+
+def bind_arguments(function: Any, count: int, keywords: tuple[str, ...]) -> list[str]:
+    """Return the parameter that gets each of ``count`` arguments of a function or method."""
+    code = inspect.unwrap(getattr(function, "__func__", function)).__code__
+    positional = code.co_varnames[isinstance(function, MethodType) : code.co_argcount]
+    return [*(positional + ("",) * count)[: count - len(keywords)], *keywords]
+
+
+def build_scope(function: FunctionType, arguments: dict[str, Any]) -> Scope:
+    """Return the variables that a function would see at its start."""
+    enclosed: dict[str, Any] = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable has no value yet.
+            enclosed[name] = cell.cell_contents
+    return ChainMap(arguments, enclosed, function.__globals__)

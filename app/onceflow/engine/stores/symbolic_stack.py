@@ -1,0 +1,252 @@
+"""Runs a function's bytecode on expressions instead of objects, and follows one value through it.
+
+Bytecode exists also where source files do not. An instruction without a rule here is modeled by
+its stack effect alone, so that the rules hold for every supported version of Python.
+"""
+
+from __future__ import annotations
+
+import dis
+import re
+from bisect import bisect_right
+from collections.abc import Iterator
+from enum import IntEnum
+from types import CodeType
+from typing import Any, Final, NamedTuple, TypeAlias
+
+Expression: TypeAlias = tuple[Any, ...]
+"""A kind and its operands. The kinds are name, const, attr, item, call, op and unknown."""
+
+
+class Relation(IntEnum):
+    """How an object relates to the value that is followed."""
+
+    NONE = 0
+    DERIVED = 1
+    """It is a part of the value, contains it, or was computed from it."""
+    SAME = 2
+
+
+class Slot(NamedTuple):
+    """An object on the stack."""
+
+    expression: Expression
+    relation: Relation = Relation.NONE
+
+
+class State(NamedTuple):
+    """The stack before an instruction, and the variables that relate to the value."""
+
+    stack: tuple[Slot, ...]
+    names: dict[str, Relation]
+
+    def merge(self, other: State) -> State:
+        """Return the state where two paths meet, with the closer relation of each object."""
+        pairs = zip(self.stack, other.stack, strict=False)
+        stack = tuple(Slot(a.expression, max(a.relation, b.relation)) for a, b in pairs)
+        closer = {n: each for n, each in other.names.items() if each > self.names.get(n, 0)}
+        return State(stack, self.names | closer)
+
+
+class Call(NamedTuple):
+    """A call. The last ``arguments`` have the names in ``keywords``."""
+
+    callee: Slot
+    arguments: list[Slot]
+    keywords: tuple[str, ...]
+
+    @property
+    def method(self) -> str | None:
+        return self.callee.expression[2] if self.callee.expression[0] == "attr" else None
+
+
+class Step(NamedTuple):
+    """An instruction that can come next, with the state before it."""
+
+    position: int
+    state: State
+    is_exceptional: bool = False
+
+
+CALLS: Final = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
+RETURNS: Final = frozenset({"RETURN_VALUE", "RETURN_CONST"})
+
+_NULL: Final = Slot(("unknown",))
+_VARIABLE: Final = re.compile(r"(LOAD|STORE)_(?:FAST|DEREF|CLOSURE|NAME|GLOBAL)")
+_ONLY_POPS: Final = re.compile(
+    r"POP_|STORE_|DELETE_|JUMP|END_|NOP|NOT_TAKEN|RESUME|EXTENDED_ARG|KW_NAMES|MAKE_CELL|COPY_FREE"
+    r"|GET_(AWAITABLE|ITER|AITER|YIELD)|YIELD_|ASYNC_GEN_WRAP|SEND|CLEANUP_THROW|SETUP_"
+    r"|TO_BOOL"
+)
+_NEVER_CONTINUES: Final = re.compile(r"JUMP_(FORWARD|BACKWARD)|RETURN_(VALUE|CONST)|RAISE_|RERAISE")
+_MAY_RAISE: Final = re.compile(r"CALL|SEND|BINARY_|COMPARE_OP|RAISE_|RERAISE")
+_ADDS_TO_COMPREHENSION: Final = frozenset({"LIST_APPEND", "SET_ADD", "MAP_ADD"})
+
+
+def is_subscript(instruction: dis.Instruction) -> bool:
+    name = instruction.opname
+    return name == "BINARY_SUBSCR" or (name == "BINARY_OP" and instruction.argrepr == "[]")
+
+
+def is_in_place(instruction: dis.Instruction) -> bool:
+    return instruction.opname == "BINARY_OP" and instruction.argrepr.endswith("=")
+
+
+def _derive(expression: Expression, operands: list[Slot]) -> Slot:
+    is_related = any(each.relation for each in operands)
+    return Slot(expression, Relation.DERIVED if is_related else Relation.NONE)
+
+
+def _pop(stack: list[Slot], count: int) -> list[Slot]:
+    start = max(len(stack) - count, 0)
+    popped = stack[start:]
+    del stack[start:]
+    return popped
+
+
+def _compute_effect(instruction: dis.Instruction, *, jump: bool = False) -> int:
+    if instruction.opname == "RETURN_GENERATOR":
+        return 1  # The first resumption pushes a value, which some versions do not count.
+    return dis.stack_effect(instruction.opcode, instruction.arg, jump=jump)
+
+
+class Bytecode:
+    """The instructions of a function. A *position* is an index into them.
+
+    Attributes:
+        states: The state before each reachable instruction, in which nothing relates to a value.
+    """
+
+    def __init__(self, code: CodeType) -> None:
+        listing: Any = dis.Bytecode(code)
+        self.code = code
+        self.instructions: list[dis.Instruction] = [*listing]
+        self._handlers = listing.exception_entries
+        self._offsets = [each.offset for each in self.instructions]
+        self.states = {0: State((), {})}
+        waiting = [0]
+        while waiting:
+            position = waiting.pop()
+            for step in self.iter_steps(position, self.states[position], may_raise=True):
+                if step.position not in self.states:
+                    self.states[step.position] = step.state
+                    waiting.append(step.position)
+
+    def find_position(self, offset: int) -> int:
+        """Return the position of a frame's ``f_lasti``, which may point into an inline cache."""
+        position = max(bisect_right(self._offsets, offset) - 1, 0)
+        return position + (self.instructions[position].opname == "PRECALL")
+
+    def iter_steps(self, position: int, state: State, *, may_raise: bool = False) -> Iterator[Step]:
+        """Yield what can follow an instruction. With ``may_raise``, even a load can raise."""
+        instruction = self.instructions[position]
+        if not _NEVER_CONTINUES.match(instruction.opname):
+            yield Step(position + 1, self._execute(position, state, jump=False))
+        if instruction.opcode in dis.hasjrel:
+            target = self._offsets.index(instruction.argval)
+            yield Step(target, self._execute(position, state, jump=True))
+        if may_raise or _MAY_RAISE.match(instruction.opname):
+            for handler in self._handlers:
+                if handler.start <= instruction.offset < handler.end:
+                    target = self._offsets.index(handler.target)
+                    stack = state.stack[: handler.depth] + (_NULL,) * (1 + handler.lasti)
+                    ends_loop = self.instructions[target].opname == "END_ASYNC_FOR"
+                    yield Step(target, State(stack, state.names), not ends_loop)
+
+    def read_call(self, position: int, stack: tuple[Slot, ...]) -> Call:
+        """Return the call that the instruction at ``position`` makes."""
+        slots = [*stack[-self._count_call_slots(position) :]]
+        keywords: tuple[str, ...] = ()
+        if self.instructions[position].opname == "CALL_KW":
+            keywords = slots.pop().expression[1]
+        for earlier in self.instructions[max(position - 2, 0) : position]:
+            if earlier.opname == "KW_NAMES":
+                keywords = self.code.co_consts[earlier.arg or 0]
+        if slots[0] == slots[1]:
+            del slots[0]  # A load has pushed its result twice, in place of NULL or self.
+        callee, *arguments = [each for each in slots if each.expression != _NULL.expression]
+        return Call(callee, arguments, keywords)
+
+    def _count_call_slots(self, position: int) -> int:
+        instruction = self.instructions[position]
+        if instruction.opname == "CALL":
+            return (instruction.arg or 0) + 2
+        return 1 - _compute_effect(instruction)
+
+    def _execute(self, position: int, state: State, *, jump: bool) -> State:
+        instruction = self.instructions[position]
+        stack = [*state.stack]
+        names = state.names
+        effect = _compute_effect(instruction, jump=jump)
+        if _VARIABLE.match(instruction.opname):
+            names = _move_variables(instruction, effect, stack, names)
+        elif instruction.opname in CALLS:
+            call = self.read_call(position, state.stack)
+            arguments = tuple(each.expression for each in call.arguments)
+            expression = ("call", call.callee.expression, arguments, call.keywords)
+            stack.append(_derive(expression, _pop(stack, self._count_call_slots(position))))
+        elif instruction.opname != "PRECALL" and not _move_slots(instruction, effect, stack):
+            stack += _compute_results(instruction, effect, stack)
+        return State(tuple(stack), names)
+
+
+def _move_variables(
+    instruction: dis.Instruction, effect: int, stack: list[Slot], names: dict[str, Relation]
+) -> dict[str, Relation]:
+    """Load or store one or two variables, and return the relations of all variables."""
+    argument: Any = instruction.argval
+    variables: tuple[str, ...] = (argument,) if isinstance(argument, str) else argument
+    for action, name in zip(_VARIABLE.findall(instruction.opname), variables, strict=True):
+        if action == "LOAD":
+            slot = Slot(("name", name), names.get(name, Relation.NONE))
+            stack += [slot] * (effect if len(variables) == 1 else 1)
+        else:
+            stored = stack.pop()
+            names = names | {name: stored.relation}
+            if stack and stack[-1] == stored != _NULL:  # as in `value = table[key] = []`
+                stack[-1] = Slot(("name", name), stored.relation)
+    return names
+
+
+def _move_slots(instruction: dis.Instruction, effect: int, stack: list[Slot]) -> bool:
+    """Execute an instruction that computes nothing. Return False for any other."""
+    name = instruction.opname
+    depth = instruction.arg or 0
+    if name == "COPY":
+        stack.append(stack[-depth])
+    elif name == "SWAP":
+        stack[-1], stack[-depth] = stack[-depth], stack[-1]
+    elif name == "PUSH_NULL":
+        stack.append(_NULL)
+    elif name in _ADDS_TO_COMPREHENSION:
+        added = _pop(stack, -effect)
+        stack[-depth] = _derive(stack[-depth].expression, [stack[-depth], *added])
+    elif effect <= 0 and (name == "FOR_ITER" or _ONLY_POPS.match(name)):
+        _pop(stack, -effect)
+    else:
+        return False
+    return True
+
+
+def _compute_results(instruction: dis.Instruction, effect: int, stack: list[Slot]) -> list[Slot]:
+    """Pop the operands of an instruction, and return its results."""
+    name = instruction.opname
+    unknown = ("unknown", instruction.offset)
+    if name in {"LOAD_CONST", "LOAD_SMALL_INT"}:
+        return [Slot(("const", instruction.argval))]
+    if name in {"LOAD_ATTR", "LOAD_METHOD"}:
+        owner = stack.pop()
+        return [_derive(("attr", owner.expression, instruction.argval), [owner])] * (1 + effect)
+    if name == "FOR_ITER" or name.startswith("UNPACK_"):
+        # A member of a collection may be the value, as in a loop over `table.items()`.
+        member = Slot(unknown, Relation.SAME if stack[-1].relation else Relation.NONE)
+        return [member] * (effect + len(_pop(stack, name != "FOR_ITER")))
+    if effect > 0:
+        return [Slot(unknown)] * effect
+    operands = _pop(stack, 1 - effect)
+    expressions = [each.expression for each in operands]
+    kind = ("item",) if is_subscript(instruction) else ("op", name, instruction.arg)
+    result = _derive((*kind, *expressions), operands)
+    if is_in_place(instruction) and operands[0].relation:
+        return [Slot(result.expression, operands[0].relation)]
+    return [result]

@@ -1,0 +1,476 @@
+"""Finds out from bytecode whether the application goes on to assign a value that it has changed.
+
+A `Site` is an instruction that reads or assigns a table value. From there, the value is followed
+through the function, into the functions that get it, and into the callers that it is returned to.
+The result is a graph of the paths that end with an assignment to the table, or without one. A
+change is *tentative* if paths of both kinds lead on from it, as from a withdrawal that is declined.
+"""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+from collections import ChainMap, defaultdict
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from types import CodeType, FrameType, FunctionType, MethodType
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from onceflow.engine.stores.static_lookup import Scope, bind_arguments, build_scope, look_up
+from onceflow.engine.stores.symbolic_stack import (
+    CALLS,
+    RETURNS,
+    Bytecode,
+    Call,
+    Expression,
+    Relation,
+    Slot,
+    State,
+    Step,
+    is_in_place,
+    is_subscript,
+)
+from onceflow.observe.source_lines import SourceLine, is_application_code
+
+_CALL_DEPTH_MAX: Final = 4
+"""How many nested calls a value is followed into. The limit also ends a recursion."""
+
+_ASSIGNING_METHODS: Final = frozenset({"__setitem__", "update", "set"})
+_READING_METHODS: Final = frozenset({"get", "keys", "values", "items", "copy", "count", "index"})
+_CHANGING_METHODS: Final = frozenset(
+    {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "sort", "reverse"}
+    | {"pop", "popleft", "popitem", "remove", "discard", "clear"}
+)
+_OWNER_DEPTHS: Final = {
+    "STORE_ATTR": 1,
+    "DELETE_ATTR": 1,
+    "STORE_SUBSCR": 2,
+    "DELETE_SUBSCR": 2,
+    "STORE_SLICE": 3,
+}
+"""The instructions that change an object, with the depth of that object in the stack."""
+
+
+class Unassigned(Enum):
+    """What happens to a changed value that its record does not assign."""
+
+    STORED = auto()
+    DISCARDED = auto()
+    REFUSED = auto()
+
+
+class _End(Enum):
+    ASSIGNED = auto()
+    PERHAPS_ASSIGNED = auto()
+    """The table gets something made from the value, or gets it under what may be another key."""
+    UNASSIGNED = auto()
+
+
+@dataclass(slots=True, eq=False)
+class Site:
+    """An instruction of the application that has got or given a table value.
+
+    Fields:
+        is_final: Whether the value is out of the caller's reach.
+        parameter: The parameter that an assigned value has come from, if any.
+    """
+
+    bytecode: Bytecode
+    position: int
+    line: SourceLine
+    is_final: bool = True
+    parameter: str | None = None
+
+    @property
+    def opname(self) -> str:
+        return self.bytecode.instructions[self.position].opname
+
+
+Origin: TypeAlias = list[tuple[FrameType, Site]]
+"""The frame that has accessed a table, and then its callers, as far as the value can get."""
+
+SITES: Final[dict[tuple[int, int], Site]] = {}
+"""The sites, by the id of their code and by ``f_lasti``. A site keeps that id in use."""
+
+_BYTECODES: Final[dict[int, Bytecode]] = {}
+
+
+class Plan(NamedTuple):
+    """What the code does with the value of an `Origin`.
+
+    Fields:
+        pending: For each frame, the positions from which it can still get to an assignment.
+        dependents: The assignments to the table, under any key, whose value depends on this one.
+    """
+
+    unassigned: Unassigned
+    pending: list[set[int]]
+    dependents: set[tuple[Bytecode, int]]
+
+    @property
+    def has_assignment(self) -> bool:
+        return any(self.pending)
+
+
+def _get_bytecode(code: CodeType) -> Bytecode:
+    return _BYTECODES.get(id(code)) or _BYTECODES.setdefault(id(code), Bytecode(code))
+
+
+def trace_origin(frame: FrameType | None) -> Origin:
+    """Return the origin of the value that ``frame`` is reading or assigning now."""
+    origin: Origin = []
+    while frame is not None and frame.f_globals.get("__package__") != "asyncio":
+        site = SITES.get((id(frame.f_code), frame.f_lasti))
+        if site is None and is_application_code(frame.f_code, frame.f_globals):
+            site = SITES[id(frame.f_code), frame.f_lasti] = _create_site(frame)
+        if site is not None:
+            origin.append((frame, site))
+            if site.is_final:
+                break
+        frame = frame.f_back
+    return origin
+
+
+def _create_site(frame: FrameType) -> Site:
+    code = frame.f_code
+    bytecode = _get_bytecode(code)
+    line = SourceLine(code.co_filename, frame.f_lineno)
+    site = Site(bytecode, bytecode.find_position(frame.f_lasti), line)
+    steps = _list_first_steps(site, Relation.SAME, None)
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    site.parameter = next((n for each in steps for n in each.state.names if n in parameters), None)
+    walk = _Walk(_Graph(lambda _: False), bytecode, {}, site)
+    walk.follow(steps, _End.UNASSIGNED)
+    site.is_final = not (walk.returned or site.parameter)
+    return site
+
+
+def _list_first_steps(site: Site, result: Relation, passed: Origin | None) -> list[Step]:
+    """Return the steps after a site. ``passed`` starts with the function that it has called."""
+    bytecode = site.bytecode
+    before = bytecode.states[site.position]
+    after = next(bytecode.iter_steps(site.position, before)).state.stack
+    if site.opname == "STORE_SUBSCR":
+        given = before.stack[-3].expression
+        stack = tuple(Slot(e, Relation.SAME if e == given else Relation.NONE) for e, _ in after)
+        return [Step(site.position + 1, State(stack, _relate_variable(given)))]
+    # The result of a loop or of an `await` comes from an object that is on the stack already.
+    depth = {"FOR_ITER": 1, "SEND": 2}.get(site.opname)
+    slots = [*(before.stack if depth else after)]
+    if not slots:
+        return []
+    made = slots[-(depth or 1)].expression
+    slots[-(depth or 1)] = Slot(made, result)
+    names = _relate_variable(_find_argument(made, passed)) if made[0] == "call" else {}
+    return [Step(site.position + (not depth), State(tuple(slots), names))]
+
+
+def _relate_variable(expression: Expression) -> dict[str, Relation]:
+    return {expression[1]: Relation.SAME} if expression[0] == "name" else {}
+
+
+def _find_argument(call: Expression, passed: Origin | None) -> Expression:
+    """Return the argument of ``call`` that a table was given."""
+    _, callee, arguments, keywords = call
+    if passed is None:
+        is_given = callee[0] == "attr" and callee[2] in {"setdefault", "__setitem__"}
+        return arguments[-1] if is_given else call
+    site = passed[0][1]
+    parameters = site.bytecode.code.co_varnames
+    if callee[0] == "attr" and parameters[:1] in {("self",), ("cls",)}:
+        arguments = (callee[1], *arguments)
+    names = (*parameters[: len(arguments) - len(keywords)], *keywords)
+    return dict(zip(names, arguments, strict=False)).get(site.parameter, call)
+
+
+def _find_accessed_entry(site: Site) -> tuple[Expression | None, Expression | None]:
+    """Return the expressions with which a site names its table and its key."""
+    instruction = site.bytecode.instructions[site.position]
+    stack = site.bytecode.states[site.position].stack
+    if is_subscript(instruction) or instruction.opname == "STORE_SUBSCR":
+        return stack[-2].expression, stack[-1].expression
+    if instruction.opname not in CALLS:
+        return None, None
+    call = site.bytecode.read_call(site.position, stack)
+    if call.method is None:
+        return None, None
+    owner = call.callee.expression[1]
+    if owner[0] == "item" and call.method in {"value", "current", "now", "delta"}:
+        return owner[1], owner[2]
+    return owner, call.arguments[0].expression if call.arguments else None
+
+
+@dataclass(slots=True)
+class _Graph:
+    """The paths of a value. A node is an `_End`, or an instruction of a `_Walk`.
+
+    Fields:
+        skips_disabled: Whether to leave out the branches that a global flag switches off.
+        sources: The nodes that lead to each node, and whether they do so by an exception.
+        changes: The nodes that may change the value, and whether they certainly do.
+        compared: What was tested for being larger or smaller than the value, as for a maximum.
+    """
+
+    is_table: Callable[[Any], bool]
+    skips_disabled: bool = False
+    sources: defaultdict[Hashable, set[tuple[Hashable, bool]]] = field(
+        default_factory=lambda: defaultdict(set)
+    )
+    changes: dict[Hashable, bool] = field(default_factory=dict[Hashable, bool])
+    compared: set[Expression] = field(default_factory=set[Expression])
+    dependents: set[tuple[Bytecode, int]] = field(default_factory=set[tuple[Bytecode, int]])
+
+    def link(self, node: Hashable, successor: Hashable, *, is_exceptional: bool = False) -> None:
+        self.sources[successor].add((node, is_exceptional))
+
+    def find_ancestors(self, end: _End, *, with_exceptions: bool = True) -> set[Any]:
+        found = set[Hashable]()
+        waiting: list[Hashable] = [end]
+        while waiting:
+            for node, is_exceptional in self.sources[waiting.pop()]:
+                if node not in found and (with_exceptions or not is_exceptional):
+                    found.add(node)
+                    waiting.append(node)
+        return found
+
+    def decide(self) -> Unassigned:
+        assigned = self.find_ancestors(_End.ASSIGNED)
+        pending = assigned | self.find_ancestors(_End.PERHAPS_ASSIGNED)
+        tentative = self.changes.keys() & pending & self.find_ancestors(_End.UNASSIGNED)
+        if not tentative:
+            return Unassigned.STORED
+        certain = {node for node, is_certain in self.changes.items() if is_certain}
+        declined = self.find_ancestors(_End.UNASSIGNED, with_exceptions=False)
+        # A change that no assignment follows may be the only one, and would have to be stored.
+        is_doubtful = certain - pending and not certain & tentative & declined
+        return (
+            Unassigned.REFUSED if is_doubtful or not tentative & assigned else Unassigned.DISCARDED
+        )
+
+
+class _Walk:
+    """Follows a value through one function.
+
+    A node is ``(walk, lap, position)``. The lap is 1 after a loop has come back to the site, which
+    then gives another value.
+
+    Attributes:
+        returned: How the function's result relates to the value.
+        returns: The nodes after which the caller has the value.
+    """
+
+    def __init__(
+        self, graph: _Graph, bytecode: Bytecode, scope: Scope, site: Site | None, depth: int = 0
+    ) -> None:
+        self.returned = Relation.NONE
+        self.returns: set[Hashable] = set()
+        self.entry: tuple[Expression | None, Expression | None] = (None, None)
+        self._graph = graph
+        self._bytecode = bytecode
+        self._scope = scope
+        self._site = site
+        self._depth = depth
+        self._states: dict[tuple[int, int], State] = {}
+        self._waiting: list[tuple[int, int]] = []
+        self._callees: dict[Hashable, _Walk] = {}
+        self._after_return: Hashable = _End.UNASSIGNED
+
+    def follow(self, steps: Iterable[Step], after_return: Hashable) -> None:
+        """Add all paths that start with ``steps``. The walk itself is their first node."""
+        self._after_return = after_return
+        for step in steps:
+            self._add_step(self, 0, step)
+        while self._waiting:
+            self._visit(*self._waiting.pop())
+
+    def select_positions(self, nodes: set[Hashable]) -> set[int]:
+        """Return the positions of this function that are among ``nodes``, except its returns."""
+        own = {(self, *place): place[1] for place in self._states}
+        return {own[node] for node in (own.keys() & nodes) - self.returns}
+
+    def _add_step(self, node: Hashable, lap: int, step: Step) -> None:
+        place = lap, step.position
+        self._graph.link(node, (self, *place), is_exceptional=step.is_exceptional)
+        known = self._states.get(place)
+        merged = self._states[place] = step.state if known is None else known.merge(step.state)
+        if merged != known:
+            self._waiting.append(place)
+
+    def _visit(self, lap: int, position: int) -> None:
+        node = self, lap, position
+        state = self._states[lap, position]
+        name = self._bytecode.instructions[position].opname
+        if name in RETURNS or self._is_yielded(name, state):
+            self._return(
+                node, Relation.NONE if name == "RETURN_CONST" else state.stack[-1].relation
+            )
+            return
+        if self._site is not None:
+            is_back = position == self._site.position and name not in {"FOR_ITER", "SEND"}
+            if (name == "GET_ANEXT" and position < self._site.position) or (is_back and lap):
+                self._graph.link(node, _End.UNASSIGNED)  # This is the loop over the records.
+                return
+            lap |= is_back
+        if end := self._find_assignment(position, state):
+            self._graph.link(node, end)
+            return
+        steps = [*self._bytecode.iter_steps(position, self._note_changes(node, position, state))]
+        if name == "RAISE_VARARGS" and not steps:
+            self._graph.link(node, _End.UNASSIGNED, is_exceptional=True)
+        before = self._enter_callee(node, position, state) if name in CALLS else node
+        if self._graph.skips_disabled:
+            steps = self._select_enabled(name, state, steps)
+        for step in steps:
+            self._add_step(node if step.is_exceptional else before, lap, step)
+
+    def _select_enabled(self, name: str, state: State, steps: list[Step]) -> list[Step]:
+        if not (name.startswith("POP_JUMP") and name.endswith(("_IF_TRUE", "_IF_FALSE"))):
+            return steps
+        tested = state.stack[-1].expression
+        is_global = tested[0] == "name" and tested[1] not in self._bytecode.code.co_varnames
+        flag = look_up(tested, self._scope) if is_global else None
+        return [steps[flag == name.endswith("TRUE")]] if isinstance(flag, bool) else steps
+
+    def _is_yielded(self, name: str, state: State) -> bool:
+        is_generator = self._bytecode.code.co_flags & inspect.CO_GENERATOR
+        return bool(name == "YIELD_VALUE" and is_generator and state.stack[-1].relation)
+
+    def _return(self, node: Hashable, result: Relation) -> None:
+        self.returned = max(self.returned, result)
+        if self._site is not None and (result or self._site.parameter):
+            self.returns.add(node)
+        else:
+            self._graph.link(node, self._after_return)
+
+    def _is_table(self, expression: Expression) -> bool:
+        if expression == self.entry[0] or self._graph.is_table(look_up(expression, self._scope)):
+            return True
+        owner = look_up(expression[1], self._scope) if expression[0] == "item" else None
+        return self._graph.is_table(owner) and hasattr(owner, "ValueType")  # table[key][window]
+
+    def _find_assignment(self, position: int, state: State) -> _End | None:
+        name = self._bytecode.instructions[position].opname
+        if name in CALLS:
+            call = self._bytecode.read_call(position, state.stack)
+            is_given = call.method in _ASSIGNING_METHODS and any(e.relation for e in call.arguments)
+            return _End.ASSIGNED if is_given and self._is_table(call.callee.expression[1]) else None
+        if name != "STORE_SUBSCR":
+            return None
+        value, (table, _), (key, _) = state.stack[-3:]
+        is_dependent = value.relation or value.expression in self._graph.compared
+        if not (is_dependent and self._is_table(table)):
+            return None
+        self._graph.dependents.add((self._bytecode, position))
+        own_key = self.entry[1] or key
+        if value.relation is not Relation.SAME:
+            return _End.PERHAPS_ASSIGNED if value.relation and key == own_key else None
+        is_own = key == own_key or {key[0], own_key[0]} <= {"name", "attr", "item"}
+        return _End.ASSIGNED if is_own else _End.PERHAPS_ASSIGNED
+
+    def _note_changes(self, node: Hashable, position: int, state: State) -> State:
+        """Note whether an instruction changes the value, or puts it into another object."""
+        instruction = self._bytecode.instructions[position]
+        stack = state.stack
+        if depth := _OWNER_DEPTHS.get(instruction.opname):
+            if stack[-depth].relation:
+                self._graph.changes[node] = True
+            elif instruction.opname.startswith("STORE_") and stack[-depth - 1].relation:
+                return self._relate_container(stack[-depth].expression, state)
+        elif is_in_place(instruction) and stack[-2].relation:
+            self._graph.changes[node] = stack[-2].relation is Relation.SAME
+        elif instruction.opname == "COMPARE_OP" and instruction.argval[0] in "<>":
+            if stack[-1].relation or stack[-2].relation:
+                self._graph.compared |= {e for e, _ in stack[-2:] if e[0] != "const"}
+        elif instruction.opname in CALLS:
+            return self._note_call(node, self._bytecode.read_call(position, stack), state)
+        return state
+
+    def _note_call(self, node: Hashable, call: Call, state: State) -> State:
+        callee = call.callee.expression
+        if call.callee.relation:
+            if call.method not in _READING_METHODS:
+                self._graph.changes[node] = call.method in _CHANGING_METHODS
+        elif any(each.relation for each in call.arguments):
+            if call.method in _CHANGING_METHODS:
+                return self._relate_container(callee[1], state)
+            is_built_in = callee[0] == "name" and hasattr(builtins, callee[1])
+            if not is_built_in or callee[1] in {"setattr", "delattr"} or callee[1] in self._scope:
+                self._graph.changes[node] = False
+        return state
+
+    def _relate_container(self, expression: Expression, state: State) -> State:
+        while expression[0] in {"attr", "item"} and not self._is_table(expression):
+            expression = expression[1]
+        if expression[0] != "name" or self._is_table(expression):
+            return state
+        return State(state.stack, state.names | {expression[1]: Relation.DERIVED})
+
+    def _enter_callee(self, node: Hashable, position: int, state: State) -> Hashable:
+        """Follow the value into the function of a call, and return the node after that call."""
+        call = self._bytecode.read_call(position, state.stack)
+        callee = look_up(call.callee.expression, self._scope)
+        is_method = isinstance(callee, MethodType)
+        function = callee.__func__ if is_method else callee
+        if isinstance(function, FunctionType):
+            function = inspect.unwrap(function)
+        if not isinstance(function, FunctionType) or self._depth >= _CALL_DEPTH_MAX:
+            return node
+        code = function.__code__
+        parameters = bind_arguments(callee, len(call.arguments), call.keywords)
+        slots = dict(zip(parameters, call.arguments, strict=True))
+        if is_method and call.method and code.co_argcount:
+            slots[code.co_varnames[0]] = _build_receiver(call, state)
+        names = {name: state.names[name] for name in code.co_freevars if name in state.names}
+        names |= {name: each.relation for name, each in slots.items()}
+        if not any(names.values()) or not is_application_code(code, function.__globals__):
+            return node
+        after = node, "returned"
+        if node not in self._callees:
+            given = {name: look_up(each.expression, self._scope) for name, each in slots.items()}
+            scope = build_scope(function, given)
+            walk = _Walk(self._graph, _get_bytecode(code), scope, None, self._depth + 1)
+            self._callees[node] = walk
+            self._graph.link(node, walk)
+        self._graph.changes.pop(node, None)
+        self._callees[node].follow([Step(0, State((), names))], after)
+        return after
+
+
+def _build_receiver(call: Call, state: State) -> Slot:
+    owner = call.callee.expression[1]
+    relation = state.names.get(owner[1]) if owner[0] == "name" else None
+    return Slot(owner, relation or call.callee.relation)
+
+
+def build_plan(origin: Origin, is_table: Callable[[Any], bool]) -> Plan:
+    """Follow the value of ``origin``. ``is_table`` recognizes the table that it belongs to."""
+    plan = _follow_origin(origin, _Graph(is_table))
+    if plan.unassigned is Unassigned.DISCARDED and origin[0][1].opname == "STORE_SUBSCR":
+        # The code has stored the value, and a flag keeps it from ever storing it again. It has
+        # decided nothing about the change, and is no dry run either.
+        enabled = _follow_origin(origin, _Graph(is_table, skips_disabled=True))
+        if not enabled.has_assignment:
+            return plan._replace(unassigned=Unassigned.REFUSED)
+    return plan
+
+
+def _follow_origin(origin: Origin, graph: _Graph) -> Plan:
+    walks: list[_Walk] = []
+    for level, (frame, site) in enumerate(origin):
+        scope = ChainMap(dict(frame.f_locals), frame.f_globals)
+        walk = _Walk(graph, site.bytecode, scope, site)
+        if walks:
+            steps = _list_first_steps(site, walks[-1].returned, origin[level - 1 :])
+            for node in walks[-1].returns:
+                graph.link(node, walk)
+        else:
+            steps = _list_first_steps(site, Relation.SAME, None)
+            walk.entry = _find_accessed_entry(site)
+        walk.follow(steps, _End.UNASSIGNED)
+        walks.append(walk)
+    for node in walks[-1].returns if walks else ():
+        graph.link(node, _End.UNASSIGNED)
+    nodes = graph.find_ancestors(_End.ASSIGNED) | graph.find_ancestors(_End.PERHAPS_ASSIGNED)
+    pending = [walk.select_positions(nodes) for walk in walks]
+    return Plan(graph.decide(), pending, graph.dependents)
