@@ -6,7 +6,8 @@ import onceflow
 from nexmark.events import DAY_S, Auction, Bid, app, auctions, bids
 
 averages = app.topic("nexmark-q6", value_serializer="json")
-highest = app.Table("q6-highest", default=int)
+highest = app.Table("q6-highest", default=int, per_partition=True)
+"""Keyed by auction, like the timers, but partitioned by seller. An auction has one seller."""
 last_ten = app.Table("q6-last-ten", default=list)
 
 
@@ -17,7 +18,7 @@ async def close(key: str, seller: int) -> None:
     await averages.send(value={"seller": seller, "auction": int(key), "price": average})
 
 
-closing = app.Timers("q6-closing", on_due=close, grace=10)
+closing = app.Timers("q6-closing", on_due=close, grace=10, per_partition=True)
 
 
 @app.agent(app.join(auctions, bids, within=(0, DAY_S), grace=10, name="q6"))

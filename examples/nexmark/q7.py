@@ -23,7 +23,7 @@ async def tell(_: object, best: list[dict[str, Any]]) -> None:
 
 
 prices = app.Table(
-    "q7-prices", default=list, on_window_close=tell, late="nexmark-q7-late"
+    "q7-prices", default=list, on_window_close=tell, late="nexmark-q7-late", per_partition=True
 ).tumbling(10, grace=4)
 
 here = app.Table("q7-here", default=int).tumbling(10, grace=4)

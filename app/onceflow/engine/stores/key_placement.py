@@ -60,17 +60,26 @@ class KeyedState(Protocol):
     @property
     def is_replicated(self) -> bool: ...
     @property
+    def is_internal(self) -> bool: ...
+    @property
+    def per_partition(self) -> bool: ...
+    @property
     def follower(self) -> str | None: ...
     @property
     def materialized_topics(self) -> frozenset[str]: ...
 
 
-def create_key_placement(state: KeyedState, *, per_partition: bool) -> KeyPlacement | None:
-    """Return the check for a table or aggregate; None if it accepts any key."""
+def is_any_key_intended(state: KeyedState) -> bool:
+    """Return whether each partition of a table or aggregate is meant to have its own entries."""
     kind = DiagnosticKind.TABLE_KEY_SPLIT
     kind = DiagnosticKind.GLOBAL_TABLE_CONFLICT if state.is_replicated else kind
-    is_intended = per_partition or get_context(state.app).diagnostics.is_silenced(kind, state.name)
-    return None if is_intended or state.partition_count == 1 else KeyPlacement(state)
+    is_silenced = get_context(state.app).diagnostics.is_silenced(kind, state.name)
+    return is_silenced or state.per_partition or state.is_internal
+
+
+def create_key_placement(state: KeyedState) -> KeyPlacement | None:
+    """Return the check for a table or aggregate; None if it accepts any key."""
+    return None if is_any_key_intended(state) or state.partition_count == 1 else KeyPlacement(state)
 
 
 class _Shortcut(NamedTuple):

@@ -686,7 +686,7 @@ class StoredTable(TableMapping[K, V]):
         if self.is_internal:
             return
         if not self.parts:
-            self.placement = create_key_placement(self, per_partition=self.per_partition)
+            self.placement = create_key_placement(self)
         part.placement = None if self.is_replicated else self.placement
         part.write_placement = self.placement if self.is_replicated else None
         part.on_bytes_miss = partial(check_bytes_miss, self)

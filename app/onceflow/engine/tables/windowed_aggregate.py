@@ -186,6 +186,7 @@ class WindowedAggregate(LookupMixin):
     layout = StoreKeyLayout.PLAIN
     ttl_index_layout = None
     alike: frozenset[str] = frozenset()
+    is_internal = False
     is_replicated = False
     follower = None
 
@@ -407,7 +408,7 @@ class WindowedAggregate(LookupMixin):
         if metadata == self._metadata_rows:
             self._has_metadata.add(number)
         if not self.parts:
-            self.placement = create_key_placement(self, per_partition=self.per_partition)
+            self.placement = create_key_placement(self)
         part = self.parts[number] = self._select_partition_factory(number, store)(number, store)
         if isinstance(part, FixedWindowPartition):
             part.stream_time_ms = part.settled_ms = infer_stream_time_ms(

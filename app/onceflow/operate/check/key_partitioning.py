@@ -70,15 +70,8 @@ async def check_key_placement(
     counts = {
         e.name: e.partition_count for e in sources if e.partition_count > 1 and e.name in names
     }
-    partitions = [
-        Partition(name, number) for name, count in counts.items() for number in range(count)
-    ]
     try:
-        ends = await admin.fetch_end_offsets(partitions) if partitions else {}
-        starts = {
-            partition: max(0, end - PLACEMENT_SAMPLE_SIZE) for partition, end in ends.items() if end
-        }
-        runs = await asyncio.to_thread(_read_newest_records, config, starts)
+        runs = await read_newest_records(admin, config, counts, PLACEMENT_SAMPLE_SIZE)
     except OnceflowError as error:
         return [
             CheckFindingFactory("keys").skipped(f"the newest records could not be read: {error}")
@@ -125,7 +118,17 @@ def _find_problems(
     }
 
 
-def _read_newest_records(config: ClientConfig, starts: Mapping[Partition, int]) -> list[RecordRun]:
+async def read_newest_records(
+    admin: KafkaAdmin, config: ClientConfig, counts: Mapping[str, int], offsets: int
+) -> list[RecordRun]:
+    """Read the last ``offsets`` of each partition of the topics in ``counts``."""
+    partitions = [Partition(name, n) for name, count in counts.items() for n in range(count)]
+    ends = await admin.fetch_end_offsets(partitions) if partitions else {}
+    starts = {partition: max(0, end - offsets) for partition, end in ends.items() if end}
+    return await asyncio.to_thread(_read_to_end, config, starts)
+
+
+def _read_to_end(config: ClientConfig, starts: Mapping[Partition, int]) -> list[RecordRun]:
     """Read each partition from its offset in ``starts`` to its end.
 
     The result includes the records of open transactions. This call does blocking I/O.

@@ -74,6 +74,7 @@ from onceflow.operate.check.rules import (
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
 from onceflow.operate.check.size_limits import check_size_limits
 from onceflow.operate.check.standby_replicas import check_standby_replicas
+from onceflow.operate.check.stored_keys import check_stored_keys
 from onceflow.operate.check.worker_count import check_worker_count
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
 from onceflow.operate.progress_reporting import pluralize
@@ -466,6 +467,7 @@ class _PreflightCheckRunner:
             read = [each.name for each in topology.topics if each.roles[0] is TopicRole.SOURCE]
             sources = [topics[name] for name in read if name in topics]
             self.findings += await check_input_keys(runtime, admin, sources)
+            self.findings += await check_stored_keys(runtime, admin, topics)
         dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
         first_start = await predict_first_start(runtime, facts, self.timeout_s)
