@@ -26,7 +26,7 @@ prices = app.Table(
     "q7-prices", default=list, on_window_close=tell, late="nexmark-q7-late", per_partition=True
 ).tumbling(10, grace=4)
 
-here = app.Table("q7-here", default=int).tumbling(10, grace=4)
+here = app.Table("q7-here", default=int, per_partition=True).tumbling(10, grace=4)
 """The highest price per window in each input partition."""
 
 

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
     from onceflow.engine.commit.open_epoch_effects import OpenEpoch
     from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
+    from onceflow.engine.commit.rule_exchange import RuleExchange
     from onceflow.engine.commit.savepoint_hold import SavepointHold
     from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
     from onceflow.engine.delivery.row_dispatch import RowDispatcher
@@ -111,6 +112,7 @@ class EpochDriver:
     pending_effects: EffectApplier
     sink_rows: RowDispatcher
     sightings: SightingExchange
+    rule_exchange: RuleExchange
     hold: SavepointHold
     take_over: Callable[[fx.BeginPartitionTakeover], PartitionTakeoverDriver]
     replace_incarnation: Callable[[], Awaitable[None]]
@@ -598,6 +600,7 @@ class EpochDriver:
 
         may_wait = self.work.may_run_user_callbacks() or self.sender.unacknowledged
         may_wait = may_wait or self.context.topology.patterns or self.sightings.has_keys
+        may_wait = may_wait or self.rule_exchange.has_news
         if may_wait or self.sink_rows.provisional or self.context.topology.has_event_time:
             # A separate task lets a partition revocation cancel the callbacks and the wait.
             self._wait_task = self.inbox.spawn(produce())
@@ -616,6 +619,7 @@ class EpochDriver:
                 and await self._wait_for_at_least_once_sends(effect.commit_epoch)
                 and await self.sink_rows.verify_rejections()
                 and await self.sightings.check_epoch(effect.commit_epoch)
+                and await self.rule_exchange.check_epoch(effect.commit_epoch)
             ):
                 abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)

@@ -87,6 +87,7 @@ class RunMode:
         waits_for_sources: Whether readers of an intermediate topic wait for its senders.
         follows_global_tables: Whether records wait until the replicas of global tables catch up.
         counts_dead_letters: Whether the dead-letter queue is read for a gauge.
+        has_peers: Whether other workers may have the partitions that this one lacks.
         recorded_watermarks: Replaces the computation of the tables' watermarks.
         on_repeated_call: If set, the records were processed before, so an external call would be a
             duplicate. The function gets the error of a blocked call, and must stop the run.
@@ -110,6 +111,7 @@ class RunMode:
     waits_for_sources: bool = True
     follows_global_tables: bool = True
     counts_dead_letters: bool = True
+    has_peers: bool = True
     recorded_watermarks: RecordedWatermarks | None = None
     on_repeated_call: Callable[[ConfigError], None] | None = None
 
@@ -178,6 +180,7 @@ def build_test_mode(clock: Clock, *, enforces_size_limits: bool) -> RunMode:
         progress_poll_s=0.001,  # A poll of the log in memory costs nothing.
         waits_for_producers=False,  # No record arrives while the test waits for results.
         counts_dead_letters=False,  # Nothing scrapes the gauge.
+        has_peers=False,  # The log in memory has one reader.
     )
 
 

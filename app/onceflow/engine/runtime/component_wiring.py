@@ -33,6 +33,7 @@ from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
 from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
 from onceflow.engine.commit.pattern_watcher import PatternWatcher
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+from onceflow.engine.commit.rule_exchange import RuleExchange
 from onceflow.engine.commit.savepoint_hold import SavepointHold
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
 from onceflow.engine.commit.standby_manager import StandbyManager
@@ -156,7 +157,7 @@ class EngineComponents:
             IdempotencyKeySampler(self.context.diagnostics),
             self.state_registry.aggregates,
             self.state_registry.table_joins,
-            PlacementRules(self.offset_backup.store),
+            self.rule_exchange.rules,
             self.topic_registry,
             self.key_quoting,
             self.gate,
@@ -444,6 +445,10 @@ class EngineComponents:
             self.outbox_sinks,
         )
         self.sightings = SightingExchange(self.clients, self.offset_backup, self.intake)
+        rules = PlacementRules(self.offset_backup.store, context.incarnation)
+        self.rule_exchange = RuleExchange(
+            context, self.clients, self.offset_backup, self.state_registry, rules
+        )
         upserts = UpsertKeys(self.context, self.graph, self.intake.gate, self.sightings)
         self.sink_rows = RowDispatcher(
             self.participants, self.outbox_sinks, self.intake, pauser, upserts
@@ -666,6 +671,7 @@ class EngineComponents:
             pending_effects=self.pending_effects,
             sink_rows=self.sink_rows,
             sightings=self.sightings,
+            rule_exchange=self.rule_exchange,
             hold=SavepointHold(self.offset_backup, self.inbox),
             take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,

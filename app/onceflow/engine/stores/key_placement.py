@@ -173,11 +173,9 @@ class KeyPlacement:
         raw, (part, _) = fitting[0]
         choices = {shape: _join_selectors(each for _, each in fitting)}
         choices |= self._find_form_choices(part, raw, record.channel)
-        choices[PARTITIONER] = self._partitions.find_choices(
-            raw, record.batch.partition, record.batch.run.keys
-        )
+        placed = self._partitions.find_choices(raw, record.batch.partition, record.batch.run.keys)
         self._rules.narrow(self._name, choices)
-        self._rules.add_right_key(self._name, self._partitions.name_source(topic), raw)
+        self._rules.add_right_key(self._name, self._partitions.name_source(topic), raw, placed)
         self._add_shortcut(key, shape, topic, part, raw)
         return True
 
@@ -205,7 +203,7 @@ class KeyPlacement:
         kind, what = DiagnosticKind.TABLE_KEY_SPLIT, "the record key at different positions"
         if aspect == FORM:
             kind, what = DiagnosticKind.KEY_FORMAT_MISMATCH, "record keys in different formats"
-        elif aspect == PARTITIONER:
+        elif aspect.startswith(PARTITIONER):
             kind, what = DiagnosticKind.PARTITIONERS_DIFFER, "different partitioners"
         self._diagnostics.report(
             kind,

@@ -157,15 +157,19 @@ class PartitionCheck:
             f"a record of {topic} is in partition {number}, where {expected or 'no partitioner'} "
             f"does not put its key, so it would miss its entries of the table {self.table}"
         )
-        if evidence.is_exception(keys - right, right):
+        common = ANY_PARTITIONER.intersection(*fits.values()) if is_known else frozenset[str]()
+        earlier = self.rules.get_topic_partitioners(self.table, self.name_source(topic))
+        has_other_partitioner = common if earlier is None else common & earlier
+        if not has_other_partitioner and evidence.is_exception(keys - right, right):
             raise DeserializationError(
                 f"The key {key!r:.80} is misplaced: {cause}. The table was not used. Send the "
                 "record again, and let the producer's partitioner choose its partition."
             )
         kind = DiagnosticKind.RECORD_KEY_ELSEWHERE
-        if is_known and ANY_PARTITIONER.intersection(*fits.values()):
+        if common:
             is_changed = evidence.stored >= PROOF_KEYS
-            kind = _KINDS[2] if is_changed else DiagnosticKind.PARTITIONERS_DIFFER
+            kind = DiagnosticKind.PARTITIONERS_DIFFER
+            kind = DiagnosticKind.PARTITIONER_CHANGED if is_changed else kind
         self.context.diagnostics.refuse(
             kind, topic=topic, key=key.decode(errors="backslashreplace"), meaning=cause
         )
@@ -194,5 +198,4 @@ class PartitionCheck:
                 fitting = self.find_choices(key, source, keys)
             except DeserializationError as error:
                 raise blame(keys.index(key), "key", str(error).removesuffix(".")) from None
-            self.rules.narrow(self.table, {PARTITIONER: fitting})
-            self.rules.add_right_key(self.table, self.name_source(topic), key)
+            self.rules.add_right_key(self.table, self.name_source(topic), key, fitting)

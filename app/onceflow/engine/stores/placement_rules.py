@@ -18,7 +18,7 @@ from hashlib import sha256
 from typing import Final, TypeAlias
 
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.store import NO_METADATA, MetadataStore
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords, MetadataStore
 
 Choices: TypeAlias = Mapping[str, frozenset[str]]
 """The choices for some aspects. A missing aspect allows every choice."""
@@ -69,10 +69,13 @@ class PlacementRules:
 
     Attributes:
         version: Changes whenever a rule does.
+        unconfirmed: This worker's narrowings that it has not read back; see `rule_exchange`.
     """
 
-    def __init__(self, store: MetadataStore) -> None:
+    def __init__(self, store: MetadataStore, incarnation: str) -> None:
         self.version = 0
+        self.unconfirmed: dict[tuple[str, bytes], tuple[str, list[str]]] = {}
+        self._incarnation = incarnation
         self._store = store
         self._loaded = NO_METADATA
         self._rules = defaultdict[str, dict[str, frozenset[str]]](dict)
@@ -81,11 +84,14 @@ class PlacementRules:
     def load(self) -> None:
         """Add what other workers and earlier runs have stored."""
         snapshot = self._store.snapshot
-        if snapshot is self._loaded:
-            return
-        self._loaded = snapshot
-        for (table, _), (aspect, choices) in snapshot.scan(kinds.KEY_RULE).items():
-            self._intersect(table, aspect, frozenset(choices))
+        if snapshot is not self._loaded:
+            self._loaded = snapshot
+            self.merge(snapshot)
+
+    def merge(self, snapshot: MetadataRecords) -> None:
+        for key, (aspect, choices) in snapshot.scan(kinds.KEY_RULE).items():
+            self._intersect(key[0], aspect, frozenset(choices))
+            self.unconfirmed.pop(key, None)
         for table, entry in snapshot.scan(kinds.RIGHT_KEYS):
             count, _, topic = entry.decode().partition(" ")
             evidence = self._evidence[table, topic]
@@ -114,8 +120,9 @@ class PlacementRules:
         for aspect, allowed in choices.items():
             if self._intersect(table, aspect, allowed):
                 value = aspect, sorted(self._rules[table][aspect])
-                digest = sha256(repr(value).encode()).digest()[:8]
-                self._store.put(kinds.KEY_RULE, (table, digest), value)
+                key = table, sha256(repr((self._incarnation, value)).encode()).digest()[:8]
+                self._store.put(kinds.KEY_RULE, key, value)
+                self.unconfirmed[key] = value
 
     def _intersect(self, table: str, aspect: str, allowed: frozenset[str]) -> bool:
         rule = self._rules[table]
@@ -126,7 +133,13 @@ class PlacementRules:
         self.version += 1
         return True
 
-    def add_right_key(self, table: str, topic: str, key: bytes) -> None:
+    def get_topic_partitioners(self, table: str, topic: str) -> frozenset[str] | None:
+        """Return the partitioners that explain the right keys of one topic; None without any."""
+        return self._rules[table].get(f"{PARTITIONER} of {topic}")
+
+    def add_right_key(self, table: str, topic: str, key: bytes, fitting: frozenset[str]) -> None:
+        """Count a key that has passed, and that the partitioners ``fitting`` put where it is."""
+        self.narrow(table, {PARTITIONER: fitting, f"{PARTITIONER} of {topic}": fitting})
         evidence = self._evidence[table, topic]
         evidence.streak += 1
         if evidence.streak >= PROOF_KEYS:
