@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import MutableSet
 from contextlib import closing, redirect_stdout
+from importlib.util import find_spec
 from pathlib import Path
 
 import faust
@@ -36,7 +37,20 @@ Unlike a timeout, the count slows down with a busy machine.
 TICK_S = 0.01
 
 
-def new_app():
+UPGRADE_STEPS = dict.fromkeys(
+    (
+        "entry.untyped-enum",
+        "entry.untyped-dataclass",
+        "entry.untyped-json-method",
+        "model_entry.untyped-pydantic",
+    ),
+    ("value_type_missing",),
+)
+"""The errors that the changelog tells a program to ignore, if it wants to keep its results."""
+
+
+def new_app(ignored=()):
+    has_errors = find_spec("onceflow.observe") and find_spec("onceflow.observe.diagnostic_kinds")
     return onceflow.App(
         "shop",
         broker="onceflow://127.0.0.1:1",
@@ -44,6 +58,7 @@ def new_app():
         consumer_auto_offset_reset="earliest",
         web_enabled=False,
         on_error="dead_letter",
+        **({"ignore_diagnostics": [*ignored]} if ignored and has_errors else {}),
     )
 
 
@@ -140,9 +155,9 @@ async def finish(driver, input_count):
             await asyncio.sleep(0.01)
 
 
-async def run(program, part):
+async def run(program, part, ignored=()):
     """Run a part of a program's input in the current directory."""
-    app = new_app()
+    app = new_app(ignored)
     first, end = part.value
     earlier = load(Path()) if first else None
     if earlier and earlier.error:
@@ -205,7 +220,7 @@ def main(sources):
         name, part, is_faust, directory = json.loads(line)
         os.chdir(directory)
         if name in known:
-            job = run(known[name], Part[part])
+            job = run(known[name], Part[part], UPGRADE_STEPS.get(name, ()))
         else:
             app_class = faust.App if is_faust else onceflow.App
             job = run_for_progress(progress_programs()[name], app_class)

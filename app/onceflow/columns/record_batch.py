@@ -51,7 +51,8 @@ class RecordBatch:
     is a smaller batch. Each constructor argument is also an attribute.
 
     Args:
-        topic: The name of the source topic.
+        topic: The name of the topic that the batch was read from. Behind `group_by()`, that is the
+            repartition topic.
         partition: The number of the source partition.
         keys: The encoded keys, with None for a record without a key.
         values: The encoded values, with None for a tombstone.

@@ -31,7 +31,7 @@ from onceflow.engine.delivery.two_phase_participants import (
     require_in_flight_record,
 )
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
-from onceflow.engine.execution.stream_reader import StreamReader
+from onceflow.engine.execution.stream_reader import DeliveredRecords, StreamReader
 from onceflow.errors import ConfigError, invariant
 from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent
@@ -275,8 +275,10 @@ class OutboxSinks(EpochListener):
 
     def send_rows(
         self, sink: OutboxSink, value: object, reader: StreamReader, columns: ColumnKnowledge
-    ) -> None:
+    ) -> DeliveredRecords:
         """Send an agent's yielded rows to the sink's outbox topic, in the current transaction.
+
+        Return the records that the rows belong to.
 
         Raises:
             SerializationError: the value cannot be encoded.
@@ -298,6 +300,7 @@ class OutboxSinks(EpochListener):
                 self.sender.send(applier.topic, applier.identity, message, number)
             else:
                 merger.send(number, message)
+        return in_flight
 
 
 def check_outbox_topic_config(name: str, config: dict[str, str]) -> None:

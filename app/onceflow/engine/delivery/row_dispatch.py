@@ -131,11 +131,11 @@ class RowDispatcher(EpochListener):
         self, sink: _Sink, value: object, reader: StreamReader, columns: ColumnKnowledge
     ) -> None:
         if isinstance(sink, Participant):
-            self._participants.rows.add(sink, value, reader, columns)
+            records = self._participants.rows.add(sink, value, reader, columns)
         else:
-            self._outboxes.send_rows(sink, value, reader, columns)
+            records = self._outboxes.send_rows(sink, value, reader, columns)
         if (watch := self.upserts[sink.name]) is not None:
-            watch.add(value, reader.get_in_flight())
+            watch.add(value, records)
 
     def _try_confirm(self, loader: ColumnLoader, reader: StreamReader, *, skips: bool) -> bool:
         """Return whether a load that began before a value was yielded confirms its rejection."""

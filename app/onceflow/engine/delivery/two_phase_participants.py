@@ -141,8 +141,8 @@ class EpochRowBuffer(EpochListener):
         value: object,
         reader: StreamReader,
         columns: ColumnKnowledge = ColumnKnowledge.CACHED,
-    ) -> None:
-        """Encode and buffer a value that an agent yielded to a two-phase sink.
+    ) -> DeliveredRecords:
+        """Encode and buffer a value for a two-phase sink, and return the records that yielded it.
 
         Raises:
             OutsideRecord: the agent has already finished its input record.
@@ -158,7 +158,7 @@ class EpochRowBuffer(EpochListener):
         in_flight = require_in_flight_record(reader, participant.name, self._gate)
         encoded = encode_for_sink(participant, value, columns)
         if self._upgrade.policy.is_shadow:
-            return
+            return in_flight
         size_bytes = self._sizes_bytes.get(participant.name, 0) + encoded.size_bytes
         if size_bytes > PARTICIPANT_ROWS_BYTES_MAX:
             raise SerializationError(
@@ -175,6 +175,7 @@ class EpochRowBuffer(EpochListener):
                 encoded, reader.agent, in_flight.batch, in_flight.culprits, in_flight.record
             )
         )
+        return in_flight
 
     def get_rows(self, name: str) -> list[BufferedRows]:
         """Return the buffered rows for one sink, in the order in which they were yielded."""

@@ -71,10 +71,19 @@ class UpsertKeyWatch:
             or not topology.patterns.keys().isdisjoint(inputs)
         )
 
-    def add(self, value: object, records: DeliveredRecords | None) -> None:
+    def add(self, value: Any, records: DeliveredRecords | None) -> None:
         """Note the keys of a value that has joined the transaction."""
         if records is None:
             return
+        if value.__class__ is dict and self._position is not None and not self._is_tracking:
+            batch = records.batch
+            own = value.get(self._columns[self._position])
+            is_own = (
+                own.__class__ is str
+                and own.encode(errors="replace") == batch.run.keys[records.record.index]
+            )
+            if is_own and batch.__class__ is not CallbackRowBatch:
+                return  # The usual case, without further calls.
         try:
             keys = list_row_keys(value, self._columns)
             is_local = not self._is_tracking and self._belong_to_partition(keys, records)
@@ -205,4 +214,4 @@ def find_delivered_records() -> DeliveredRecords | None:
 
 
 def _to_text(value: object) -> bytes:
-    return value if isinstance(value, bytes) else str(value).encode()
+    return value if isinstance(value, bytes) else str(value).encode(errors="replace")
