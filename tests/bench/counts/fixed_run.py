@@ -27,6 +27,7 @@ from bench.counts.cases import BACKLOG_EPOCH_ORDERS, WORKLOADS, Case
 from bench.counts.meters import InstructionMeter, Meter, OperationMeter
 from bench.orders.workload import WINDOW_MS, OrderGenerator, Portion, ResultLedger, Shape
 from onceflow.environment import env
+from onceflow.ids import Partition
 from onceflow.limits import YOUNG_OBJECTS_MAX
 from onceflow.testing import TopologyDriver, memory_clients
 from onceflow.testing.memory_clients import PendingRecord
@@ -104,14 +105,30 @@ class CountingDriver(TopologyDriver):
         gc.freeze()
         if meter:
             meter.start()
-        while any(cursor.done.get(each, 0) < end for cursor, each, end in ends):
-            self._raise_if_failed()
-            await asyncio.sleep(0)
+        await self._process(ends)
         await self._commit_current_epoch()
         if meter:
             meter.stop()
         log.add, log.on_change, watermarks.poll_upstream = add, on_change, poll_upstream
         del loop.time
+
+    async def _process(self, ends: list[tuple[Any, Partition, int]]) -> None:
+        """Process the input up to ``ends``, and of sorted topics what one poll releases."""
+        intake = self._runtime.intake
+        sorted_topics = self._runtime.graph.order.sorted_topics
+        held = [each for each in ends if each[1].topic in sorted_topics]
+        direct = [each for each in ends if each[1].topic not in sorted_topics]
+        await self._spin(lambda: any(c.done.get(p, 0) < end for c, p, end in direct))
+        if held:
+            await intake.poller.poll_sources()
+            await self._spin(
+                lambda: any(intake.inputs[p].queue or c.batch or c.batches for c, p, _ in held)
+            )
+
+    async def _spin(self, is_busy: Callable[[], bool]) -> None:
+        while is_busy():
+            self._raise_if_failed()
+            await asyncio.sleep(0)
 
     async def verify(self, closing_portion: Portion) -> None:
         """Close all windows, and exit if a result is missing or unexpected."""
