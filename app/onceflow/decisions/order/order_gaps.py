@@ -11,8 +11,6 @@ _REASONS: Final = {
     DisorderCause.CYCLE: "{origin} and its own source would wait for each other in a cycle",
     DisorderCause.CALLBACK: "callbacks or table joins write {origin} after newer records",
     DisorderCause.BATCHES: "the records of {origin} are handled in batches or concurrently",
-    DisorderCause.NOACK: "{origin} uses noack(), so it cannot take turns with the other users of "
-    "its tables and sinks",
     DisorderCause.LOOKUP: "after= cannot wait for all of {origin}, which waits for {topic} in turn",
 }
 
@@ -24,7 +22,6 @@ _REMEDIES: Final = {
     "tolerate a delay, and add this diagnostic to ignore_diagnostics",
     DisorderCause.BATCHES: "process them one at a time: without take(), batches(), noack() "
     'and at_once(), and with concurrency= only in an agent without order="arrival" or in_order=',
-    DisorderCause.NOACK: 'remove noack(), or give {origin} order="arrival" to accept any order',
     DisorderCause.LOOKUP: "let only versioned tables follow {origin}, and give its readers no "
     "after=. If its changes are always in timestamp order, add this diagnostic to "
     "ignore_diagnostics",
@@ -53,8 +50,6 @@ class OrderGap(NamedTuple):
         Behind a cycle or a callback, live processing has no defined order either. A lookup misses
         only changes that are out of order in their own partition.
         """
-        if self.cause is DisorderCause.NOACK:
-            return True
         if self.cause is DisorderCause.BATCHES:
             return self.is_explicit or self.has_timers
         return self.is_explicit and self.cause is not DisorderCause.LOOKUP
@@ -69,7 +64,7 @@ class OrderGap(NamedTuple):
     @property
     def action(self) -> str:
         remedy = _REMEDIES[self.cause].format_map(self._asdict())
-        if self.cause is DisorderCause.NOACK or not self.is_refused:
+        if not self.is_refused:
             return remedy
         if self.cause is DisorderCause.BATCHES:
             return f'{remedy}. If the order does not matter, give {self.agent} order="arrival"'
@@ -103,11 +98,7 @@ def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
 
 
 def _iter_batch_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
-    """Yield the inputs that cannot take turns, and those behind an agent that mixes its records."""
-    for users in plan.state_users:
-        for topic, agent in sorted(users):
-            if len(users) > 1 and agent in plan.unmerged_agents:
-                yield topic, DisorderCause.NOACK, agent
+    """Yield the inputs behind an agent that mixes its records."""
     for topic in sorted(plan.requested_topics):
         if (disorder := plan.find_disorder(topic)) and disorder[0] is DisorderCause.BATCHES:
             yield topic, *disorder

@@ -41,7 +41,6 @@ class DisorderCause(StrEnum):
     CYCLE = "cycle"
     CALLBACK = "callback"
     BATCHES = "batches"
-    NOACK = "noack"
     LOOKUP = "lookup"
     SHARED = "shared"
     SLOW = "slow"
@@ -74,7 +73,6 @@ class OrderPlan:
         join_steps: Maps each topic of a table join to the one that precedes it, if any.
         requests: Maps agents to the topics of the agents that they may ``ask()``.
         batch_agents: The agents that may work on several records at a time.
-        unmerged_agents: Those of them that cannot take turns with other agents.
         bypassed: The topics of the joins with ``at_once()``.
         waits: Maps topics to the followed topics that they wait for, with or without ``after=``.
         implied_waits: The waits without ``after=``, also those for global tables.
@@ -99,7 +97,6 @@ class OrderPlan:
     join_steps: Mapping[str, Collection[str]]
     requests: Mapping[str, Collection[str]]
     batch_agents: Collection[str]
-    unmerged_agents: Collection[str]
     bypassed: Collection[str]
     waits: Mapping[str, Collection[str]]
     implied_waits: frozenset[ImpliedWait]
@@ -146,8 +143,8 @@ class OrderPlan:
         agent = processor.removeprefix(AGENT)
         return agent in self.followers or agent in self._ordered_agents
 
-    def splits_batches(self, agent: str) -> bool:
-        """Return whether an agent takes part in its merge even if it reads lists or batches."""
+    def joins_merges(self, agent: str) -> bool:
+        """Return whether an agent takes part in its merge, however it reads its stream."""
         return self._can_merge(agent)
 
     def _get_ordered_inputs(self, agents: Iterable[str]) -> frozenset[AgentInput]:
@@ -181,9 +178,9 @@ class OrderPlan:
         return [*self._users.values(), *map(self._get_ordered_inputs, self.upsert_sinks.values())]
 
     def _iter_output_users(self) -> Iterator[frozenset[AgentInput]]:
-        """Yield the agents that share an input and an output, unless they handle whole batches."""
+        """Yield the agents that share an input and an output."""
         users = defaultdict[tuple[str, Hashable], set[AgentInput]](set)
-        for each in self._get_ordered_inputs({*self._ordered_agents} - {*self.batch_agents}):
+        for each in self._get_ordered_inputs(self._ordered_agents):
             sent = [e.target for e in self.sends if e.processor == AGENT + each.agent]
             for output in (*sent, *self.sinks.get(each.agent, ())):
                 users[each.topic, output].add(each)

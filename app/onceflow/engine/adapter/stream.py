@@ -236,7 +236,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         return DeliveredRecords(event.batch, culprits, event.acked, event)
 
     async def _start_reading(
-        self, acks: AckMode, *, is_ordered: bool, is_single: bool = False, is_list: bool = False
+        self, acks: AckMode, *, is_single: bool = False, is_list: bool = False
     ) -> bool:
         self._finalized = True
         reference = current_event_ref.get(None)
@@ -254,8 +254,11 @@ class Stream(UnsupportedJoinsMixin[V_co]):
                 self.channel, acks, is_concurrent=not is_alone, reads_lists=is_list
             )
             keeps_order = is_alone or (cursor.turns is not None and cursor.turns.keeps_order)
-            cursor.is_ordered = is_ordered and keeps_order
-            cursor.is_sequential = is_single and is_ordered and is_alone
+            cursor.is_sequential = is_alone and is_single and acks is AckMode.AUTOMATIC
+            cursor.is_ordered = keeps_order and (
+                (is_single and acks is AckMode.AUTOMATIC)
+                or get_runtime(self.app).graph.order.joins_merges(self.reader.agent)
+            )
             cursor.is_starting = False
             if get_runtime(self.app).inbox.is_running:
                 get_runtime(self.app).intake.merged.reset()
@@ -268,11 +271,6 @@ class Stream(UnsupportedJoinsMixin[V_co]):
     @property
     def _ack_mode(self) -> AckMode:
         return AckMode.AUTOMATIC if self.enable_acks else AckMode.MANUAL
-
-    @property
-    def _joins_merges(self) -> bool:
-        """Whether a list or batch ends where a record of a merged input comes next."""
-        return get_runtime(self.app).graph.order.splits_batches(self.reader.agent)
 
     def _report_reader_exit(
         self,
@@ -308,7 +306,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         event: RecordEvent | None = None
         batch: InFlightBatch | None = None
         acks = self._ack_mode
-        started_here = await self._start_reading(acks, is_ordered=self.enable_acks, is_single=True)
+        started_here = await self._start_reading(acks, is_single=True)
         hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         try:
             while (batch := await self._next_batch(cursor, batch)) is not None:
@@ -469,7 +467,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         channel = cast("Topic", self.channel)
         event: RecordEvent | None = None
         task = asyncio.current_task()
-        started_here = await self._start_reading(AckMode.AUTOMATIC, is_ordered=self._joins_merges)
+        started_here = await self._start_reading(AckMode.AUTOMATIC)
         hooks = SensorHooks.for_stream(self.app, self)
         try:
             while not self.should_stop:
@@ -658,8 +656,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         within_s = want_seconds(within) if within else None
         buffer = TakeBuffer(self, self.reader, self.processed, channel, max_size, within_s)
         task = asyncio.current_task()
-        is_ordered = acks is AckMode.AUTOMATIC and self._joins_merges
-        started_here = await self._start_reading(acks, is_ordered=is_ordered, is_list=True)
+        started_here = await self._start_reading(acks, is_list=True)
         handed_out: list[RecordEvent] = []
         hooks = SensorHooks.for_stream(self.app, self)
         try:

@@ -489,14 +489,17 @@ class SubscriptionCursor:
         if get_ident() != loop.thread_id and loop.is_other_thread:
             loop.post(partial(self.acknowledge, batch, index))
             return
-        if self.unacknowledged:
-            self.unacknowledged.pop((batch.partition, batch.run.offsets[index]), None)
+        is_passed = self.unacknowledged and self.unacknowledged.pop(
+            (batch.partition, batch.run.offsets[index]), None
+        )
         if batch.attempt_id is self.gate.attempt_id:
             if self.gate.oversized:
                 self.gate.hooks.check_oversized()
             self.in_progress -= 1
             if self.turns is not None:
                 self.turns.on_ack()
+            if is_passed and (merge := self.find_merge(batch.partition)) is not None:
+                merge.on_batch_left()
             self.gate.signal_progress()
 
     def reset(self) -> None:

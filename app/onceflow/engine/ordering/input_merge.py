@@ -180,6 +180,7 @@ class MergedInput:
 
 def _may_be_processing(cursor: SubscriptionCursor, partition: Partition) -> bool:
     held = [each.batch.partition for reader in cursor.readers if (each := reader.get_in_flight())]
+    held += [each for each, _ in cursor.unacknowledged]
     return partition in held or not held  # A reader that has just failed is no longer listed.
 
 
@@ -224,6 +225,7 @@ class MergeReader:
         if len(merged.cursors) > 1:
             first = cursor if (found := merged.find_next()) is None else found[0]
             is_busy = cursor.turns is not None and cursor.turns.is_busy(batch.number)
+            is_busy |= bool(cursor.unacknowledged) and found is not None and found[1] is None
             if (first.collected and merged.end_list(first)) or is_busy or first is not cursor:
                 return start
             stop = start + 1

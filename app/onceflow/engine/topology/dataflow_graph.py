@@ -247,8 +247,7 @@ class DataflowGraph:
         is_early, plan = self._expected is None, self.order
         if is_early:
             self._invalidate()  # Starting agents may yet create the objects that their code names.
-        merged = {each.agent for topic in plan.merged_topics for each in plan.merges[topic]}
-        return not merged.isdisjoint(plan.unmerged_agents) or bool(list_order_gaps(plan))
+        return bool(list_order_gaps(plan))
 
     def find_possible_readers(self, topic: str) -> set[str]:
         """Return the agents that are known to read a topic, or that may be about to open it."""

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
 
 _REQUEST_CALLS: Final = frozenset({"ask", "ask_nowait", "map", "kvmap", "join", "kvjoin"})
-_MANUAL_ACK_CALLS: Final = frozenset({"noack", "noack_take"})
-_BATCH_CALLS: Final = _MANUAL_ACK_CALLS | {"batches", "take", "take_events", "take_with_timestamp"}
+_BATCH_CALLS: Final = frozenset(
+    {"batches", "take", "take_events", "take_with_timestamp", "noack", "noack_take"}
+)
 
 
 @dataclass(frozen=True)
@@ -90,11 +91,6 @@ class OrderPlanner:
             join_steps={**join_steps},
             requests={name: self._list_asked_topics(name, flow) for name in agents},
             batch_agents={name for name in agents if self._is_batched(name)},
-            unmerged_agents={
-                name
-                for name, each in agents.items()
-                if self._is_batched(name, splits_batches=each.order is not RecordOrder.ARRIVAL)
-            },
             bypassed={
                 topic
                 for each in local
@@ -146,7 +142,7 @@ class OrderPlanner:
                 awaited = [*each.after, *(() if each.key_order is None else local)]
                 readers[name] = TableReader(
                     each.wait_s,
-                    not self._is_batched(name, splits_batches=True),
+                    each.order is not RecordOrder.ARRIVAL,
                     [table.name for table in followed if any(table is e for e in awaited)],
                 )
         tables = [
@@ -157,11 +153,10 @@ class OrderPlanner:
         ]
         return find_implied_waits(flow, tables, readers, self._map_awaited_topics(local))
 
-    def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:
-        calls = _MANUAL_ACK_CALLS if splits_batches else _BATCH_CALLS
+    def _is_batched(self, agent: str) -> bool:
         own = self._agents[agent]
         is_mixed = own.concurrency > 1 and own.order is RecordOrder.ARRIVAL
-        return is_mixed or bool(self.find_names(agent) & calls)
+        return is_mixed or bool(self.find_names(agent) & _BATCH_CALLS)
 
     def _is_send(self, edge: Edge, origin: EdgeOrigin) -> bool:
         """An agent that opens streams may name a topic in order to read it."""

@@ -171,6 +171,20 @@ async def test_entries_of_different_keys_cause_no_repetition(tmp_path, kind):
     assert (program.peak, program.calls) == (4, [0, 1, 2, 3])
 
 
+@pytest.mark.parametrize("order", [None, "arrival"])
+async def test_a_change_in_place_counts_as_a_write(tmp_path, order):
+    program = Program()
+    table = program.app.Table("t", default=list)
+
+    async def body(_, n):
+        table["all"].append(n)
+        await program.call(n)
+
+    program.agent(body, concurrency=4, order=order)
+    await program.run(tmp_path, "wxyz")
+    assert program.tables["t"] == {"all": [0, 1, 2, 3]}
+
+
 async def test_a_stale_read_that_only_decides_a_branch_is_repeated(tmp_path):
     program = Program()
     table = program.app.Table("t")
@@ -356,6 +370,44 @@ async def test_a_list_ends_where_a_merged_agent_has_its_turn(tmp_path, source, l
     if source == "a":
         program.agent(lambda *_: asyncio.sleep(0), "b")
     assert await program.run(tmp_path, "x" * 8, "aaab") == {"lists": lists, "seen": seen}
+
+
+async def _read_and_ack(stream, body):
+    async for event in stream.noack().events():
+        await body(None, event.value)
+        event.ack()
+
+
+async def _read_lists_and_ack_later(stream, body):
+    async for events in stream.noack_take(2, within=0.01):
+        for each in events:
+            await body(None, each.value)
+            asyncio.get_running_loop().call_later(0.05, each.ack)
+
+
+@pytest.mark.parametrize("topics", ["aab", "a"])
+@pytest.mark.parametrize(
+    "read",
+    [_read_lists, _read_batches, _read_and_ack, _read_lists_and_ack_later, _read_in_the_background],
+)
+async def test_every_way_to_read_takes_part_in_a_merge(tmp_path, read, topics):
+    program = Program()
+    table = program.app.Table("t")
+
+    async def write(_, n):
+        table["x"] = await program.call(n)
+
+    @program.app.agent(program.topic("a"), uses=[table])
+    async def process(stream):
+        await read(stream, write)
+
+    @program.app.agent(program.topic(topics[-1]))
+    async def look_up(stream):
+        async for _ in stream:
+            await program.out.send(key="seen", value=table["x"])
+
+    expected = [1, 4] if "b" in topics else [*range(6)]
+    assert await program.run(tmp_path, "x" * 6, topics) == {"seen": expected}
 
 
 async def test_concurrent_lists_keep_the_order_of_a_key(tmp_path):

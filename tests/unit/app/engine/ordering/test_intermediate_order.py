@@ -190,10 +190,11 @@ GAPS = {
     f"{TTL}; app.agent(a)(forward_lists); app.agent(mid)(look_up)": (ERROR, "batches"),
     f"{TTL}; app.agent(a)(forward_lists); app.agent(mid, order='arrival')(look_up)": None,
     "app.agent(a)(look_up_lists); app.agent(b, order='time')(update)": None,
-    "app.agent(a)(look_up_and_ack); app.agent(b)(update)": (ERROR, "noack"),
-    "app.agent(a)(look_up_and_ack); table.follow(b)": (ERROR, "noack"),
+    "app.agent(a)(look_up_and_ack); app.agent(b)(update)": None,
+    "app.agent(a)(look_up_and_ack); table.follow(b)": None,
     "app.agent(a, order='arrival')(look_up_and_ack); app.agent(b)(update)": None,
     "app.agent(a)(look_up_and_ack)": None,
+    "app.agent(a)(look_up_and_ack); app.agent(b, order='time')(update)": None,
     f"{TIMERS}; app.agent(a)(set_timers); app.agent(mid)(look_up)": None,
     f"{TIMERS}; app.agent(a)(set_timers); {SORTED}": (ERROR, "callback"),
     "app.agent(table.follow(a).join(app.Table('b').follow(b)), order='time')(emit)": (
