@@ -305,8 +305,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         processors, set_current, new = self._processors, current_event_ref.set, object.__new__
         event: RecordEvent | None = None
         batch: InFlightBatch | None = None
-        acks = self._ack_mode
-        started_here = await self._start_reading(acks, is_single=True)
+        started_here = await self._start_reading(self._ack_mode, is_single=True)
         hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         try:
             while (batch := await self._next_batch(cursor, batch)) is not None:
@@ -351,18 +350,17 @@ class Stream(UnsupportedJoinsMixin[V_co]):
                         yield value
                     if hooks:
                         hooks.on_records_out()
+                    if event.held_values and self.enable_acks and attempt_id is gate.attempt_id:
+                        event.held_values.store_changes(event)
                     if attempt_id is not gate.attempt_id:
                         await self._halt_after_abort()
                     elif not self.enable_acks and value is not FILTERED:
                         track_unacknowledged(event)
+                    elif event.live is False or gate.oversized or event.held_values:  # pyright: ignore[reportUnnecessaryComparison]
+                        event.ack()  # Checks the entries, unless the agent has called it already.
                     else:
-                        if event.held_values:
-                            event.held_values.store_changes(event)
-                        if event.live is False or gate.oversized:  # pyright: ignore[reportUnnecessaryComparison]
-                            event.ack()  # Checks the entries, unless the agent has called it.
-                        else:
-                            event.live = False
-                            cursor.in_progress -= 1
+                        event.live = False
+                        cursor.in_progress -= 1
                     if turns:
                         end_turn([event])
                     if not index % _RECORDS_PER_TIME_CHECK and env.monotonic() > self._turn_ends_s:
@@ -370,7 +368,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         except StopAsyncIteration:
             return
         finally:
-            self._report_reader_exit([event] if event is not None else [], acks, task, hooks)
+            self._report_reader_exit([event] if event else [], self._ack_mode, task, hooks)
             await self._stop_reading(channel, started_here=started_here)
 
     async def _next_batch(
