@@ -1,7 +1,7 @@
 """Temporal (as-of) join: convert each payment with the exchange rate at its event time.
 
-`history=` makes the table versioned. With `after=`, a payment waits for up to `wait` seconds until
-the table has read the rates up to the payment's timestamp.
+`history=` makes the table versioned. A payment waits until the table has read the rates up to the
+payment's timestamp.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ converted = app.topic("converted", key_type=str, value_serializer="json")
 rates = app.Table("rates", history=86_400).follow(rate_changes)
 
 
-@app.agent(payments, after=[rates], wait=5)
+@app.agent(payments)
 async def convert(stream: onceflow.Stream) -> None:
     """Look up the version of the rate that was valid at the payment's timestamp."""
     async for currency, payment in stream.items():

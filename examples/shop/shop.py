@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from math import inf
 from operator import add
 from typing import Any
 
@@ -123,7 +122,7 @@ async def find_customer(stream: onceflow.Stream[Order]) -> None:
         pass
 
 
-@app.agent(by_customer, after=[customers], wait=inf)
+@app.agent(by_customer)
 async def sell(stream: onceflow.Stream) -> None:
     """Repartition the orders by country, and add them to the windows."""
     async for event in stream.group_by(country_of, name="country").events():

@@ -31,7 +31,7 @@ ANNOUNCED: dict[str, tuple[str, ...]] = {
     "record_bound_s": ("*record_bound_s*",),
     "revoke_bound_s": ("*revoke_bound_s*",),
     "call_bound_s": ("onceflow.App.agent(call_bound_s=None)",),
-    "wait=": ("onceflow.App.agent(wait=5)",),
+    "wait=": ("onceflow.App.agent(wait=5)", "onceflow.Agent(wait=0)"),
     "keep_past": ("*keep_past*",),
     "verify_past": ("*verify_past*",),
     "silent_calls": (
@@ -52,6 +52,7 @@ INTERNAL: tuple[str, ...] = (
     "onceflow.*.settle()",
     "onceflow.*.has_indirect_value_type",
     "onceflow.*.is_faust_kind",
+    "onceflow.*.lookup_timing",
     "onceflow.Agent.may_ignore_key_order",
     "onceflow.Agent.settle_key_order_by_history()",
     "onceflow.RecordEvent.table_reads",

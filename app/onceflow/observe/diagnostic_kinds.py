@@ -392,8 +392,8 @@ class DiagnosticKind(StrEnum):
     CONCURRENCY_IGNORED = _Row(
         "concurrency_ignored",
         Severity.ADVICE,
-        "Move that feature to another agent, or remove ``concurrency=``. See 'onceflow docs "
-        "key-order#limits'.",
+        "Move that feature to another agent, or remove ``concurrency=``. See "
+        "'onceflow docs key-order#limits'.",
     )
     """An agent with ``in_order="key"`` uses a feature that cannot run concurrently, so it processes
     one record at a time."""
