@@ -53,6 +53,8 @@ INTERNAL: tuple[str, ...] = (
     "onceflow.*.has_indirect_value_type",
     "onceflow.*.is_faust_kind",
     "onceflow.*.lookup_timing",
+    "onceflow.WindowWrapper.last_reader",
+    "onceflow.WindowWrapper.on_del_key()",
     "onceflow.Agent.may_ignore_key_order",
     "onceflow.Agent.settle_key_order_by_history()",
     "onceflow.RecordEvent.table_reads",
