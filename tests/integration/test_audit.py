@@ -226,3 +226,29 @@ def test_an_audit_includes_the_records_that_overtook_an_unfinished_one(new_shop)
     found = json.loads(done.stdout)
     differences = [(row["key"], row["stored"], row["replayed"]) for row in found["differences"]]
     assert (differences, found["unsteady"]) == ([(doubled, 5, 4)], ["latest"])
+
+
+LOOKUP = """
+    prices = app.Table("prices").follow(app.topic(app.conf.id + "-prices", key_type=str))
+    orders = app.Table("orders", default=int)
+    out = app.topic(app.conf.id + "-out", value_serializer="json", partitions=1)
+
+    @app.agent(app.topic(app.conf.id + "-in", key_type=str))
+    async def add(stream):
+        async for customer, _ in stream.items():
+            orders[customer] += prices.get(customer, 0)
+            await out.send(value=orders[customer])
+"""
+
+
+def test_an_audit_of_a_first_start_gives_keys_the_same_first_values(new_shop):
+    shop = new_shop("first-values", LOOKUP)
+    prices = shop.topic(f"{shop.app_id}-prices", PARTITIONS)
+    shop.order(CUSTOMERS)
+    for price in (b"3", b"5"):
+        shop.program.send(prices, [(each.encode(), price, None, None) for each in CUSTOMERS])
+    shop.start()
+    shop.wait_processed()
+    assert {row[2] for row in shop.program.read(f"{shop.app_id}-out")} == {b"3"}
+    shop.wait_noted()
+    assert shop.audit() == {}
