@@ -129,3 +129,29 @@ async def test_values_with_schemas_are_not_forwarded_to_a_topic_without_a_schema
     ):
         async with TopologyDriver(app, tmp_path):
             pass
+
+
+async def test_first_values_wait_for_their_schemas(tmp_path, monkeypatch):
+    monkeypatch.setattr("onceflow.engine.intake.schema_prefetch.RETRY_S", 0.01)
+    broken, seen = {"2"}, []
+    with registry(broken) as url:
+        app = onceflow.App("waits", topic_partitions=1, schema_registry=url)
+        prices = app.Table("prices").follow(app.topic("p", key_type=str, value_serializer="avro"))
+
+        @app.agent(app.topic("sales", key_type=str))
+        async def sell(stream):
+            async for event in stream.events():
+                price = prices.get(event.key)
+                seen.append(price)
+
+        driver = TopologyDriver(app, tmp_path)
+        producer = TopologyDriver(onceflow.App("producer", topic_partitions=1), tmp_path / "other")
+        producer._log = driver._log
+        async with producer:
+            await producer.feed("sales", b"1", key=b"rum", timestamp=1000)
+            await producer.feed("p", encode_schema_prefix(1) + b"\x02", key=b"tea", timestamp=1001)
+            await producer.feed("p", encode_schema_prefix(2) + b"\x04", key=b"rum", timestamp=1002)
+        threading.Timer(0.3, broken.clear).start()
+        async with driver:
+            await driver.settle()
+        assert seen == [2]

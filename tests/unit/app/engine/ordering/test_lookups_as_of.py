@@ -219,3 +219,31 @@ async def test_a_reader_of_the_followed_topic_takes_turns_with_a_versioned_table
         await feed(driver, "prices", [("tea", second, second) for second in range(300)])
         await driver.settle()
         assert outputs(driver) == [[second, "tea", second] for second in range(300)]
+
+
+ASKING = """
+table = app.GlobalTable('t').follow(prices)
+
+@app.agent(mid)
+async def quote(stream):
+    async for item in stream:
+        yield table.get(item)
+
+@app.agent(sales)
+async def ask(stream):
+    async for item, second in stream.items():
+        price = await quote.ask(item, delivery="at_least_once")
+        await valued.send(value=[second, item, price])
+"""
+
+
+async def test_a_request_does_not_wait_for_the_commit_that_its_sender_holds_up(tmp_path):
+    app, _ = create(ASKING, topic_partitions=1)
+    async with TopologyDriver(app, tmp_path) as driver:
+        for second in (0, 10):
+            await feed(driver, "prices", [("tea", second, second)])
+            if not second:
+                await driver.settle()
+            await feed(driver, "a-sales", [("tea", second, second + 5)])
+            await driver.settle()
+        assert [price for *_, price in outputs(driver)] == [0, 10]
