@@ -50,6 +50,7 @@ class UpsertKeyWatch:
         self._position: int | None = None
         """Which key column holds the record's key, once a row has shown that."""
         self._run_keys: tuple[object, set[bytes]] = None, set()
+        self._keyed_topics: set[str] = set()
         self._is_tracking = False
         self._has_grown = False
         self._sightings = KeySightings("")
@@ -104,7 +105,7 @@ class UpsertKeyWatch:
                 self._run_keys = batch.run, {*map(to_record_key, filter(None, batch.run.keys))}
             known: Container[bytes] = self._run_keys[1]
         elif own is None:
-            return self._position is not None  # One record's fault must not stop the worker.
+            return False
         else:
             known = (to_record_key(own),)
             # A table can have the same key in several partitions.
@@ -125,17 +126,19 @@ class UpsertKeyWatch:
         run = records.batch.run
         if isinstance(records.batch, CallbackRowBatch):
             return NO_ORIGIN
-        if run.topic.endswith(ROWS_SUFFIX) and run.topic in self._internal_topics:
+        if (
+            run.topic.endswith(ROWS_SUFFIX)
+            and run.topic in self._context.topology.repartition_topics
+        ):
             return None  # The row of a callback has come back, as a dead letter does.
         if records.culprits.records > 1:
             return None if self._has_grown else NO_ORIGIN
         if (key := run.keys[records.record.index]) is None:
-            return NO_ORIGIN
+            # Among records with keys, that is one record's fault, which must not stop the worker.
+            has_keys = self._position is not None or run.topic in self._keyed_topics
+            return None if has_keys else NO_ORIGIN
+        self._keyed_topics.add(run.topic)
         return crc32(key, 1 if self._has_grown else crc32(run.topic.encode()))
-
-    @property
-    def _internal_topics(self) -> Container[str]:
-        return self._context.topology.repartition_topics
 
     @property
     def has_keys(self) -> bool:

@@ -162,7 +162,7 @@ async def test_rows_of_failed_records_do_not_count(tmp_path):
 
 async def test_the_remedy_keeps_the_newest_rows(tmp_path):
     app, orders, sink = create(tmp_path)
-    add_agent(app, app.group_by(orders, "customer", name="customer"), sink, order="time")
+    add_agent(app, app.group_by(orders, "customer", name="customer"), sink)
     assert await run(app, tmp_path) == []
     assert read_rows(tmp_path) == {"c0": 9, "c1": 10, "c2": 11}
 
@@ -197,6 +197,14 @@ async def test_the_record_key_is_not_tracked_nor_is_a_record_that_lacks_it(tmp_p
     steps = [order("c", "c", 1, 0), None, order(None, "c", 2, 1), None, order("c", "c", 3, 0)]
     assert await run_steps(app, tmp_path, steps) == []
     assert not get_runtime(app).offset_backup.store.scan(kinds.SIGHTINGS)
+
+
+@pytest.mark.parametrize(("key", "expected"), [("shop", []), (None, SPLIT)])
+async def test_a_missing_key_stops_the_worker_only_if_no_record_had_one(tmp_path, key, expected):
+    app, orders, sink = create(tmp_path)
+    add_agent(app, orders, sink)
+    steps = [order(key, "c", 1, 0), None, order(None, "c", 2, 1)]
+    assert await run_steps(app, tmp_path, steps) == expected
 
 
 @pytest.mark.parametrize(("number", "expected"), [(0, []), (1, SPLIT)])
