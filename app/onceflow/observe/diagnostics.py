@@ -86,14 +86,11 @@ class DiagnosticReporter:
     Attributes:
         found: One diagnostic per name and subject, including advice. Any thread may read it.
         is_logged: False in a command, which prints ``found`` itself.
-        unfinished_records: Grows when a record fails or is interrupted, so that its code may not
-            have finished its work.
     """
 
     def __init__(self, get_settings: Callable[[], Settings], metrics: WorkerMetrics) -> None:
         self.found: tuple[Diagnostic, ...] = ()
         self.is_logged = True
-        self.unfinished_records = 0
         self._get_settings = get_settings
         self._metrics = metrics
         self._reported: set[tuple[DiagnosticKind, str]] = set()

@@ -352,7 +352,6 @@ class KeyOrderRunner:
                 has_finished, event.live = not event.live, False
                 if not has_finished:
                     instance.task.cancel()
-                    self._context.diagnostics.unfinished_records += 1
             if has_finished or error is not None:
                 conclude(None if has_finished else error)
         took_s = env.monotonic() - begun_s

@@ -451,7 +451,6 @@ class DeadLetterWriter(EpochListener):
                 error=text.reason,
                 stack=text.stack,
             )
-        self.context.diagnostics.unfinished_records += 1
         self.context.metrics.update(metric_definitions.RECORD_FAILURES, 1, culprits.partition.topic)
         return text
 
