@@ -9,6 +9,7 @@ from collections import Counter
 import onceflow
 from onceflow.engine.event_time.due_entry_scan import DueEntryCollector
 from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.kafka.partitioner import partition_for
 from onceflow.state.task_store import TaskStore
 from onceflow.testing import TopologyDriver
 
@@ -65,15 +66,16 @@ def count_calls(monkeypatch):
 
 
 async def count_work_of_one_partition(partitions, directory, counts):
+    keys = {partition_for(b"k%d" % n, partitions): f"k{n}" for n in range(100)}
     async with TopologyDriver(make_app(partitions), directory) as driver:
         for number in range(partitions):
             for topic in ("orders", "payments"):
-                await driver.feed(topic, 1, key=f"k{number}", partition=number, timestamp=1000)
+                await driver.feed(topic, 1, key=keys[number], timestamp=1000)
         for at_s in range(1001, 1005):
             await driver.settle()
             if at_s == 1002:
                 counts.clear()
-            await driver.feed("orders", 1, key="k0", partition=0, timestamp=at_s)
+            await driver.feed("orders", 1, key=keys[0], timestamp=at_s)
         await driver.settle()
         work = {**counts}
         await driver.advance(60)

@@ -31,7 +31,7 @@ def shop():
     orders = app.topic("orders", key_type=str, value_serializer="json")
     prices = app.topic("prices", key_type=str, value_serializer="json")
     app.spent = app.Table("spent", value_type=Spent)
-    app.total = app.Table("total", default=int)
+    app.total = app.Table("total", default=int, per_partition=True)
     app.minute = app.Table("minute", default=int).tumbling(60)
     app.sliding = app.Table("sliding", default=int).sliding(60, merge=operator.add)
     app.visits = app.Table("visits", default=int).session(60, merge=operator.add, grace=9999)

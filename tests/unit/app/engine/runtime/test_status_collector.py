@@ -45,7 +45,7 @@ def shown(app):
 async def test_a_running_worker_shows_itself_its_partitions_and_its_epochs(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        await driver.feed("words", "a", key="k", timestamp=1_000.0)
+        await driver.feed("words", "a", key="a", timestamp=1_000.0)
         await driver.settle()
         document = shown(app)
         assert (document.worker.app, document.worker.worker_id) == ("shown", "w-1")
@@ -125,7 +125,7 @@ async def test_no_committed_offset_is_shown_beyond_the_end(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         for _ in range(3):
-            await driver.feed("words", "a", key="k")
+            await driver.feed("words", "a", key="a")
         await driver.settle()
         progress = get_runtime(app).intake.progress
         [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
@@ -156,7 +156,7 @@ async def test_no_committed_offset_is_shown_beyond_the_end(tmp_path):
 async def test_an_unknown_backlog_is_not_shown_as_zero(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path) as driver:
-        await driver.feed("words", "a", key="k")
+        await driver.feed("words", "a", key="a")
         await driver.settle()
         document = shown(app)
         assert (document.offset_lag, document.unmeasured_partitions) == (0, 2)
