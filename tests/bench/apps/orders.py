@@ -51,6 +51,17 @@ if "totals" in STAGES:
             await totals_out.send(key=order.customer, value=total)
 
 
+if "counter" in STAGES:
+    counter = app.Table("counter", default=int)
+    counter_out = app.topic(f"{OUTPUT}-counter", key_type=str, value_type=int)
+
+    @app.agent(orders)
+    async def add_to_counter(stream):
+        async for order in stream:
+            counter[order.customer] += 1
+            await counter_out.send(key=order.customer, value=counter[order.customer])
+
+
 if "dicts" in STAGES:
     dict_totals = app.Table("dicts", default=lambda: {"orders": 0, "cents": 0})
     dicts_out = app.topic(f"{OUTPUT}-dicts", key_type=str, value_serializer="json")

@@ -18,6 +18,8 @@ from bench.topics import PARTITIONS
 STAGES = ("totals", "sales", "visits", "paid")
 MODEL_STAGES = ("decimals", "pydantic")
 """Running totals in a model with a Decimal and a datetime. The whole application has neither."""
+COUNTED_STAGES = ("counter", "dicts")
+"""Variants of ``totals`` that only ``make counts`` runs: a number, and a dict that is changed."""
 
 WINDOW_MS, WINDOW_GRACE_MS = 60_000, 120_000
 GAP_MS, SESSION_GRACE_MS = 30_000, 5_000
@@ -61,7 +63,7 @@ class Portion:
     orders: list[Record] = field(default_factory=list)
     payments: list[Record] = field(default_factory=list)
     results: dict[str, list[Result]] = field(
-        default_factory=lambda: {stage: [] for stage in (*STAGES, *MODEL_STAGES, "dicts")}
+        default_factory=lambda: {stage: [] for stage in STAGES + MODEL_STAGES + COUNTED_STAGES}
     )
 
 
@@ -123,6 +125,7 @@ class OrderGenerator:
         count, total_cents = self._totals.get(customer, (0, 0))
         total = self._totals[customer] = (count + 1, total_cents + cents)
         portion.results["totals"].append((customer, b'{"orders":%d,"cents":%d}' % total))
+        portion.results["counter"].append((customer, b"%d" % total[0]))
         portion.results["dicts"].append(portion.results["totals"][-1])
         spending = (customer, SPENDING % (*divmod(total[1], 100), *time.gmtime(at_ms // 1000)[:6]))
         for stage in MODEL_STAGES:

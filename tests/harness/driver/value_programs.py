@@ -42,6 +42,12 @@ def withdraw_or_raise(key, cents):
     check(account)
     t[key] = account
 
+@contextlib.contextmanager
+def editing(key):
+    account = t[key]
+    yield account
+    t[key] = account
+
 class Bank:
     def __init__(self, table):
         self.accounts = table
@@ -119,6 +125,9 @@ DECLINING = {
     "await": f"a = t[k]\n{WITHDRAW}await asyncio.sleep(0)\n{IF_COVERED}t[k] = a",
     "try": f"a = t[k]\ntry:\n    {WITHDRAW}    check(a)\n    t[k] = a\nexcept ValueError:\n    ...",
     "caught by the caller": "with contextlib.suppress(ValueError):\n    withdraw_or_raise(k, x)",
+    "context manager": (
+        f"with contextlib.suppress(ValueError), editing(k) as a:\n    {WITHDRAW}    check(a)"
+    ),
     "helpers": f"a = load(k)\nwithdraw(a, x)\n{IF_COVERED}save(k, a)",
     "async helper": f"a = await fetch(k)\n{WITHDRAW}{IF_COVERED}t[k] = a",
     "helper that opens": f"a = open_account(k)\n{WITHDRAW}{IF_COVERED}t[k] = a",

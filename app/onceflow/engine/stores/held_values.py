@@ -438,7 +438,7 @@ class ValueTracker:
     def check_kept_values(self) -> None:
         """Report a value that has changed since its record, and forget the unreachable ones."""
         reachable: dict[tuple[int, object], tuple[HeldValue, ...]] = {}
-        for place, kept in self._kept.items():
+        for place, kept in [*self._kept.items()]:
             for held in kept:
                 value = held.value
                 try:  # `take_snapshot`, without its call

@@ -1,7 +1,7 @@
 """Runs a function's bytecode on expressions instead of objects, and follows one value through it.
 
-Bytecode exists also where source files do not. An instruction without a rule here is modeled by
-its stack effect alone, so that the rules hold for every supported version of Python.
+Bytecode exists also where source files do not. The rules cover Python 3.11 to 3.14. Any other
+instruction raises `ValueError`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterator
 from enum import IntEnum
+from functools import cached_property
 from types import CodeType
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -78,6 +79,13 @@ _ONLY_POPS: Final = re.compile(
     r"|GET_(AWAITABLE|ITER|AITER|YIELD)|YIELD_|ASYNC_GEN_WRAP|SEND|CLEANUP_THROW|SETUP_"
     r"|TO_BOOL"
 )
+_COMPUTES: Final = re.compile(
+    r"BINARY_|UNARY_|BUILD_|COMPARE_OP|CONTAINS_OP|IS_OP|FORMAT_|CONVERT_VALUE|LIST_|DICT_|SET_"
+    r"|MAKE_FUNCTION|IMPORT_|MATCH_|GET_(ANEXT|LEN)|CHECK_E|BEFORE_|WITH_EXCEPT_START|PUSH_EXC_INFO"
+    r"|PREP_RERAISE_STAR|PRINT_EXPR|RETURN_GENERATOR|CALL_INTRINSIC_"
+    r"|LOAD_(ASSERTION|BUILD_CLASS|CLASSDEREF|COMMON_CONSTANT|FROM_DICT|LOCALS|SPECIAL|SUPER_ATTR)"
+)
+"""The instructions that push new objects, or else replace their operands with one result."""
 _NEVER_CONTINUES: Final = re.compile(r"JUMP_(FORWARD|BACKWARD)|RETURN_(VALUE|CONST)|RAISE_|RERAISE")
 _MAY_RAISE: Final = re.compile(r"CALL|SEND|BINARY_|COMPARE_OP|RAISE_|RERAISE")
 _ADDS_TO_COMPREHENSION: Final = frozenset({"LIST_APPEND", "SET_ADD", "MAP_ADD"})
@@ -111,11 +119,7 @@ def _compute_effect(instruction: dis.Instruction, *, jump: bool = False) -> int:
 
 
 class Bytecode:
-    """The instructions of a function. A *position* is an index into them.
-
-    Attributes:
-        states: The state before each reachable instruction, in which nothing relates to a value.
-    """
+    """The instructions of a function. A *position* is an index into them."""
 
     def __init__(self, code: CodeType) -> None:
         listing: Any = dis.Bytecode(code)
@@ -123,14 +127,19 @@ class Bytecode:
         self.instructions: list[dis.Instruction] = [*listing]
         self._handlers = listing.exception_entries
         self._offsets = [each.offset for each in self.instructions]
-        self.states = {0: State((), {})}
+
+    @cached_property
+    def states(self) -> dict[int, State]:
+        """The state before each reachable instruction, in which nothing relates to a value."""
+        states = {0: State((), {})}
         waiting = [0]
         while waiting:
             position = waiting.pop()
-            for step in self.iter_steps(position, self.states[position], may_raise=True):
-                if step.position not in self.states:
-                    self.states[step.position] = step.state
+            for step in self.iter_steps(position, states[position], may_raise=True):
+                if step.position not in states:
+                    states[step.position] = step.state
                     waiting.append(step.position)
+        return states
 
     def find_position(self, offset: int) -> int:
         """Return the position of a frame's ``f_lasti``, which may point into an inline cache."""
@@ -142,7 +151,7 @@ class Bytecode:
         instruction = self.instructions[position]
         if not _NEVER_CONTINUES.match(instruction.opname):
             yield Step(position + 1, self._execute(position, state, jump=False))
-        if instruction.opcode in dis.hasjrel:
+        if instruction.opcode in dis.hasjrel and instruction.opname != "END_ASYNC_FOR":
             target = self._offsets.index(instruction.argval)
             yield Step(target, self._execute(position, state, jump=True))
         if may_raise or _MAY_RAISE.match(instruction.opname):
@@ -241,6 +250,9 @@ def _compute_results(instruction: dis.Instruction, effect: int, stack: list[Slot
         # A member of a collection may be the value, as in a loop over `table.items()`.
         member = Slot(unknown, Relation.SAME if stack[-1].relation else Relation.NONE)
         return [member] * (effect + len(_pop(stack, name != "FOR_ITER")))
+    if not _COMPUTES.match(name):
+        message = f"There is no rule for the instruction {name}."
+        raise ValueError(message)
     if effect > 0:
         return [Slot(unknown)] * effect
     operands = _pop(stack, 1 - effect)

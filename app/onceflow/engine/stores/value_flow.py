@@ -12,6 +12,7 @@ import builtins
 import inspect
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from types import CodeType, FrameType, FunctionType, MethodType
@@ -35,6 +36,12 @@ from onceflow.observe.source_lines import SourceLine, is_application_code
 
 _CALL_DEPTH_MAX: Final = 4
 """How many nested calls a value is followed into. The limit also ends a recursion."""
+
+_NOT_UNDERSTOOD: Final = (LookupError, ValueError, TypeError, AttributeError)
+"""The errors for bytecode that breaks the rules of `symbolic_stack`, as a later Python's may."""
+
+_RUNNERS: Final = ("asyncio", "onceflow.engine.adapter")
+"""The packages that call the application, and hand no table value on to their own callers."""
 
 _ASSIGNING_METHODS: Final = frozenset({"__setitem__", "update", "set"})
 _READING_METHODS: Final = frozenset({"get", "keys", "values", "items", "copy", "count", "index"})
@@ -120,7 +127,7 @@ def _get_bytecode(code: CodeType) -> Bytecode:
 def trace_origin(frame: FrameType | None) -> Origin:
     """Return the origin of the value that ``frame`` is reading or assigning now."""
     origin: Origin = []
-    while frame is not None and frame.f_globals.get("__package__") != "asyncio":
+    while frame is not None and frame.f_globals.get("__package__") not in _RUNNERS:
         site = SITES.get((id(frame.f_code), frame.f_lasti))
         if site is None and is_application_code(frame.f_code, frame.f_globals):
             site = SITES[id(frame.f_code), frame.f_lasti] = _create_site(frame)
@@ -137,12 +144,13 @@ def _create_site(frame: FrameType) -> Site:
     bytecode = _get_bytecode(code)
     line = SourceLine(code.co_filename, frame.f_lineno)
     site = Site(bytecode, bytecode.find_position(frame.f_lasti), line)
-    steps = _list_first_steps(site, Relation.SAME, None)
     parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    site.parameter = next((n for each in steps for n in each.state.names if n in parameters), None)
-    walk = _Walk(_Graph(lambda _: False), bytecode, {}, site)
-    walk.follow(steps, _End.UNASSIGNED)
-    site.is_final = not (walk.returned or site.parameter)
+    with suppress(*_NOT_UNDERSTOOD):  # `build_plan` will meet the same problem.
+        steps = _list_first_steps(site, Relation.SAME, None)
+        site.parameter = next((n for e in steps for n in e.state.names if n in parameters), None)
+        walk = _Walk(_Graph(lambda _: False), bytecode, {}, site)
+        walk.follow(steps, _End.UNASSIGNED)
+        site.is_final = not (walk.returned or site.parameter)
     return site
 
 
@@ -301,7 +309,7 @@ class _Walk:
         node = self, lap, position
         state = self._states[lap, position]
         name = self._bytecode.instructions[position].opname
-        if name in RETURNS or self._is_yielded(name, state):
+        if name in RETURNS:
             self._return(
                 node, Relation.NONE if name == "RETURN_CONST" else state.stack[-1].relation
             )
@@ -377,6 +385,9 @@ class _Walk:
                 self._graph.changes[node] = True
             elif instruction.opname.startswith("STORE_") and stack[-depth - 1].relation:
                 return self._relate_container(stack[-depth].expression, state)
+        elif self._is_yielded(instruction.opname, state):  # as by a context manager
+            self._graph.changes[node] = True
+            self._return(node, stack[-1].relation)
         elif is_in_place(instruction) and stack[-2].relation:
             self._graph.changes[node] = stack[-2].relation is Relation.SAME
         elif instruction.opname == "COMPARE_OP" and instruction.argval[0] in "<>":
@@ -445,7 +456,10 @@ def _build_receiver(call: Call, state: State) -> Slot:
 
 def build_plan(origin: Origin, is_table: Callable[[Any], bool]) -> Plan:
     """Follow the value of ``origin``. ``is_table`` recognizes the table that it belongs to."""
-    plan = _follow_origin(origin, _Graph(is_table))
+    try:
+        plan = _follow_origin(origin, _Graph(is_table))
+    except _NOT_UNDERSTOOD:
+        return Plan(Unassigned.REFUSED, [set[int]() for _ in origin], set())
     if plan.unassigned is Unassigned.DISCARDED and origin[0][1].opname == "STORE_SUBSCR":
         # The code has stored the value, and a flag keeps it from ever storing it again. It has
         # decided nothing about the change, and is no dry run either.

@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import operator
+import re
 from collections import defaultdict
 from decimal import Decimal
 from functools import cached_property
@@ -14,6 +15,7 @@ import pytest
 
 import onceflow
 from harness.driver.value_programs import AS_IN_A_DICT, DECLINING, UNDECIDED, compile_agent, new
+from onceflow.engine.stores import symbolic_stack
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
@@ -76,6 +78,17 @@ async def test_a_change_that_is_assigned_on_other_paths_is_discarded(app, tmp_pa
     seen = declare(app, f"{body}\nseen.append(t[k]['cents'])", app.Table("t", default=new))
     assert get_field(await run(app, tmp_path), "cents") == {"ann": 50, "bob": 95}
     assert seen == ([70, 95, 50] if "continue" in body else [70, 70, 100, 95, 50])
+
+
+async def test_unknown_bytecode_refuses_only_unassigned_changes(app, tmp_path, monkeypatch):
+    monkeypatch.setattr(symbolic_stack, "_COMPUTES", re.compile("NO_INSTRUCTION"))
+    body = "a = t[k]\na['cents'] -= x\nif a['cents'] >= 0:\n    t[k] = a"
+    declare(app, body, app.Table("t", default=new))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, RECORDS[:1])
+        assert get_field(driver.table("t"), "cents") == {"ann": 70}
+        with pytest.raises(ConfigError, match="value_not_assigned:t"):
+            await feed(driver, RECORDS[1:2])
 
 
 async def test_a_dry_run_stores_nothing(app, tmp_path):
