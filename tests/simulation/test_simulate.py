@@ -353,8 +353,9 @@ def test_try_prints_diagnostics():
     write_windowed_program("sums['all'] += 1")
     command = [Path(sys.executable).with_name("onceflow"), "try", "billing:app", "orders.jsonl"]
     done = subprocess.run(
-        [*command, "--key", "customer"], capture_output=True, text=True, check=True
+        [*command, "--key", "customer"], capture_output=True, text=True, check=False
     )
+    assert done.returncode == 2
     assert f"billing.py:{FIRST_LINE}: table_key_split:sums" in done.stderr
 
 

@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 from textwrap import fill, indent
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from onceflow.observe.diagnostics import Diagnostic
 
 
 class FindingKind(StrEnum):
@@ -73,6 +77,11 @@ class Finding:
         details = [*lines, *self.evidence.splitlines(), _wrap_text(f"{'fix:':8}{self.advice}", 8)]
         title = _wrap_text(f"{self.kind}: {self.summary}", 2)
         return f"{title}\n" + indent("\n".join(details), "  ")
+
+
+def build_diagnostic_finding(found: Diagnostic) -> Finding:
+    summary = f"{found.selector}: {found.message}."
+    return Finding(FindingKind.DIAGNOSTIC, summary, f"{found.fix}.", found.code)
 
 
 @dataclass(frozen=True, slots=True)

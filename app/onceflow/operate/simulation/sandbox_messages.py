@@ -186,7 +186,6 @@ class SandboxTaskOutcome(Struct):
     dead_letters: list[str] = field(default_factory=list[str])
     failed_topics: list[str] = field(default_factory=list[str])
     diagnostics: list[Diagnostic] = field(default_factory=list[Diagnostic])
-    is_strict: bool = False
     unanswered: list[str] = field(default_factory=list[str])
     faults: dict[str, int] = field(default_factory=dict[str, int])
     modules: list[str] = field(default_factory=list[str])

@@ -17,7 +17,6 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.operate.records.input_line_reader import read_line_batches
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
@@ -25,7 +24,12 @@ from onceflow.operate.simulation.difference_diagnosis import (
     ResultDifference,
     compare_run_outcomes,
 )
-from onceflow.operate.simulation.report import Finding, FindingKind, SimulationReport
+from onceflow.operate.simulation.report import (
+    Finding,
+    FindingKind,
+    SimulationReport,
+    build_diagnostic_finding,
+)
 from onceflow.operate.simulation.sandbox_launcher import SandboxLauncher, build_input_error
 from onceflow.operate.simulation.sandbox_messages import (
     InputFile,
@@ -326,10 +330,8 @@ class _SeedOutcomeCollector:
         """Add what the run without faults has shown by itself."""
         reference = self._reference
         for each in reference.diagnostics:
-            summary = f"{each.selector}: {each.message}."
-            finding = Finding(FindingKind.DIAGNOSTIC, summary, f"{each.fix}.", each.code)
-            is_often_right = each.name == DiagnosticKind.TABLE_ROWS_ELSEWHERE
-            if each.stops_worker(is_strict=reference.is_strict or not is_often_right):
+            finding = build_diagnostic_finding(each)
+            if each.is_error_if_strict:
                 findings.append(finding)
             else:
                 notes.append(str(finding))

@@ -24,6 +24,7 @@ from onceflow.engine.context.run_mode import SIMULATE_COMMAND, SIMULATE_COMMAND_
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import OnceflowError
+from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.logs import strip_library_frames
 from onceflow.operate.simulation.app_variable_reset import (
     VariableChangeTracer,
@@ -39,6 +40,7 @@ from onceflow.operate.simulation.per_worker_app_import import (
     SimulatedAppFactory,
     allow_duplicate_metrics,
 )
+from onceflow.operate.simulation.report import build_diagnostic_finding
 from onceflow.operate.simulation.result_collection import RunResultCollector, is_order_independent
 from onceflow.operate.simulation.sandbox_messages import (
     InputRecord,
@@ -119,6 +121,7 @@ class SimulationScenario:
         self._variables: list[VariableSnapshot] = []
         self._changed: dict[str, None] = {}
         self._topics = set[str]()
+        self._diagnostics: list[DiagnosticReporter] = []
         self._runtime: EngineRuntime
         simulation.scheduler.now = run.workload.start_s - START_WALL_S
 
@@ -185,7 +188,7 @@ class SimulationScenario:
         app = self._app_factory.create_app()
         self._runtime, kafka = get_runtime(app), self._simulation.kafka
         context = self._runtime.context
-        self._outcome.is_strict = context.settings.strict
+        self._diagnostics.append(context.diagnostics)
         self._runtime.failures.dead_letters.on_given_up = self._results.record_failure
         if not kafka.topics():
             topics = {each.name: each for each in describe_topology(self._runtime).topics}
@@ -220,6 +223,8 @@ class SimulationScenario:
         if not isinstance(error, OnceflowError):
             text = strip_library_frames("".join(traceback.format_exception(error)))
             error = OnceflowError(f"A worker exited with code {ended.code}:\n{text}")
+        refusals = [e for each in self._diagnostics for e in each.found if each.is_error(e)]
+        self._outcome.findings += map(build_diagnostic_finding, dict.fromkeys(refusals))
         self._simulation.scheduler.abort(error)
 
     def _watch_variables(self) -> VariableChangeTracer:
