@@ -163,8 +163,8 @@ def source_of(plan: Plan, version: Version) -> str:
 
 def _iter_ignored_diagnostics(plan: Plan, version: Version) -> Iterator[str]:
     """Yield what a program does on purpose, in order to test the documented result."""
-    if any(e.style is Style.NOACK or e.source is Source.JOIN_AT_ONCE for e in plan.all_agents):
-        yield "order_not_kept"  # Such agents are neither merged nor sorted.
+    if any(each.source is Source.JOIN_AT_ONCE for each in plan.all_agents):
+        yield "order_not_kept"  # Its pairs are not sorted, even for timers.
     for agent in plan.all_agents:
         has_big_key = any(each.error is Error.OVERSIZED for each in agent.failures)
         for step in agent.steps:

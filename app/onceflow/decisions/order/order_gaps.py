@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from onceflow.decisions.order.order_plan import DisorderCause, OrderPlan, RecordOrder
+from onceflow.decisions.order.order_plan import DisorderCause, OrderPlan
 
 _REASONS: Final = {
     DisorderCause.CYCLE: "{origin} and its own source would wait for each other in a cycle",
@@ -79,7 +79,7 @@ def list_order_gaps(plan: OrderPlan) -> list[OrderGap]:
 
 def _build_gap(plan: OrderPlan, topic: str, cause: DisorderCause, origin: str) -> OrderGap:
     agent = plan.find_reader(topic)
-    is_explicit = topic in plan.explicit_merges or plan.agents.get(agent) is RecordOrder.TIME
+    is_explicit = topic in plan.explicit_merges or topic in plan.explicitly_awaited_topics
     return OrderGap(topic, agent, cause, origin, is_explicit, topic in plan.timer_topics)
 
 
@@ -91,14 +91,9 @@ def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
     awaited = set[str]().union(*plan.waits.values(), *plan.global_tables.values())
     for topic in plan.graph.cyclic & awaited.union(plan.merged_topics):
         yield topic, DisorderCause.CYCLE, topic
-    yield from _iter_batch_causes(plan)
+    for topic in plan.requested_topics:
+        if (disorder := plan.find_disorder(topic)) and disorder[0] is DisorderCause.BATCHES:
+            yield topic, *disorder
     for topic in plan.order_dependent_topics:
         if (disorder := plan.find_disorder(topic)) is not None:
-            yield topic, *disorder
-
-
-def _iter_batch_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
-    """Yield the inputs behind an agent that mixes its records."""
-    for topic in sorted(plan.requested_topics):
-        if (disorder := plan.find_disorder(topic)) and disorder[0] is DisorderCause.BATCHES:
             yield topic, *disorder

@@ -280,10 +280,14 @@ class OrderPlan:
     @cached_property
     def explicit_merges(self) -> set[str]:
         """The topics whose order an ``order="time"`` asks for."""
-        return self._add_peers(self._explicit_topics)
+        topics = self._explicit_topics
+        return topics.union(*[self.peers.get(each, ()) for each in topics])
 
-    def _add_peers(self, topics: Collection[str]) -> set[str]:
-        return {*topics}.union(*[self.peers.get(each, ()) for each in topics])
+    @cached_property
+    def explicitly_awaited_topics(self) -> set[str]:
+        """The topics of the tables that the agents with ``order="time"`` wait for."""
+        graphs = self.waits, self.graph.loads
+        return {e for topic in self._explicit_topics for of in graphs for e in of.get(topic, ())}
 
     @cached_property
     def requested_topics(self) -> set[str]:

@@ -369,10 +369,11 @@ class App(faust.App):
             uses: The tables that the agent reads or writes and the topics that it sends to, as
                 objects or names. Workers find these themselves, so declare them only if a worker
                 asks for it, or to replace what workers have observed with earlier code.
-            order: `"time"` restores the order of event time behind `group_by()`, `send()` and
-                joins. `"arrival"` neither sorts the input nor merges it with others. None merges
-                inputs that share a table, and sorts repartitions for timers, TTL, sliding windows
-                and deduplication.
+            order: None restores the order of event time wherever a table or sink depends on it,
+                also behind `group_by()`, `send()` and joins, and waits only for records that
+                exist. `"time"` restores it for any agent, also waits a second for quiet producers,
+                and is refused where it cannot be kept. `"arrival"` neither sorts the input nor
+                merges it with others. The setting `order` replaces None.
             after: A table that follows a topic, or a list of such tables. Each record waits until
                 they have read their topics up to the record's event time, or to the end. Agents
                 wait for the tables that they read anyway, so this is needed only with

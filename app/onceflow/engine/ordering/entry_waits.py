@@ -121,7 +121,7 @@ class EntryWaitPlanner:
                 meaning=f"{cause}, and {others} wait for its retries; if one of them writes the "
                 "entry, no retry can succeed",
                 action="keep such records in a table until the entry comes, or "
-                f'remove order="time" from {names} if no repartition has to be sorted',
+                f'remove order="time" from {names}',
             )
         else:
             log.warning(

@@ -4,8 +4,8 @@ A window's callback may write a table that another input reads. If the window's 
 the idle timeout closes the window in live processing. No time passes in a backlog, so the timestamp
 of the other input's record stands in for the wall clock.
 
-If an agent both feeds the window and uses the callback's table, and its input is sorted or has
-``order="time"``, no idle timeout applies. Its own record shows that the grace period is over.
+If an agent uses the callback's table, no idle timeout applies: its record shows that the grace
+period is over. The exception is a producer that is declared or known to be slower than another.
 
 Unlike an overdue timer (`overdue_entries`), such a window does not fire alone. The table's
 watermark advances to it, so that it stays closed and an older record is reported as late.

@@ -307,8 +307,9 @@ class _SeedOutcomeCollector:
         finding = Finding(
             FindingKind.BACKLOG,
             f"The results in {', '.join(names)} differ between live processing and a backlog.",
-            'If they depend on the order of records, give their agents order="time". Lookups in '
-            "a global table depend on timing even then. See 'onceflow docs record-order'.",
+            'If they depend on the order of records, remove order="arrival", or give an agent '
+            'without tables order="time". Lookups in a global table depend on timing even then. '
+            "See 'onceflow docs record-order'.",
             evidence=backlog[names[0]].describe(names[0], "as a backlog", "live"),
         )
         # Some right results depend on commits. With order=, a program states what it expects.
