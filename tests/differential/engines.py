@@ -130,7 +130,11 @@ def build_app(scenarios, api, mode, is_wrong):
         1 if op in ("foreign_key_join", "regrouped_windows") else 12 if len(scenarios) > 200 else 4
     )
     app = onceflow.App(
-        "differential", topic_partitions=width if mode == "live" else 3, web_enabled=False
+        "differential",
+        topic_partitions=width if mode == "live" else 3,
+        web_enabled=False,
+        # A live scenario has its own partition, whatever its keys hash to.
+        ignore_diagnostics=["record_key_elsewhere"] if mode == "live" else [],
     )
     is_aggregate = api == "batch" and (op in WINDOWS or op == "session")
     for lane, (p, rows, numbers) in enumerate(lay_out(scenarios)):

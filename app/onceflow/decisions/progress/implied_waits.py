@@ -1,8 +1,7 @@
 """Decides which topics wait for a followed table without ``after=``.
 
-A merge keeps a stream from overtaking a table. These lookups take part in none, so their records
-wait instead: those in a versioned or global table, and those of an agent that works on several
-records at a time.
+A merge keeps a stream from overtaking a plain table. Versioned and global tables take part in none,
+so the records of their readers wait instead.
 """
 
 from __future__ import annotations
@@ -15,13 +14,12 @@ from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, find_
 
 
 class FollowedTable(NamedTuple):
-    """A table that the agent ``follower`` fills from ``topics``."""
+    """A versioned or global table that the agent ``follower`` fills from ``topics``."""
 
     name: str
     follower: str
     topics: Collection[str]
     is_global: bool
-    is_merged: bool
 
 
 class TableReader(NamedTuple):
@@ -29,12 +27,10 @@ class TableReader(NamedTuple):
 
     Fields:
         wait_s: Its ``wait=``.
-        is_merged: Whether it can take part in a merge.
         awaited: The names of the tables that it waits for anyway.
     """
 
     wait_s: float
-    is_merged: bool
     awaited: Collection[str]
 
 
@@ -75,7 +71,7 @@ def find_implied_waits(
     awaited = defaultdict[str, set[str]](set, {topic: {*of} for topic, of in declared.items()})
     cyclic: set[str] = set()
     for table in tables:
-        for topic, wait_s in _iter_unmerged_inputs(flow, table, readers):
+        for topic, wait_s in _iter_reading_topics(flow, table, readers):
             if not table.is_global:
                 if topic in find_transitive_closure(table.topics, awaited):
                     cyclic.add(table.name)
@@ -86,14 +82,14 @@ def find_implied_waits(
     return ImpliedWaits(frozenset(waits), {**awaited}, frozenset(cyclic))
 
 
-def _iter_unmerged_inputs(
+def _iter_reading_topics(
     flow: Dataflow, table: FollowedTable, readers: Mapping[str, TableReader]
 ) -> Iterator[tuple[str, float]]:
     """Yield the topics whose records cause lookups, also in callbacks, each with its timeout."""
     users = {CALLBACK + each: flow.get_processors(Access.USES, each) for each in flow.tables}
     for processor in sorted(find_transitive_closure({CALLBACK + table.name}, users)):
         reader = readers.get(processor.removeprefix(AGENT))
-        if reader is None or (table.is_merged and reader.is_merged):
+        if reader is None:
             continue
         read = flow.get_targets(processor, Access.READS)
         last = read.difference(*[flow.origins.get(each, ()) for each in read])

@@ -142,14 +142,12 @@ class OrderPlanner:
                 awaited = [*each.after, *(() if each.key_order is None else local)]
                 readers[name] = TableReader(
                     each.wait_s,
-                    each.order is not RecordOrder.ARRIVAL,
                     [table.name for table in followed if any(table is e for e in awaited)],
                 )
         tables = [
-            FollowedTable(
-                e.name, e.follower, e.materialized_topics, e.is_global, e.is_merged_if_shared
-            )
+            FollowedTable(e.name, e.follower, e.materialized_topics, e.is_global)
             for e in followed
+            if not e.is_merged_if_shared
         ]
         return find_implied_waits(flow, tables, readers, self._map_awaited_topics(local))
 
