@@ -168,7 +168,7 @@ def test_a_record_without_a_key_has_no_effect_only_if_it_is_dead_lettered():
     records = [order(1, 0.1), order(2, 0.2), order(3, 0.3)._replace(key=None)]
     committed = {"results": COUNTED, "entries": SPENT}
     assert not kinds_of(build("counter"), records, dead_letters=[3], **committed)
-    assert "missing result of counter" in kinds_of(build("counter"), records, **committed)
+    assert kinds_of(build("counter"), records, **committed) == ["missing dead letter"]
 
 
 def test_every_feature_is_drawn_and_every_program_has_results():

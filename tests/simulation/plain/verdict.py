@@ -125,9 +125,12 @@ class Judge:
 
     def _find_left_out(self, committed, verdict):
         """Return the ids of the records that an exception allows to have no effect."""
-        left_out = {e.id for e in self._records if e.key is None and e.id in committed.dead_letters}
+        keyless = {each.id for each in self._records if each.key is None}
+        left_out = keyless - {value[1] for _, value in committed.results}
         if left_out:
             verdict.allow("record without a key")
+        if awaited := left_out.difference(committed.dead_letters):
+            verdict.missing.append(("missing dead letter", f"the records {sorted(awaited)}"))
         if others := [each for each in committed.dead_letters if each not in left_out]:
             verdict.wrong.append(("dead letter", f"the records {others}"))
         if verdict.refused_for and self._program.writes_other_keys:
