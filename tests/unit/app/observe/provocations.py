@@ -64,20 +64,18 @@ def place(topic: str, hash_key: Any) -> tuple[Any, ...]:
     return (*[(topic, k, 5, 0, hash_key and hash_key(k.encode()) % 4) for k in keys], COMMIT)
 
 
-LISTS = "values in stream.take(10, within=0.05)"
-WRITER = """@app.agent(topic('refunds'))
-async def refund(stream):
-    async for k, x in stream.items():
-        t[k] -= x"""
+SEND_LISTS = """t = count()
+@app.agent(topic('refunds'))
+async def forward(stream):
+    async for values in stream.take(10, within=1):
+        await usage.send(key='ann', value=sum(values))"""
 TUMBLING = "t = count().tumbling(60, grace=1)"
 FORWARD = "async def forward(key, value):\n    t[key[0]] += value\n"
 SPLIT = (("topic_partitions", 4),)
 PRICES = "prices = topic('prices')\nt = app.Table('t').follow(prices)"
 
 ERRORS = {
-    "order_not_kept": Program(
-        f"t = count()\n{WRITER}", "t['ann'] += len(values)", agent="usage, order='time'", loop=LISTS
-    ),
+    "order_not_kept": Program(SEND_LISTS, "t[k] += x", agent="usage, order='time'"),
     "record_key_elsewhere": Program(
         "t = count()", "t[k] += x", place("usage", lambda _: 0), settings=SPLIT
     ),
@@ -137,9 +135,7 @@ SUSPICIONS = {
 WARNINGS = {"late_records_dropped": Program(TUMBLING, "t[k] += x", at(0, 200, 1))}
 
 ADVICE = {
-    "order_not_guaranteed": Program(
-        f"t = count()\n{WRITER}", "t['ann'] += len(values)", loop=LISTS
-    ),
+    "order_not_guaranteed": Program(SEND_LISTS, "t[k] += x"),
     "table_read_ahead": Program(
         "t = count()\nasync def call(x):\n    return t.get('ann')",
         agent="usage, ahead=call",
@@ -244,7 +240,6 @@ ELSEWHERE = {
         "iceberg_snapshot_lost": "unit/app/sinks/iceberg/test_iceberg_lost_snapshots.py",
         "sink_topic_truncated": "simulation/test_sink_truncation.py",
         "window_bounds_conflict": "simulation/calendar_operations.py",
-        "expiry_undid_write": "unit/app/engine/event_time/test_callback_order_warnings.py",
         "idle_timeout_missing": "simulation/test_delayed_producers.py",
         "calls_conflict": "unit/app/engine/calls/test_key_order.py",
         "unsafe_deployment": "simulation/test_unsafe_deployments.py",
