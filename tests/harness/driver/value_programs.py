@@ -83,7 +83,7 @@ AS_IN_A_DICT = {
     "read before the assignment": f"a = t[k]\n{WITHDRAW}seen.append(t[k]['cents'])\nt[k] = a",
     "transfer to oneself": f"a, b = t[k], t[k]\n{WITHDRAW}b['cents'] += x\nt[k], t[k] = a, b",
     "guarded transfer to oneself": (
-        f"a = t[k]\n{WITHDRAW}b = t[k]\nb['cents'] += x\n{IF_COVERED}t[k] = a\n    t[k] = b"
+        f"j = k\na = t[k]\n{WITHDRAW}b = t[j]\nb['cents'] += x\n{IF_COVERED}t[k] = a\n    t[j] = b"
     ),
     "put into a dict": f"a, d = t[k], {{}}\n{WITHDRAW}{IF_COVERED}d[k] = a",
     "part under another key": f"a = t[k]\n{WITHDRAW}{IF_COVERED}t[k, 1] = a['cents']",
@@ -115,6 +115,7 @@ DECLINING = {
         f"b = t[k]\na = t[k]\n{WITHDRAW}{IF_COVERED}t[k] = a\nelse:\n    assert b['cents'] >= 0"
     ),
     "read again": f"a = t[k]\n{WITHDRAW}{IF_COVERED}t[k] = a\nelse:\n    a = t[k]\n    t[k] = a",
+    "backup": f"b = t[k]\na = t[k]\n{WITHDRAW}{IF_COVERED}t[k] = a\nelse:\n    t[k] = b",
     "marked": f"a = t[k]\n{WITHDRAW}{IF_COVERED}t[k] = a\nelse:\n    a['is_declined'] = True",
     "loop": f"for _ in [1]:\n    a = t[k]\n    {WITHDRAW}    {IF_COVERED}    t[k] = a",
     "items": (

@@ -50,6 +50,7 @@ from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
     RecordEvent,
     current_event_ref,
+    current_record,
     get_inherited_send_args,
     track_unacknowledged,
 )
@@ -242,6 +243,9 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         reference = current_event_ref.get(None)
         if type(reference) is AgentContextMarker:
             reference.reader = asyncio.current_task()
+        if (left := current_record()) is not None and left.held_values:
+            # After a `break`, that record ends only when Python gets to close the earlier loop.
+            left.held_values.store_changes(left, is_final=False)
         if isinstance(self.channel, Topic):
             agent = current_agent()
             if agent is not None and not self.reader.agent:

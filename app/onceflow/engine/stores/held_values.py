@@ -305,7 +305,7 @@ class ValueTracker:
             for each in (origin, *held.origins)
         )
         if held.is_about_to_be_assigned:
-            if is_tentative and not plan.has_assignment:
+            if is_tentative and (not plan.has_assignment or self._is_backup(held, origin)):
                 return False
             if origin not in held.origins:
                 held.origins += (origin,)
@@ -316,6 +316,17 @@ class ValueTracker:
             self._store_certain_changes(record, [held])
         held.origins = (origin,)
         return True
+
+    def _is_backup(self, held: HeldValue, origin: Origin) -> bool:
+        """Return whether code reads one key twice on purpose, and not two that happen to be equal.
+
+        It then chooses which of the two copies to assign.
+        """
+        key = self.get_plan(origin).key
+        site = origin[0][1]
+        return held.site is not site and key in {self.get_plan(e).key for e in held.origins} - {
+            None
+        }
 
     def _add_copy(self, latest: HeldValue, origin: Origin, value: object) -> None:
         """Hold another copy of an entry, and let go of those that were discarded."""

@@ -109,11 +109,13 @@ class Plan(NamedTuple):
     Fields:
         pending: For each frame, the positions from which it can still get to an assignment.
         dependents: The assignments to the table, under any key, whose value depends on this one.
+        key: How the first frame names the key, if that is known.
     """
 
     unassigned: Unassigned
     pending: list[set[int]]
     dependents: set[tuple[Bytecode, int]]
+    key: Expression | None = None
 
     @property
     def has_assignment(self) -> bool:
@@ -487,4 +489,4 @@ def _follow_origin(origin: Origin, graph: _Graph) -> Plan:
         graph.link(node, _End.UNASSIGNED)
     nodes = graph.find_ancestors(_End.ASSIGNED) | graph.find_ancestors(_End.PERHAPS_ASSIGNED)
     pending = [walk.select_positions(nodes) for walk in walks]
-    return Plan(graph.decide(), pending, graph.dependents)
+    return Plan(graph.decide(), pending, graph.dependents, walks[0].entry[1] if walks else None)

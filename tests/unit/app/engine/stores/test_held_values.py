@@ -171,11 +171,12 @@ async def test_a_record_whose_agent_leaves_the_loop_stores_its_changes(app, tmp_
 
     @app.agent(app.topic("in", key_type=str, value_serializer="json"))
     async def book(stream):
-        async for key, cents in stream.items():
-            table[key].append(cents)
-            break
+        while True:
+            async for key, cents in stream.items():
+                table[key].append(cents)
+                break
 
-    assert await run(app, tmp_path, RECORDS[:1]) == {"ann": [30]}
+    assert await run(app, tmp_path) == LOGS
 
 
 @pytest.mark.parametrize("options", [{}, {"concurrency": 2, "in_order": "key"}])
