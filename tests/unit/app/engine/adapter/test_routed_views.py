@@ -38,7 +38,7 @@ async def test_a_routed_view_serves_a_key_only_if_its_table_partition_is_local(
     tables = app.Table("counts", default=int), app.GlobalTable("everywhere", default=int)
     windows = app.Table("windows", default=int).tumbling(10)
     driver = TableDriver(app, tmp_path).open(*opened)
-    with driver.record(timestamp=1):
+    with driver.record(timestamp=1, key=b"ann"):
         for each in (*tables, windows):
             each["ann"] += 1
     await driver.commit()
