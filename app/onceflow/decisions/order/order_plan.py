@@ -446,10 +446,13 @@ class OrderPlan:
 
     @cached_property
     def timed_topics(self) -> set[str]:
-        """The topics in which a send must keep the time of its input to be ordered correctly."""
+        """The topics in which a send must keep the time of its input to be ordered correctly.
+
+        The last step of a cycle takes the current time, or a retry would be late when it returns.
+        """
         tables, sources = self._followed_topics & self.merged_topics, self.graph.sources
         reached = find_transitive_closure(tables | self.sorted_topics, sources)
-        return (reached & sources.keys()) - self.origins.keys()
+        return (reached & sources.keys()) - self.origins.keys() - self.flow.feedback_topics
 
     def find_sender_group(self, target: str, topic: str, agent: str) -> Hashable:
         """Return a value that is equal for the senders of a task whose order must be kept.
