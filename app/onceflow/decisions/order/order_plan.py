@@ -62,7 +62,7 @@ class OrderPlan:
         agents: Maps the agents that can take part in a merge to their ``order=``.
         followers: The agents that fill followed tables.
         tables: The tables that cause a merge if they are shared.
-        written_tables: The tables that agents and callbacks may write, also global ones.
+        written_tables: Those that agents and callbacks may write, also global ones.
         followed_tables: Maps the tables that keep the last value of each key to their topics.
         sensitive_tables: The tables with event-time timers, an event-time TTL or sliding windows.
         timer_tables: Those of them with timers or a TTL, except the tables of ``deduplicate``.

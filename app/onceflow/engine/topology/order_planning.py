@@ -54,6 +54,11 @@ class OrderPlanner:
     ) -> OrderPlan:
         local = [each for each in self.list_tables() if not each.is_global]
         tables = [each for each in local if each.is_merged_if_shared]
+        written = [
+            each.name
+            for each in self.list_tables()
+            if each.fed_by is None and not each.materialized_topics
+        ]
         agents = self._find_running_agents()
         deduplicating = {n: e for n, e in self._agents.items() if e.deduplication is not None}
         unmatched = [
@@ -67,15 +72,11 @@ class OrderPlanner:
             flow=flow,
             agents={name: each.order for name, each in (agents | deduplicating).items()},
             followers={each.follower for each in local if each.follower},
-            tables=[*[each.name for each in tables], *sorted(implied.cyclic_tables)],
+            tables=sorted({each.name for each in tables}.union(written, implied.cyclic_tables)),
             global_tables={
                 e.name: e.materialized_topics for e in self.list_tables() if e.is_global
             },
-            written_tables=[
-                each.name
-                for each in self.list_tables()
-                if each.fed_by is None and not each.materialized_topics
-            ],
+            written_tables=written,
             followed_tables=self._map_followed_tables(),
             sensitive_tables=[each.name for each in tables if each.is_order_sensitive],
             timer_tables=[

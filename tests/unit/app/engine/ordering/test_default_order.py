@@ -154,6 +154,24 @@ async def test_agents_that_share_an_upsert_sink_take_turns(tmp_path):
     assert read_rows(tmp_path / "db") == dict.fromkeys("abcde", 2)
 
 
+async def test_the_writers_of_a_global_table_take_turns(tmp_path):
+    app, a, b, out = create_app("a", "b", "out")
+    totals = app.GlobalTable("totals", default=int)
+
+    async def add(stream):
+        async for key, n in stream.items():
+            totals[key] += n
+            await out.send(key=key, value=totals[key])
+
+    for topic in (a, b):
+        app.agent(topic, name=topic.get_topic_name())(add)
+    async with TopologyDriver(app, tmp_path) as driver:
+        for n in range(6):
+            await driver.feed("ab"[n % 2], n, key="k", timestamp=START_S + n)
+        await driver.settle()
+        assert read_values(driver) == [0, 1, 3, 6, 10, 15]
+
+
 async def test_agents_that_share_an_input_and_an_output_take_turns(tmp_path):
     app, events, out = create_app("events", "out", partitions=1)
 
