@@ -76,7 +76,6 @@ class RunMode:
             process's log handlers before a fatal exit.
         needs_coordinator: Whether two-phase sinks refuse to start without a coordinator.
         enforces_size_limits: Whether entries and records must fit Kafka's size limits.
-        samples_checks: Whether diagnostics that cost time per record look only at some records.
         probes_topics: Whether the first record of a shared topic is paced; see `reader_pacing`.
         backs_off_after_aborts: Whether a partition pauses after its record has caused an abort.
         spaces_watermark_commits: Whether commits that only pass on watermarks keep an interval.
@@ -100,7 +99,6 @@ class RunMode:
     tunes_process: bool = True
     needs_coordinator: bool = True
     enforces_size_limits: bool = True
-    samples_checks: bool = True
     probes_topics: bool = True
     backs_off_after_aborts: bool = True
     spaces_watermark_commits: bool = True
@@ -146,7 +144,6 @@ SIMULATION: Final = replace(
 SIMULATE_COMMAND: Final = replace(
     SIMULATION,
     settings={**SIMULATION.settings, "strict": False},  # The report lists all diagnostics.
-    samples_checks=False,  # A small input must show a mistake too.
 )
 """A simulated worker of ``onceflow simulate``."""
 
@@ -172,7 +169,6 @@ def build_test_mode(clock: Clock, *, enforces_size_limits: bool) -> RunMode:
             "commit_early_ms": _HOUR_MS,
         },
         enforces_size_limits=enforces_size_limits,  # The limits of the real topics are unknown.
-        samples_checks=False,  # A test has few records, and must show a mistake in any of them.
         probes_topics=False,  # The order of agents would depend on how fast they are.
         backs_off_after_aborts=False,  # An epoch stays open while the test does other things.
         spaces_watermark_commits=False,  # The clock stands still between two commits.
