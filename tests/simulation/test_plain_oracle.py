@@ -73,6 +73,16 @@ def test_a_record_counts_in_each_of_its_hopping_windows():
     assert found == [[11, 1], [0.0, 1], [12, 2], [1.0, 3], [2.0, 2]]
 
 
+def test_a_sliding_window_ends_at_its_record():
+    records = order(1, 0.1, cents=1), order(2, 1.1, cents=2), order(3, 1.2, cents=4)
+    assert results_of(build("sliding_window"), *records) == [[1, 1], [2, 3], [3, 6]]
+
+
+def test_a_window_closes_after_its_grace_period():
+    records = order(1, 0.5), order(2, 1.1), order(3, 1.3)
+    assert results_of(build("window_into_table"), *records) == [[1, 0], [2, 0], [3, 10]]
+
+
 def test_a_join_pairs_the_records_of_a_key_within_its_interval():
     records = order(1, 0.1, "shipments"), order(2, 0.5, "shipments"), order(3, 0.7, "receipts")
     other = order(4, 0.8, "receipts", customer="bob")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from copy import deepcopy
+from functools import reduce
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -77,6 +78,10 @@ class Table(dict):
         self.options["windows"] = gap
         return _Sessions(self._process, self, grace, gap)
 
+    def sliding(self, size, *, merge, grace):
+        self.options["windows"] = size
+        return _SlidingWindows(self._process, self, size, merge)
+
     async def _expire(self, key):
         value = self.pop(key)
         if "on_expire" in self.options:
@@ -106,6 +111,9 @@ class _Windows:
 
     def __getitem__(self, key):
         return _WindowEntry(self, key)
+
+    def read(self, key):
+        return self.table[self.open_current(key)[0]]
 
     def __setitem__(self, key, entry):
         assert isinstance(entry, _WindowEntry), "only += is defined for all windows of a record"
@@ -152,6 +160,23 @@ class _Sessions(_Windows):
         self.close_at(key, *self._latest.pop(key), self.process.now_s)
 
 
+class _SlidingWindows(_Windows):
+    """Keeps a value for each key and timestamp, and never deletes one."""
+
+    def __init__(self, process, table, size, merge):
+        super().__init__(process, table, 0)
+        self._size = size
+        self._merge = merge
+
+    def open_current(self, key):
+        return [(key, self.process.now_s)]
+
+    def read(self, key):
+        start = self.process.now_s - self._size - 0.0005  # inclusive, whatever the rounding
+        values = [value for (of, at), value in self.table.items() if of == key and at >= start]
+        return reduce(self._merge, values)
+
+
 class _WindowEntry:
     def __init__(self, windows, key):
         self._windows = windows
@@ -166,7 +191,7 @@ class _WindowEntry:
         return bool(self.value())
 
     def value(self):
-        return self._windows.table[self._windows.open_current(self._key)[0]]
+        return self._windows.read(self._key)
 
     def close(self):
         self._windows.close_early(self._key)

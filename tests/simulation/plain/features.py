@@ -103,7 +103,6 @@ def changed_by_function(program, random):
 @step
 def changed_after_assignment(program, random):
     program.add_table("wish_lists")
-    program.add_mistake("change after the assignment", "wish_lists")
     text = """
         wishes = wish_lists.get(customer)
         if wishes is None:
@@ -132,7 +131,6 @@ def conditional_assignment(program, random):
 def transfer(program, random):
     """Move money between a customer's own accounts, or to a payee. Both can be the same."""
     program.add_table("accounts", 'default=lambda: {"cents": 1000}')
-    program.add_mistake("two copies of an entry", "accounts")
     source, target = '(customer, "tea")', '(customer, order["item"])'
     if random.random() < 0.4:
         source, target = "customer", 'order["payee"]'
@@ -304,6 +302,42 @@ def window_changed_in_place(program, random):
     _add_windows(program, "window_changed_in_place", "baskets", "list", ".tumbling(1, grace=0.2)")
     text = 'baskets[customer].value().append(order["id"])'
     program.add_step("window_changed_in_place", text, "None")
+
+
+@feature(is_step=True, weight=0.5)
+def window_into_table(program, random):
+    """A window's callback writes a table that the agent reads."""
+    program.add_table("closed_totals", "default=int")
+    program.declare("""
+        async def add_up(key, cents):
+            closed_totals[key[0]] += cents
+    """)
+    program.add_table("seconds", "default=int, on_window_close=add_up", ".tumbling(1, grace=0.2)")
+    text = 'seconds[customer] += order["cents"]'
+    program.add_step("window_into_table", text, "closed_totals[customer]")
+    program.uses_event_time = True
+
+
+@feature(is_step=True, weight=0.5)
+def set_table(program, random):
+    program.add_table("tried", kind="SetTable")
+    text = """
+        is_new = order["item"] not in tried[customer]
+        PAUSE
+        if order["kind"] == "return":
+            tried[customer].discard(order["item"])
+        else:
+            tried[customer].add(order["item"])
+    """
+    program.add_step("set_table", text, "is_new")
+
+
+@feature(is_step=True, weight=0.5)
+def sliding_window(program, random):
+    program.add_table("lately", "default=int", ".sliding(1, merge=operator.add, grace=0.1)")
+    text = 'lately[customer] += order["cents"]'
+    program.add_step("sliding_window", text, "lately[customer].value()")
+    program.uses_event_time = True
 
 
 @feature(is_step=True, weight=1.5)

@@ -10,7 +10,7 @@ import builtins
 import inspect
 import math
 import types
-from collections import deque
+from collections import defaultdict, deque
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -146,6 +146,9 @@ class _App:
         self._process = process
         self.Timers = partial(Timers, process)
         self.GlobalTable = partial(self.Table, is_global=True)
+
+    def SetTable(self, name):
+        return defaultdict(set)
 
     def Table(self, name, **options):
         self._process.tables.append(table := Table(self._process, name, **options))

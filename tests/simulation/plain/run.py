@@ -122,9 +122,15 @@ class Run:
         self._has_assignment |= log_record.getMessage().startswith("partitions_assigned")
 
     def _note_refusal(self, ended):
-        if isinstance(ended.error, ConfigError):
-            self._committed.refusals.append(str(ended.error))
-        return isinstance(ended.error, ConfigError)
+        """Return whether a worker has refused. Only the first that does so restarts."""
+        if not isinstance(ended.error, ConfigError):
+            return False
+        if self._committed.refusals:
+            for worker in self._simulation.workers:
+                if worker.exits and worker.exits[-1] is ended:
+                    worker.restart_s = None
+        self._committed.refusals.append(str(ended.error))
+        return True
 
     def _on_commit(self, transaction):
         committed = self._committed
