@@ -95,6 +95,8 @@ EXAMPLES = {
     "STANDBY_RESETS": (None, 1),
     "KEPT_PENDING": (P, [(5, 2)]),
     "IDLE_NOTICE": (P, values.IdleNotice("abc", 5)),
+    "KEY_RULE": (("my table", b"\xff"), ("partitioner", ["murmur2"])),
+    "RIGHT_KEYS": (("my table", b"1 a"), True),
     "HOLD": (None, values.Hold(start_ms=5, length_ms=2)),
     "OBSOLETE_DEAD_LETTERS": (values.DeadLetterRange("v1", "q-1", 2, 5, 9), True),
 }
@@ -192,13 +194,13 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
     ("empties_tables", "is_standby", "also"),
     [
         (False, True, ""),
-        (True, False, "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST"),
+        (True, False, "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST KEY_RULE RIGHT_KEYS"),
         (
             True,
             True,
             (
                 "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST STANDBY_PLAN "
-                "DEACTIVATION COPY_POSITION"
+                "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS"
             ),
         ),
     ],
@@ -211,10 +213,12 @@ def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
     assert deleted == {"TOPIC", "FIRST_OFFSET", "SINK_COMMITS", "SIGHTINGS", *also.split()}
 
 
-def test_a_standby_inherits_only_the_corrections_of_copied_tables():
+def test_a_standby_inherits_only_the_corrections_and_key_rules_of_copied_tables():
     carried = ShadowTablePlan(TableTreatment.CARRIED, TableDefinition("log", 1), "my table")
-    [record] = fates.iter_cutover_records(EVERYTHING, ShadowPlan(tables={"new": carried}))
-    assert record == kinds.CORRECTION.encode(("new", b"\xff"), EXAMPLES["CORRECTION"][1])
+    records = fates.iter_cutover_records(EVERYTHING, ShadowPlan(tables={"new": carried}))
+    examples = {name: EXAMPLES[name] for name in ("CORRECTION", "KEY_RULE", "RIGHT_KEYS")}
+    expected = [KINDS[n].encode(("new", key[1]), value) for n, (key, value) in examples.items()]
+    assert sorted(records) == sorted(expected)
 
 
 def test_a_restored_copy_gets_nothing_about_workers_sinks_or_other_versions():
