@@ -521,7 +521,8 @@ def timers_without_the_right_to_create_backlogs(shop):
 
 
 def count_by_number(app):
-    counts, totals = app.Table("counts", default=int), topic(app, "totals")
+    counts = app.Table("counts", default=int, per_partition=True)  # The record key is binary.
+    totals = topic(app, "totals")
 
     @app.agent(app.topic("payments", key_serializer="raw", value_serializer="json"), name="count")
     async def count(stream):
