@@ -55,14 +55,13 @@ from onceflow.observe.metric_definitions import TransactionOutcome
 
 if TYPE_CHECKING:
     from onceflow.engine.calls.effect_applier import EffectApplier
+    from onceflow.engine.clients.worker_exchange import WorkerExchange
     from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
     from onceflow.engine.commit.open_epoch_effects import OpenEpoch
     from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
-    from onceflow.engine.commit.rule_exchange import RuleExchange
     from onceflow.engine.commit.savepoint_hold import SavepointHold
     from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
     from onceflow.engine.delivery.row_dispatch import RowDispatcher
-    from onceflow.engine.delivery.sighting_exchange import SightingExchange
     from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -111,8 +110,7 @@ class EpochDriver:
     failures: FailureHandler
     pending_effects: EffectApplier
     sink_rows: RowDispatcher
-    sightings: SightingExchange
-    rule_exchange: RuleExchange
+    exchange: WorkerExchange
     hold: SavepointHold
     take_over: Callable[[fx.BeginPartitionTakeover], PartitionTakeoverDriver]
     replace_incarnation: Callable[[], Awaitable[None]]
@@ -599,8 +597,7 @@ class EpochDriver:
                 await self._produce_epoch_output(effect)
 
         may_wait = self.work.may_run_user_callbacks() or self.sender.unacknowledged
-        may_wait = may_wait or self.context.topology.patterns or self.sightings.has_keys
-        may_wait = may_wait or self.rule_exchange.has_news
+        may_wait = may_wait or self.context.topology.patterns or self.exchange.is_due
         if may_wait or self.sink_rows.provisional or self.context.topology.has_event_time:
             # A separate task lets a partition revocation cancel the callbacks and the wait.
             self._wait_task = self.inbox.spawn(produce())
@@ -618,8 +615,7 @@ class EpochDriver:
                 await self.work.close_due_windows_and_timers()
                 and await self._wait_for_at_least_once_sends(effect.commit_epoch)
                 and await self.sink_rows.verify_rejections()
-                and await self.sightings.check_epoch(effect.commit_epoch)
-                and await self.rule_exchange.check_epoch(effect.commit_epoch)
+                and await self.exchange.check_epoch(effect.commit_epoch)
             ):
                 abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)

@@ -27,7 +27,7 @@ from onceflow.state.window_key_codec import to_record_key
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
-    from onceflow.engine.delivery.sighting_exchange import SightingExchange
+    from onceflow.engine.delivery.sighting_check import SightingCheck
     from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
@@ -178,14 +178,14 @@ class UpsertKeys(dict[str, UpsertKeyWatch | None]):
         context: WorkerContext,
         graph: DataflowGraph,
         gate: RecordDeliveryGate,
-        exchange: SightingExchange,
+        sightings: SightingCheck,
     ) -> None:
         super().__init__()
         self.context = context
         self.gate = gate
         self.replaced: dict[str, Sequence[Any]] = {}
         self._graph = graph
-        self._exchange = exchange
+        self._sightings = sightings
 
     def __missing__(self, name: str) -> UpsertKeyWatch | None:
         agents: Any = self.context.app.agents
@@ -198,7 +198,7 @@ class UpsertKeys(dict[str, UpsertKeyWatch | None]):
         watch = None
         if sinks and not self.context.diagnostics.is_silenced(DiagnosticKind.SINK_KEY_SPLIT, name):
             watch = UpsertKeyWatch(sinks[min(sinks)], [*sinks], self._graph, self)
-            self._exchange.watches[f"sink {name}"] = watch
+            self._sightings.watches[f"sink {name}"] = watch
         self[name] = watch
         return watch
 

@@ -337,7 +337,7 @@ SIGHTINGS = Kind(
     "sightings ", keys.NUMBERED, values.json(PublishedSightings),
     Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.DELETED,
 )
-"""The partitions of some keys of a sink or repartition topic; see `sighting_exchange`."""
+"""The partitions of some keys of a sink or repartition topic; see `sighting_check`."""
 
 # -- upgrades --
 

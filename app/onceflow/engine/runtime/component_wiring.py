@@ -24,6 +24,7 @@ from onceflow.engine.clients.kafka_clients import KafkaClients, transactional_id
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.record_id_prefixes import prepare_record_ids
 from onceflow.engine.clients.topic_creation import TopicCreator
+from onceflow.engine.clients.worker_exchange import WorkerExchange
 from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
 from onceflow.engine.commit.edge_guard import EdgeGuard
 from onceflow.engine.commit.epoch_driver import EpochDriver
@@ -33,7 +34,7 @@ from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
 from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
 from onceflow.engine.commit.pattern_watcher import PatternWatcher
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
-from onceflow.engine.commit.rule_exchange import RuleExchange
+from onceflow.engine.commit.rule_check import RuleCheck
 from onceflow.engine.commit.savepoint_hold import SavepointHold
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
 from onceflow.engine.commit.standby_manager import StandbyManager
@@ -48,7 +49,7 @@ from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
 from onceflow.engine.delivery.row_dispatch import RowDispatcher
-from onceflow.engine.delivery.sighting_exchange import SightingExchange
+from onceflow.engine.delivery.sighting_check import SightingCheck
 from onceflow.engine.delivery.sink_baselines import SinkBaselines
 from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
 from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
@@ -157,7 +158,7 @@ class EngineComponents:
             IdempotencyKeySampler(self.context.diagnostics),
             self.state_registry.aggregates,
             self.state_registry.table_joins,
-            self.rule_exchange.rules,
+            self.placement_rules,
             self.topic_registry,
             self.key_quoting,
             self.gate,
@@ -444,11 +445,10 @@ class EngineComponents:
             self.inbox,
             self.outbox_sinks,
         )
-        self.sightings = SightingExchange(self.clients, self.offset_backup, self.intake)
-        rules = PlacementRules(self.offset_backup.store, context.incarnation)
-        self.rule_exchange = RuleExchange(
-            context, self.clients, self.offset_backup, self.state_registry, rules
-        )
+        self.sightings = SightingCheck(self.intake)
+        self.placement_rules = PlacementRules(self.offset_backup.store, context.incarnation)
+        checks = self.sightings, RuleCheck(context, self.state_registry, self.placement_rules)
+        self.exchange = WorkerExchange(context, self.clients, self.offset_backup, checks)
         upserts = UpsertKeys(self.context, self.graph, self.intake.gate, self.sightings)
         self.sink_rows = RowDispatcher(
             self.participants, self.outbox_sinks, self.intake, pauser, upserts
@@ -670,8 +670,7 @@ class EngineComponents:
             failures=self.failures,
             pending_effects=self.pending_effects,
             sink_rows=self.sink_rows,
-            sightings=self.sightings,
-            rule_exchange=self.rule_exchange,
+            exchange=self.exchange,
             hold=SavepointHold(self.offset_backup, self.inbox),
             take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,

@@ -69,7 +69,7 @@ class PlacementRules:
 
     Attributes:
         version: Changes whenever a rule does.
-        unconfirmed: This worker's narrowings that it has not read back; see `rule_exchange`.
+        unconfirmed: This worker's narrowings that it has not read back; see `rule_check`.
     """
 
     def __init__(self, store: MetadataStore, incarnation: str) -> None:

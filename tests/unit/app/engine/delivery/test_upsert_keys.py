@@ -9,7 +9,6 @@ import pyarrow as pa
 import pytest
 
 import onceflow
-from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.sinks import Delete, Kafka, KafkaRecord, MySQL, PostgreSQL, SQLite
@@ -196,7 +195,7 @@ async def test_the_record_key_is_not_tracked_nor_is_a_record_that_lacks_it(tmp_p
     add_agent(app, orders, sink)
     steps = [order("c", "c", 1, 0), None, order(None, "c", 2, 1), None, order("c", "c", 3, 0)]
     assert await run_steps(app, tmp_path, steps) == []
-    assert not get_runtime(app).offset_backup.store.scan(kinds.SIGHTINGS)
+    assert not get_runtime(app).sink_rows.upserts["latest"].collect().pack()
 
 
 @pytest.mark.parametrize(("key", "expected"), [("shop", []), (None, SPLIT)])
