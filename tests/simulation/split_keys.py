@@ -18,6 +18,8 @@ RECORDS = 40
 TENANTS = ("usage.acme", "usage.zeta")
 FAULTS = (FaultKind.KILL, FaultKind.STOP, FaultKind.PAUSE)
 
+_REPARTITION_TOPIC = "shop-usage.acme-usage.zeta-price-repartition"
+
 _OTHER_FORM = "1.50"
 """As a JSON key, it is in another partition than 1.5."""
 
@@ -35,7 +37,7 @@ def _make_app(database, code):
         counts = app.Table("counts", default=int)
 
         def get_price(value):
-            return Decimal(value["id"]).normalize() if code["is_fixed"] else Decimal(value["id"])
+            return Decimal(code["form"] if code["is_fixed"] else value["id"])
 
         @app.agent(app.group_by(usage, get_price, name="price"), sink=[database.sink("outbox")])
         async def count(stream):
@@ -89,6 +91,9 @@ def _run(simulation, seed, subject, story):
         simulation.sleep(40)
         found["refused"] = [*database.rows]
         code["is_fixed"] = True
+        if code["groups"]:  # The remedy is the form that has been committed, if any has.
+            sent = simulation.kafka.records(_REPARTITION_TOPIC)
+            code["form"] = json.loads(sent[0].key) if sent else "1.5"
         for worker in workers:
             worker.kill() if worker.process else worker.start()
     count = RECORDS if story == "right" else 2

@@ -44,3 +44,4 @@ def open_in_memory_tables(app: AppT) -> None:
             table.test_partition = table.test_partition or table.open_part(0, EmptyStateStoreStub())
             table.test_partition.size_limit = RecordSizeLimit(table.name, {}, is_enforced=False)
             table.test_partition.result_size_checks = ()
+            table.placement = None  # The one partition has all entries.
