@@ -41,11 +41,14 @@ def make_app(**options):
 
     Its records have no keys: a test chooses the partition of each, and so of every entry.
     """
-    options.setdefault("ignore_diagnostics", CHOSEN_PARTITIONS)
+    ignored = tuple(options.pop("ignore_diagnostics", CHOSEN_PARTITIONS))
     options = {"topic_partitions": PARTITIONS, "web_enabled": False, **options}
     app = faust.App("tables", broker="onceflow://localhost:1", **options)
     app.finalize()
-    get_runtime(app).context.topology.set_partition_count(SOURCE, PARTITIONS)
+    context = get_runtime(app).context
+    # A faust.App does not take onceflow's settings.
+    context.settings = context.settings.model_copy(update={"ignore_diagnostics": ignored})
+    context.topology.set_partition_count(SOURCE, PARTITIONS)
     return app
 
 
