@@ -34,6 +34,8 @@ def _create_app(kind: str, settings: dict):
             users[name] += 1
 
     app.agent(app.topic("clicks"))({"take": by_list, "group_by": rekeyed}.get(kind, by_record))
+    if kind == "cycle":
+        app.agent(app.topic("clicks"))(rekeyed)
     return app
 
 

@@ -8,9 +8,10 @@ def test_programs_that_depend_on_arrival_order_keep_the_full_fetch_size():
         {"kind": kind, "settings": settings, "is_full": is_full}
         for kind, settings, is_full in [
             ("merged", {}, False),
-            ("faust", {}, True),
-            ("take", {}, True),
-            ("group_by", {}, True),
+            ("faust", {}, False),
+            ("take", {}, False),
+            ("group_by", {}, False),
+            ("cycle", {}, True),
             ("expires", {}, True),
             ("expires", {"memory_budget_bytes": "1GiB"}, False),
         ]

@@ -258,7 +258,7 @@ def table_with_other_keys(shop):
 
 @follows("is not in the partition that murmur2", "to any partition count with app.group_by")
 def input_with_another_partitioner(shop):
-    shop.deploy(_balances)
+    shop.deploy(_balances, ignore_diagnostics="record_key_elsewhere:payments")
     shop.pay(partition=0)
     shop.start()
     shop.stop()
