@@ -28,7 +28,8 @@ def report_partition_counts(
         meaning=f"the table's partition count is {own}, but that of {topic}, whose records use "
         f"it, is {count}. Lookups would miss the entries that are in other partitions",
         action=f"repartition the stream with group_by(..., partitions={own}) on the key that is "
-        "looked up, or use app.GlobalTable. See 'onceflow docs repartitioning'",
+        "looked up, or use app.GlobalTable. Or start with an empty table by giving it a new name "
+        f"and partitions={count}. See 'onceflow docs repartitioning'",
     )
 
 

@@ -68,7 +68,7 @@ def read_outputs(driver):
 MISTAKES = {
     "callback_never_called": [("app.Table('t', on_window_close=print).tumbling(60)  #!", "pass")],
     "table_key_split": [(COUNTS, "t['all'] += x  #!")],
-    "table_key_elsewhere": [(COUNTS, "t.get('ann')  #!\nt[k] = x")],
+    "table_key_elsewhere": [("app.Table('t').follow(plans)", "t.get('gold')  #!")],
     "table_rows_elsewhere": [(COUNTS, "len(t)  #!")],
     "global_table_conflict": [("app.GlobalTable('t')", "t['all'] = x  #!")],
     "key_format_mismatch": [
@@ -151,8 +151,8 @@ async def test_an_aggregate_reports_a_field_that_needs_a_repartition(tmp_path):
     table = "onceflow.WindowedAggregate(app, 't', 600, key='shop')"
     app = create(tmp_path, table, "t.update(batch)", "batch in stream.batches()")
     async with TopologyDriver(app, tmp_path) as driver:
-        await feed(driver, [(key, {"shop": "north"}, 0) for key, *_ in RECORDS])
-        assert [each.selector for each in driver.diagnostics] == ["table_key_split:t"]
+        with pytest.raises(ConfigError, match="table_key_split:t"):
+            await feed(driver, [(key, {"shop": "north"}, 0) for key, *_ in RECORDS])
 
 
 @pytest.mark.parametrize(
@@ -172,32 +172,24 @@ def test_only_the_default_address_of_the_web_server_is_reported(tmp_path, settin
 async def test_a_diagnostic_is_silenced_by_name_or_for_one_table(tmp_path, ignored, count):
     app = create(tmp_path, COUNTS, "t['all'] += x", ignore_diagnostics=[ignored])
     async with TopologyDriver(app, tmp_path) as driver:
-        await feed(driver)
+        with pytest.raises(ConfigError, match="table_key_split:t") if count else nullcontext():
+            await feed(driver)
         assert len(driver.diagnostics) == count
 
 
-@pytest.mark.parametrize("ignored", [[], ["order_not_guaranteed"]])
+@pytest.mark.parametrize("ignored", [[], ["windows_never_close"]])
 async def test_advice_fails_no_test_and_stops_no_strict_worker(tmp_path, caplog, ignored):
-    loop = "_, x in stream.group_by(lambda _: 'all', name='all').items()"
     settings = {"strict": True, "ignore_diagnostics": ignored}
-    app = create(tmp_path, COUNTS, "t['all'] += x", loop, **settings)
-    table = app.tables["t"]
-
-    @app.agent(app.topic("refunds", key_type=str, value_type=int))
-    async def refund(stream):
-        async for key, cents in stream.items():
-            table[key] -= cents
-
+    app = create(tmp_path, f"{COUNTS}.tumbling(600)", "t[k] += x", **settings)
     async with TopologyDriver(app, tmp_path) as driver:
-        await driver.feed("refunds", 1, key="all")
         await feed(driver)
-        assert (driver.table("t"), driver.diagnostics) == ({"all": 30}, [])
+        assert (sum(driver.table("t").values()), driver.diagnostics) == (31, [])
         advice = [(each.name, each.is_advice) for each in driver.advice]
-        assert advice == ([] if ignored else [("order_not_guaranteed", True)])
+        assert advice == ([] if ignored else [("windows_never_close", True)])
         page = render_status_page(get_context(app).status_board.build_document())
         metrics = get_context(app).metrics.render_prometheus().decode()
     for text in (caplog.text, page, metrics):
-        assert ("order_not_guaranteed" in text) == (not ignored)
+        assert ("windows_never_close" in text) == (not ignored)
 
 
 async def test_an_unknown_name_to_ignore_only_causes_a_warning(tmp_path):
