@@ -61,8 +61,11 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     StreamReader,
 )
-from onceflow.engine.execution.task_interruption_check import reraise_interruption
-from onceflow.engine.failures.failure_handler import get_task_exception
+from onceflow.engine.execution.task_interruption_check import (
+    get_task_exception,
+    reraise_interruption,
+    wait_until_cancelled,
+)
 from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers
 from onceflow.environment import env
@@ -99,15 +102,6 @@ def _can_be_awaited(cls: type[Any]) -> bool:
     The cached result lets callers skip the slow `isawaitable` check for most values.
     """
     return issubclass(cls, Awaitable | GeneratorType)
-
-
-async def wait_until_cancelled() -> None:
-    """Wait forever, until the current asyncio task is cancelled.
-
-    After a transaction abort, the engine replaces each running agent instance with a new
-    one. The old instance waits here, so that it processes nothing more in the meantime.
-    """
-    await asyncio.get_running_loop().create_future()
 
 
 class Stream(UnsupportedJoinsMixin[V_co]):

@@ -27,12 +27,12 @@ from onceflow.errors import (
     OnceflowError,
     Unreachable,
 )
-from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
+from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition, new_worker_instance_id
 from onceflow.observe import metric_definitions
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.health import WorkerHealth, WorkerState
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.logs import EventLogger, replace_logged_incarnation_id
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.observe.status_page_data import WorkerStatusTracker
 from onceflow.output_name_suffix import get_original_app_id, has_name_suffix
@@ -372,6 +372,19 @@ class WorkerContext:
         return OffsetResetPolicy(
             self.app.conf.consumer_auto_offset_reset or OffsetResetPolicy.EARLIEST
         )
+
+    def replace_incarnation(self) -> None:
+        """Draw a new instance id, and show it in the log and on the status page."""
+        previous, self.incarnation = self.incarnation, new_worker_instance_id(env.token_bytes)
+        self.former_incarnations |= {previous}
+        replace_logged_incarnation_id(previous, self.incarnation)
+        log.warning(
+            LogEvent.INCARNATION_REPLACED,
+            previous=previous,
+            meaning="this worker lost partitions without releasing them, so its sinks fence it; it "
+            "continues as a new instance, and no data is lost or duplicated",
+        )
+        self.status_board.rename_incarnation(self.incarnation)
 
     def report_state(self, state: WorkerState) -> None:
         """Publish the worker's lifecycle state to the health checks and the metrics."""

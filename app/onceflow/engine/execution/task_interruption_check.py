@@ -9,6 +9,7 @@ applies to these failures too, so callers catch `BaseException`. They then use
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 
 def reraise_interruption(error: BaseException) -> None:
@@ -25,3 +26,22 @@ def reraise_interruption(error: BaseException) -> None:
     is_closing = isinstance(error, GeneratorExit) and not (traceback and traceback.tb_next)
     if is_closing or isinstance(error, asyncio.CancelledError | KeyboardInterrupt):
         raise error
+
+
+def get_task_exception(task: asyncio.Task[Any] | None) -> BaseException | None:
+    """Return a task's exception, or None if it is running, succeeded or was cancelled."""
+    return None if task is None or not task.done() or task.cancelled() else task.exception()
+
+
+def is_cancelled(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether a task was cancelled, or has been asked to."""
+    return task is not None and (task.cancelled() or task.cancelling() > 0)
+
+
+async def wait_until_cancelled() -> None:
+    """Wait forever, until the current asyncio task is cancelled.
+
+    After a transaction abort, the engine replaces each running agent instance with a new
+    one. The old instance waits here, so that it processes nothing more in the meantime.
+    """
+    await asyncio.get_running_loop().create_future()

@@ -56,6 +56,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
     SuspectedFailureRecords,
 )
+from onceflow.engine.execution.task_interruption_check import get_task_exception, is_cancelled
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, explain_decode_error
 from onceflow.engine.execution.undo_log import RecordUndoLog
 from onceflow.engine.failures.call_observer import CallObserver
@@ -542,7 +543,7 @@ class FailureHandler(EpochListener):
             # A task that the agent started to read: perhaps nothing else sees its error.
             self._on_reader_task_failed(reader, unfinished, failure)
             return
-        elif error is None or (reader.is_restarted and not _is_cancelled(task)):
+        elif error is None or (reader.is_restarted and not is_cancelled(task)):
             return
         if cursor.in_progress and (unfinished or len(cursor.readers) == 1):
             self._abort_for_exited_reader(reader)
@@ -562,7 +563,7 @@ class FailureHandler(EpochListener):
         The exit was clean if the task is still running, or has ended without an error. No exit is
         clean if the app has crashed.
         """
-        if task is None or _is_cancelled(task) or self.context.app.crashed:
+        if task is None or is_cancelled(task) or self.context.app.crashed:
             return False
         return not task.done() or task.exception() is None
 
@@ -917,12 +918,3 @@ class FailureHandler(EpochListener):
             self.report_outage(error)
         else:
             self.context.fail(error)
-
-
-def get_task_exception(task: asyncio.Task[Any] | None) -> BaseException | None:
-    """Return a task's exception, or None if it is running, succeeded or was cancelled."""
-    return None if task is None or not task.done() or task.cancelled() else task.exception()
-
-
-def _is_cancelled(task: asyncio.Task[Any] | None) -> bool:
-    return task is not None and (task.cancelled() or task.cancelling() > 0)

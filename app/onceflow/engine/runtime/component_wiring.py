@@ -101,8 +101,7 @@ from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import AttemptId, new_worker_instance_id
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger, replace_logged_incarnation_id
+from onceflow.observe.logs import EventLogger
 from onceflow.settings import Settings
 
 log = EventLogger(__name__)
@@ -748,16 +747,7 @@ class EngineComponents:
         the old id are replaced too.
         """
         context = self.context
-        previous, context.incarnation = context.incarnation, new_worker_instance_id(env.token_bytes)
-        context.former_incarnations |= {previous}
-        replace_logged_incarnation_id(previous, context.incarnation)
-        log.warning(
-            LogEvent.INCARNATION_REPLACED,
-            previous=previous,
-            meaning="this worker lost partitions without releasing them, so its sinks fence it; it "
-            "continues as a new instance, and no data is lost or duplicated",
-        )
-        context.status_board.rename_incarnation(context.incarnation)
+        context.replace_incarnation()
         self.stores.liveness_files.unregister()
         context.upgrade.force_new_report()
         if self.coordinator_reports.reporter is not None:
