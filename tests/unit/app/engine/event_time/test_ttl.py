@@ -485,7 +485,7 @@ async def test_an_entry_does_not_expire_by_the_wall_clock_during_a_record(tmp_pa
         assert (driver.table("carts"), outputs(driver, "expired")) == ({"a": 3}, [])
 
 
-async def test_a_slow_record_cannot_read_an_entry_that_expired_meanwhile(tmp_path):
+async def test_an_entry_does_not_expire_while_a_slow_record_uses_it(tmp_path):
     app = make_app(has_callback=True, ttl_clock="wall")
     carts = app.tables["carts"]
 
@@ -502,4 +502,4 @@ async def test_a_slow_record_cannot_read_an_entry_that_expired_meanwhile(tmp_pat
         await feed_and_commit(driver, [(0, "a", 1)], 1)
         await driver.feed("slow", 2, key="a")
         await driver.settle()
-        assert (driver.table("carts"), outputs(driver, "expired")) == ({"a": 2}, [("a", 1)])
+        assert (driver.table("carts"), outputs(driver, "expired")) == ({"a": 3}, [])
