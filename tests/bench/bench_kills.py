@@ -56,7 +56,7 @@ PROGRAM = """
     )
     source = app.topic("kills-in", key_type=bytes, value_serializer="raw")
     counted = app.topic("kills-out", key_type=bytes, value_serializer="raw")
-    counts = app.Table("counts", key_type=bytes, default=int)
+    counts = app.Table("counts", key_type=bytes, default=int, per_partition=True)
 
     @app.agent(source)
     async def count(stream):

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 
 import orjson
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition, murmur2
 
 from bench.places import RunFailed
 from bench.verify import WINDOW_MS
@@ -87,10 +87,11 @@ class Latency:
     def _wait_ready(self, reader):
         """Send one event to each partition until a result of each was seen."""
         producer = Producer({"bootstrap.servers": self._job.bootstrap, **SENDER})
-        waiting = {b"ready-%d" % number for number in self._partitions}
-        for number, key in enumerate(sorted(waiting)):
+        keys, count = (b"ready-%d" % n for n in range(1_000)), len(self._partitions)
+        waiting = {*{murmur2(key, count): key for key in keys}.values()}
+        for key in sorted(waiting):
             event = b'{"k":"%s","v":0.5,"ts":0}' % key
-            producer.produce(self._job.source, event, key=key, partition=number, timestamp=1)
+            producer.produce(self._job.source, event, key=key, timestamp=1)
         producer.flush(READY_S)
         deadline = time.monotonic() + READY_S
         while waiting:

@@ -52,6 +52,7 @@ app = onceflow.App(
     APP,
     broker=os.environ["BROKER"],
     topic_partitions={PARTITIONS},
+    ignore_diagnostics=["table_key_split"],  # Every partition gets every key.
     consumer_auto_offset_reset="earliest",
     web_enabled=False,
 )

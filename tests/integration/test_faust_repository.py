@@ -130,8 +130,6 @@ def examples(kafka, tmp_path):
         ("bound_agent.py", r"\] (action )?arrived"),
         ("windowed_aggregation.py", "processing window:[1-9]"),
         ("windowing/hopping_2.py", "Receive message .*value=[2-9]"),
-        ("windowing/tumbling.py", "table_key_split"),
-        ("windowing/hopping.py", "table_key_split"),
         ("crontab/tz_unaware.py", "record: <Model"),
         ("advanced/service.py", "Received: 'hello'"),
     ],
@@ -140,6 +138,13 @@ def test_an_example_that_feeds_itself_runs(program, says, examples):
     worker = examples.start(program)
     worker.wait_log(says)
     assert worker.stop() == 0, worker.tail()
+
+
+@pytest.mark.parametrize("program", ["windowing/tumbling.py", "windowing/hopping.py"])
+def test_an_example_with_one_counter_for_all_partitions_is_refused(program, examples):
+    worker = examples.start(program)
+    assert worker.wait() == 2, worker.tail()
+    assert "table_key_split" in worker.log()
 
 
 def test_word_count_counts_each_word(examples):
@@ -178,8 +183,9 @@ def test_rpc_within_a_record_raises_and_rpc_from_a_client_succeeds(examples):
     assert "3 * 100 = 300.0" in examples.run("advanced/rpc.py", "x100", "3")
 
 
-def test_totals_split_across_partitions_are_reported(examples):
-    worker = examples.start("kubernetes/consumer/consumer.py")
+def test_totals_per_partition_add_up_if_they_are_intended(examples):
+    program = "kubernetes/consumer/consumer.py"
+    worker = examples.start(program, ONCEFLOW_IGNORE_DIAGNOSTICS="table_key_split")
     worker.wait_ready()
     scores = (json.dumps({"index": index, "value": 0.5}) for index in range(1_000))
     produce(examples.bootstrap, "test", ({"value": each, "key": "score"} for each in scores))
@@ -187,11 +193,10 @@ def test_totals_split_across_partitions_are_reported(examples):
     examples.wait_stored("scores-totals-changelog", 8, 2_000)
     halves = examples.stored("scores-totals-changelog", 8).items()
     assert [value for (_, key), value in halves if key != b'"totals"'] == [500, 500]
-    worker.wait_log("table_key_split")
 
 
 def test_table_counts_add_up(examples):
-    worker = examples.start("tabletest.py")
+    worker = examples.start("tabletest.py", ONCEFLOW_IGNORE_DIAGNOSTICS="record_key_elsewhere")
     worker.wait_ready()
     counts = product(range(1_000), range(4))
     rows = ({"value": str(count), "key": str(n), "partition": n} for count, n in counts)

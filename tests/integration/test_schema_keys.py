@@ -32,7 +32,7 @@ async def test_a_table_follows_keys_in_the_order_of_their_changes(
 ):
     app = onceflow.App(unique("app"), schema_registry=schema_registry.url)
     changes = app.topic(unique("changes"), key_serializer="avro", value_type=int)
-    latest = app.Table("latest").follow(changes)
+    latest = app.Table("latest", per_partition=True).follow(changes)
     old, new = numbers
     assert old != new
     async with TopologyDriver(app, tmp_path) as driver:

@@ -26,7 +26,8 @@ import faust
 import onceflow
 
 app = onceflow.App(os.environ["TEST_APP"], broker="onceflow://" + os.environ["TEST_BROKER"],
-                   topic_partitions=4, session_timeout_ms=300_000)
+                   topic_partitions=4, session_timeout_ms=300_000,
+                   ignore_diagnostics=["record_key_elsewhere"])  # The test places the keys.
 words = app.topic(os.environ["TEST_IN"], key_type=str, value_type=bytes, value_serializer="raw")
 counts = app.topic(os.environ["TEST_OUT"], key_type=str, value_type=str)
 seen = app.Table("seen", default=int)

@@ -10,7 +10,7 @@ app = onceflow.App(f"{NAME}-{ORDER}", topic_partitions=4, web_enabled=False)
 first, second, out = (
     app.topic(f"{NAME}-{each}", key_type=str, value_serializer="json") for each in ("a", "b", ORDER)
 )
-balances = app.Table("balances", default=int)
+balances = app.Table("balances", default=int, per_partition=True)  # The bench places keys.
 
 
 async def book(stream):

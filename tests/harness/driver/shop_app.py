@@ -34,7 +34,7 @@ orders = app.topic(f"{APP_ID}-orders", key_type=str, value_type=Order)
 results = app.topic(f"{APP_ID}-results", key_type=str, value_type=int)
 totals = app.Table("totals", default=int)
 hourly = app.Table("hourly", default=int).tumbling(3600.0, expires=7200.0)
-tags = app.SetTable("tags")
+tags = app.SetTable("tags", per_partition=True)
 sums = app.windowed_aggregate("sums", 10.0, output=results)
 rows = SQLite(
     os.path.join(os.environ["SHOP_DATA"], "rows.db"),  # noqa: PTH118

@@ -11,6 +11,7 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
+from confluent_kafka import murmur2
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.kafka.topics import UNLIMITED_RETENTION, produce
@@ -151,9 +152,8 @@ class SinkRun:
         rows = []
         for number in range(len(self.sent), len(self.sent) + records):
             key, group = f"k{number % KEYS}", f"g{number % GROUPS}"
-            sent = InputRecord(
-                number, number % KEYS % PARTITIONS, key, group, (special or {}).get(number)
-            )
+            partition = murmur2(json.dumps(key).encode(), PARTITIONS)
+            sent = InputRecord(number, partition, key, group, (special or {}).get(number))
             self.sent.append(sent)
             value = {"k": key, "v": number, "g": group, "word": sent.word}
             rows.append(

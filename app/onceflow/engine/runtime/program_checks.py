@@ -81,9 +81,8 @@ def check_partition_counts(components: EngineComponents) -> None:
     that may only be queried with ``lookup()``, is left to `StoredTable.on_first_read`.
     """
     graph = components.graph
-    # The state of an operator such as deduplicate() has inputs of its own.
     stored = components.state_registry.list_tables()
-    tables = {e.name: e for e in stored if not e.is_replicated and e.fed_by is None}
+    tables = {e.name: e for e in stored if not (e.is_replicated or e.is_internal)}
     agents: Mapping[str, Any] = components.app.agents
     for name, agent in agents.items():
         if AGENT + name not in graph.expected.declarations:

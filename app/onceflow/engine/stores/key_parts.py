@@ -28,6 +28,9 @@ WHOLE: Final = "="
 TEXT: Final = "text"
 """The shape of every key that has no members, such as a string, a number or a UUID."""
 
+FIELDS: Final = "fields"
+"""The shape of dicts and models."""
+
 DELIMITERS: Final = ":|/_-.#,;@ "
 
 _CUTS: Final[dict[str, Callable[[bytes, bytes], bytes]]] = {
@@ -57,7 +60,7 @@ def split_key(key: Any) -> tuple[str, list[KeyPart]]:
         return TEXT, _split_text(key)
     parts = [KeyPart(key, [WHOLE]), *_iter_members(members, "")]
     if not isinstance(key, tuple | list):
-        return "fields", parts
+        return FIELDS, parts
     items = tuple(members.values())
     parts += [KeyPart(items[:end], [f":{end}"]) for end in range(2, len(items))]
     return f"{len(items)} items", parts
@@ -111,11 +114,16 @@ def find_forms(key: Any, raw: bytes) -> frozenset[str]:
     text = to_text(key)
     if key.__class__ is bytes and text.startswith(b'"'):
         return frozenset()
-    is_number = not isinstance(key, str | bytes) and _is_json_of(key, text)
+    is_json = not isinstance(key, str | bytes) and _is_json_of(key, text)
+    if raw == text and not is_json:
+        return frozenset({"plain"})
     if raw == text:
-        return frozenset({"plain", "json"} if is_number else {"plain"})
+        has_separator = b"," in text or b":" in text
+        return frozenset({"plain", "json"} if has_separator else {"plain", "json", "spaced json"})
+    if is_json and raw.replace(b", ", b",").replace(b": ", b":") == text:
+        return frozenset({"spaced json"})
     if to_record_key(raw) == text:
-        return frozenset({"quoted"} if is_number else {"quoted", "json"})
+        return frozenset({"quoted"} if is_json else {"quoted", "json", "spaced json"})
     return frozenset()
 
 
@@ -164,10 +172,15 @@ class RecordKeys:
 
 
 def iter_equivalents(key: Any) -> Iterator[Any]:
-    """Yield a record key, and the content of one that only wraps a value, as ``{"id": 7}`` does."""
+    """Yield a record key, and what it wraps: 7 for ``{"id": 7}``, or the tuple of its fields."""
     yield key
     if key.__class__ in (str, bytes) and key[:1] in ("{", "[", b"{", b"["):
         with suppress(ValueError):
             yield from iter_equivalents(read_json(to_text(key)))
-    elif (members := _get_members(key)) is not None and len(members) == 1:
-        yield from iter_equivalents(*members.values())
+    elif members := _get_members(key):
+        if len(members) == 1:
+            yield from iter_equivalents(*members.values())
+        elif members.keys() == {"schema", "payload"}:  # The envelope of Kafka Connect.
+            yield from iter_equivalents(members["payload"])
+        else:
+            yield tuple(members.values())

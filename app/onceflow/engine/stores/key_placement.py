@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from weakref import ref
 
 from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
@@ -25,6 +25,7 @@ from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.stores.key_parts import (
     DELIMITERS,
+    FIELDS,
     TEXT,
     WHOLE,
     KeyPart,
@@ -39,13 +40,11 @@ from onceflow.engine.stores.placement_rules import FORM, PARTITIONER, PROOF_KEYS
 from onceflow.errors import DeserializationError
 from onceflow.ids import Partition
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.schemas.registered_schema import get_schema_prefix
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
     from onceflow.engine.stores.table_base import StoredTable
-
-_REGISTRY: Final = frozenset({"registry"})
-_ONLY_WHOLE: Final = frozenset({WHOLE})
 
 
 class KeyedState(Protocol):
@@ -126,8 +125,8 @@ class KeyPlacement:
         """
         reference = get_current_ref(None)
         record: Any = reference and reference()
-        if not isinstance(record, RecordEvent) or not record.live:
-            return False
+        if not isinstance(record, RecordEvent) or (is_write and not record.live):
+            return False  # Only the engine can write for a record that has finished.
         run, cls = record.batch.run, key.__class__
         shortcut = self._shortcuts.get((run.topic, len(key) if cls is tuple else cls))
         if shortcut is not None and self._version == self._rules.version:
@@ -172,7 +171,7 @@ class KeyPlacement:
             return self._reject_other_position(key, record, found[0][0], is_write=is_write)
         raw, (part, _) = fitting[0]
         choices = {shape: _join_selectors(each for _, each in fitting)}
-        choices |= self._find_form_choices(part, raw, record.channel)
+        choices |= self._find_form_choices(part, raw, record.batch.number, record.channel)
         placed = self._partitions.find_choices(raw, record.batch.partition, record.batch.run.keys)
         self._rules.narrow(self._name, choices)
         self._rules.add_right_key(self._name, self._partitions.name_source(topic), raw, placed)
@@ -226,10 +225,12 @@ class KeyPlacement:
             self._list_keys = RecordKeys(raw, lambda index: key_of(*places[index]))
         return self._list_keys
 
-    def _find_form_choices(self, part: Any, raw: bytes, channel: Any) -> dict[str, frozenset[str]]:
+    def _find_form_choices(
+        self, part: Any, raw: bytes, number: int, channel: Any
+    ) -> dict[str, frozenset[str]]:
         """Return the forms of a record key, and refuse one that other topics do not have."""
         is_registered = get_schema_aware_codec(channel.schema.key_serializer) is not None
-        forms = _REGISTRY if is_registered else find_forms(part, raw)
+        forms = self._find_registry_forms(raw, number) if is_registered else find_forms(part, raw)
         if not forms and _is_wrapped(raw, part):
             forms = frozenset({"wrapped"})
         if forms and self._rules.find_conflict(self._name, {FORM: forms}):
@@ -241,6 +242,12 @@ class KeyPlacement:
             )
             return {}
         return {FORM: forms} if forms else {}
+
+    def _find_registry_forms(self, raw: bytes, number: int) -> frozenset[str]:
+        """A new schema id moves a key to another partition, unless the partitioner skips it."""
+        with_id = f"registry {(get_schema_prefix(raw) or b'').hex()}"
+        is_skipped = self._partitions.may_skip_schema_id(raw, number)
+        return frozenset({with_id, "registry"} if is_skipped else {with_id})
 
     def _add_shortcut(self, key: Any, shape: str, topic: str, part: Any, raw: bytes) -> None:
         self.load_rules()
@@ -394,7 +401,8 @@ class KeyPlacement:
         self._partitions.check_all(batch.keys, Partition(batch.topic, batch.partition), batch.blame)
         raw = batch.keys[0]
         if raw is not None:
-            self._rules.narrow(self._name, self._find_form_choices(decode(raw), raw, channel))
+            choices = self._find_form_choices(decode(raw), raw, batch.partition, channel)
+            self._rules.narrow(self._name, choices)
 
 
 def _match(
@@ -409,5 +417,6 @@ def _join_selectors(parts: Iterable[KeyPart]) -> frozenset[str]:
 
 
 def _is_wrapped(raw: bytes, part: Any) -> bool:
-    """Return whether a record key is a JSON object or array around the scalar ``part``."""
-    return raw[:1] in (b"{", b"[") and split_key(part)[0] == TEXT
+    """Return whether a record key is a JSON object or array of another shape than ``part``."""
+    shape = split_key(part)[0]
+    return (raw[:1] == b"{" and shape != FIELDS) or (raw[:1] == b"[" and shape == TEXT)

@@ -106,6 +106,10 @@ class PartitionCheck:
             return None
         return CANDIDATES[min(names)]
 
+    def may_skip_schema_id(self, key: bytes, number: int) -> bool:
+        fitting = self.remaining & find_partitioners(key, number, self.count)
+        return any(each.endswith(_BARE) for each in fitting)
+
     def is_exempt(self, topic: str) -> bool:
         """Return whether the program states that it chooses the partitions of ``topic``."""
         is_silenced = self.context.diagnostics.is_silenced
@@ -170,6 +174,11 @@ class PartitionCheck:
             is_changed = evidence.stored >= PROOF_KEYS
             kind = DiagnosticKind.PARTITIONERS_DIFFER
             kind = DiagnosticKind.PARTITIONER_CHANGED if is_changed else kind
+        if kind is DiagnosticKind.PARTITIONERS_DIFFER and not self.rules.is_proven(self.table):
+            cause += (
+                ". The table has had few keys. If one of those was misplaced instead, silence this "
+                "error, which keeps the state, and correct that entry with 'onceflow state'"
+            )
         self.context.diagnostics.refuse(
             kind, topic=topic, key=key.decode(errors="backslashreplace"), meaning=cause
         )

@@ -107,6 +107,11 @@ class PlacementRules:
         """Return whether a record of ``topic`` has had the right key for any table."""
         return any(each.right_count for (_, name), each in self._evidence.items() if name == topic)
 
+    def is_proven(self, table: str) -> bool:
+        """Return whether so many keys fit the table's rule that chance cannot have chosen it."""
+        counts = (each.stored for (name, _), each in self._evidence.items() if name == table)
+        return PROOF_KEYS in counts
+
     def find_conflict(self, table: str, choices: Choices) -> str | None:
         """Return an aspect for which the table's rule has none of ``choices``."""
         rule = self._rules[table]

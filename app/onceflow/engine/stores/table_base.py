@@ -587,7 +587,7 @@ class StoredTable(TableMapping[K, V]):
         self.gate.hooks.on_first_access(record, Access.USES, self.name)
         topic, own = record.batch.partition.topic, self.partition_count
         count = self.context.topology.partition_counts.get(topic, own)
-        if count != own and not self.is_replicated:
+        if count != own and not (self.is_replicated or self.is_internal):
             report_partition_counts(self.context.diagnostics, self.name, own, topic, count)
             self.context.diagnostics.raise_if_refused()
 

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from onceflow.engine.runtime.component_wiring import EngineComponents
-from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.stores.key_parts import split_key, to_text
 from onceflow.engine.stores.key_placement import is_any_key_intended
 from onceflow.engine.tables.row_decoders import RowDecoder, create_row_decoder
@@ -23,9 +22,13 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.check.key_partitioning import read_newest_records
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 from onceflow.operate.state.changelog_entries import fold_changelog_to_rows
+from onceflow.schemas.registered_schema import get_schema_prefix
 
 _CHANGES_READ: Final = 1_000
 """How many of the last offsets of each changelog partition are read."""
+
+_INPUTS_READ: Final = 8
+"""How many offsets of each input partition are read to find the format of its keys."""
 
 _ADVICE: Final = (
     "If each key occurs in only one partition, or partial values are intended, declare it with "
@@ -48,24 +51,32 @@ async def check_stored_keys(
         try:
             runs = await read_newest_records(admin, runtime.clients.config, counts, _CHANGES_READ)
             keys = await asyncio.to_thread(_list_keys, source, runs)
+            is_hashable = await _has_plain_record_keys(runtime, admin, topics, source.name)
         except OnceflowError as error:
             findings.append(report.skipped(f"the changelog could not be read: {error}"))
             continue
-        is_hashable = not _has_registered_keys(runtime, source.name)
         if problem := describe_misfit(keys, topic.partition_count, is_hashable=is_hashable):
             findings.append(report.warning(f"{problem}, so a worker will refuse it", _ADVICE))
     return findings
 
 
-def _has_registered_keys(runtime: EngineComponents, table: str) -> bool:
-    """Return whether the record keys have a Schema Registry format, which no entry shows."""
-    declared: Mapping[str, Any] = runtime.context.described
-    return any(
-        topic in declared and get_schema_aware_codec(declared[topic].schema.key_serializer)
+async def _has_plain_record_keys(
+    runtime: EngineComponents,
+    admin: KafkaAdmin,
+    topics: Mapping[str, TopicInspectionResult],
+    table: str,
+) -> bool:
+    """Return False if record keys have an envelope or a schema id, which no entry shows."""
+    counts = {
+        name: topics[name].partition_count
         for group in runtime.growth.dependence.list_copartitioned_groups()
         if table in group.tables
-        for topic in group.topics
-    )
+        for name in group.topics
+        if name in topics
+    }
+    runs = await read_newest_records(admin, runtime.clients.config, counts, _INPUTS_READ)
+    keys = [key for run in runs for key in run.keys if key]
+    return not any(key[:1] in b"{[" or get_schema_prefix(key) for key in keys)
 
 
 def _list_keys(source: Any, runs: Iterable[RecordRun]) -> list[tuple[Any, int]]:

@@ -16,6 +16,7 @@ app = onceflow.App(
     broker=os.environ["BROKER"],
     datadir=os.environ["DATA"],
     topic_partitions=2,
+    ignore_diagnostics=["record_key_elsewhere"],  # The archive's producer chose the partitions.
     outbox_retention="9999d",
     **({"upgrade_from": "keep-sinks"} if VERSION == 2 else {}),
 )

@@ -16,6 +16,7 @@ from onceflow.kafka.partitioner import PARTITIONERS, partition_for
 from onceflow.testing import TopologyDriver
 
 USERS = [f"user{n}" for n in range(48)]
+JSON_KEYS = {"key_type": None, "key_serializer": "json"}
 DEAD_LETTERS = "shop-dead-letter"
 
 
@@ -154,7 +155,9 @@ async def test_following_the_advice_gives_the_total(tmp_path):
         (Decimal("1.50"), {"key_type": Decimal}, Decimal.normalize),
         (Account("a", 1), {"key_type": Account}, lambda key: key),
         (Account("a", 1), {"key_type": Account}, lambda key: (key, "eur")),
-        (b'{"id": 7}', {"key_type": None, "key_serializer": "json"}, lambda key: key["id"]),
+        (b'{"id": 7}', JSON_KEYS, lambda key: key["id"]),
+        (b'{"schema":{},"payload":{"id":7}}', JSON_KEYS, lambda key: key["payload"]["id"]),
+        (b'{"bank":"a","number":1}', JSON_KEYS, lambda key: (key["bank"], key["number"])),
         (("a", 1), {"key_type": tuple[str, int]}, lambda key: (*key, "eur")),
         ("ann", {}, lambda key: ("eur", key)),
         ("ann", {}, lambda key: Account(key, 1)),
@@ -336,8 +339,8 @@ async def test_an_aggregate_groups_by_a_field_that_belongs_to_the_key(
             await run(driver, (key, {"user": "ann"}))
 
 
-def create_counter(tmp_path, log=None):
-    app = create_app()
+def create_counter(tmp_path, log=None, **options):
+    app = create_app(**options)
     table = app.Table("t", default=int)
     add_agent(app, lambda _, user: add(table, user))
     driver = TopologyDriver(app, tmp_path)
@@ -452,3 +455,42 @@ async def test_workers_that_have_learned_different_rules_stop(tmp_path):
     with pytest.raises(ConfigError, match="partitioners_differ:t"):
         await learn_of_the_first(second)
     assert read_results(second) == [1] * 48
+
+
+async def test_a_read_after_the_acknowledgement_is_checked(tmp_path):
+    app = create_app()
+    table = app.Table("t", default=int)
+
+    @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
+    async def read(stream):
+        async for event in stream.events():
+            event.ack()
+            table.get(event.value)
+
+    with pytest.raises(ConfigError, match="table_key_split:t"):
+        await run(TopologyDriver(app, tmp_path), ("order1", "ann"))
+
+
+async def test_json_keys_with_and_without_spaces_are_refused(tmp_path):
+    app = create_app()
+    table = app.Table("t", default=int)
+    add_agent(app, lambda key, _: add(table, key), key_type=Account)
+    keys = b'{"bank":"a","number":1}', b'{"bank": "b", "number": 1}'
+    with pytest.raises(ConfigError, match="key_format_mismatch:t"):
+        await run(TopologyDriver(app, tmp_path), *[(each, 0) for each in keys])
+
+
+async def test_after_a_misplaced_first_record_the_advice_keeps_the_state(tmp_path):
+    places = {e: [p(e.encode(), 4) for p in PARTITIONERS.values()] for e in USERS}
+    stray = next(user for user, (murmur2, crc32, _) in places.items() if murmur2 != crc32)
+    first = create_counter(tmp_path / "first")
+    await run(first, (stray, stray), partitioner="crc32")
+    others = [(each, each) for each in USERS if each != stray]
+    second = create_counter(tmp_path / "second", first._log)
+    with pytest.raises(ConfigError, match=r"partitioners_differ:orders: .*keeps the state"):
+        await run(second, *others)
+    ignored = "partitioners_differ:orders"
+    third = create_counter(tmp_path / "third", first._log, ignore_diagnostics=ignored)
+    async with third:
+        await third.settle()
+        assert third.table("t") == dict.fromkeys(USERS, 1)
