@@ -13,8 +13,6 @@ def _create_app(kind: str, settings: dict):
     cls = faust.App if kind == "faust" else onceflow.App
     app = cls("shop", broker="onceflow://kafka", topic_partitions=1, web_enabled=False, **settings)
     users = app.Table("users")
-    if kind == "expires":
-        app.Table("views", default=int).tumbling(60, expires=600)
 
     @app.agent(app.topic("users"))
     async def register(stream):
@@ -33,9 +31,15 @@ def _create_app(kind: str, settings: dict):
         async for name in stream.group_by(str, name="user"):
             users[name] += 1
 
-    app.agent(app.topic("clicks"))({"take": by_list, "group_by": rekeyed}.get(kind, by_record))
-    if kind == "cycle":
-        app.agent(app.topic("clicks"))(rekeyed)
+    readers = {"take": [by_list], "group_by": [rekeyed], "cycle": [by_record, rekeyed]}
+    for read in readers.get(kind, [by_record]):
+        app.agent(app.topic("clicks"))(read)
+    return app
+
+
+def _create_app_with_windows(kind: str, settings: dict):
+    app = _create_app(kind, settings)
+    app.Table("views", default=int).tumbling(60, expires=600)
     return app
 
 
@@ -46,7 +50,8 @@ def play(case: dict) -> int:
     def run():
         for topic in ("users", "clicks"):
             simulation.kafka.create_topic(topic, 1)
-        worker = simulation.add_worker(lambda: _create_app(case["kind"], case["settings"]))
+        create = _create_app_with_windows if case["kind"] == "expires" else _create_app
+        worker = simulation.add_worker(lambda: create(case["kind"], case["settings"]))
         worker.start()
         simulation.sleep(10)
         assert worker.runtime.context.health.check_readiness().ok
