@@ -346,7 +346,7 @@ class Refusals:
     def __init__(self, path, made, **sink):
         self.app, words = new_app(retry_backoff_ms=1)
         self.path, self.sink = path, SqliteParticipant(path, **sink)
-        self.counts = self.app.Table("counts", default=int)
+        self.counts = self.app.Table("counts", default=int, per_partition=True)
         self.copies = self.app.topic("copies", key_type=str, value_type=str)
         self.copied = []
 

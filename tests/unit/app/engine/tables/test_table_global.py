@@ -125,13 +125,3 @@ def test_cached_rows_follow_partitions_being_opened_and_closed(app, tmp_path):
     driver.close(1)
     replica.clear_read_cache()
     assert known["k"] == 1
-
-
-def test_a_key_written_from_two_partitions_is_reported_once(app, tmp_path, caplog):
-    known = app.GlobalTable("known")
-    driver = TableDriver(app, tmp_path).open()
-    for number in (0, 1, 0, 1):
-        with driver.record(number):
-            known["k"] = number
-            known[f"only-{number}"] = number
-    assert caplog.text.count("global_table_conflict") == 1

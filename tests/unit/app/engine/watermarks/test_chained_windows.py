@@ -10,6 +10,7 @@ from operator import add
 import pytest
 
 import onceflow
+from harness.driver.intents import CHOSEN_PARTITIONS
 from harness.driver.rebalancing import RebalanceDriver
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.engine.runtime import stop_at_end_of_input
@@ -95,7 +96,14 @@ def ten_minutes(app, source, grace, partitions=None):
     async def send(key, count):
         await totals.send(value=[int(key[1][0]) - NOON, count])
 
-    table = app.Table("ten", default=int, on_window_close=send, late="late", partitions=partitions)
+    table = app.Table(
+        "ten",
+        default=int,
+        on_window_close=send,
+        late="late",
+        partitions=partitions,
+        per_partition=True,
+    )
     table = table.tumbling(600, grace=grace)
 
     @app.agent(source)
@@ -214,7 +222,7 @@ async def test_downstream_timers_fire_between_the_results_of_a_bounded_run(tmp_p
 @pytest.mark.usefixtures("one_callback_per_epoch")
 @pytest.mark.parametrize("upstream", [windows, sessions, timers])
 async def test_downstream_windows_wait_for_a_backlog_of_due_results(tmp_path, upstream):
-    app = onceflow.App("chained", topic_partitions=2)
+    app = onceflow.App("chained", topic_partitions=2, ignore_diagnostics=CHOSEN_PARTITIONS)
     results = app.topic("results", key_type=str, value_serializer="json", partitions=1)
     upstream(app, topic(app, "orders"), results, grace=10)
     ten_minutes(app, results, grace=0, partitions=1)
@@ -263,7 +271,7 @@ async def test_a_takeover_keeps_the_backlog_flag_until_the_backlog_is_gone(tmp_p
 
 @pytest.mark.usefixtures("one_callback_per_epoch")
 async def test_the_backlog_flag_is_cleared_if_nothing_was_left_after_all(tmp_path):
-    app = onceflow.App("chained", topic_partitions=2)
+    app = onceflow.App("chained", topic_partitions=2, ignore_diagnostics=CHOSEN_PARTITIONS)
     windows(app, topic(app, "orders"), topic(app, "minutes"))
     async with TopologyDriver(app, tmp_path) as driver:
         await order(driver, [10, 100], partition=0)
