@@ -101,10 +101,7 @@ from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import AttemptId, new_worker_instance_id
-from onceflow.observe.logs import EventLogger
 from onceflow.settings import Settings
-
-log = EventLogger(__name__)
 
 
 class EngineComponents:
