@@ -575,6 +575,7 @@ class EngineRuntime(EngineComponents):
         check_partition_counts(self)
         outboxes = await self.outbox_sinks.create_topics()
         await self.offset_backup.declare_topic()
+        self.context.diagnostics.raise_if_refused()  # Pinned counts would reject the correction.
         await self.topic_watcher.pin_topic_ids(names, outboxes)
         await self.offset_backup.load_topic_ids(names)
         self.clients.admin.timeout_s = ADMIN_S_MAX
