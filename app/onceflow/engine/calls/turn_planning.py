@@ -44,7 +44,7 @@ EXCLUSIVE_S_MIN: Final = 30.0
 """How long a table's users run one record per task. It doubles while conflicts recur."""
 
 _EXCLUSIVE_S_MAX: Final = 960.0
-"""The highest such time. It exceeds the longest transaction, so that a repetition can commit."""
+"""The highest such time. Repetitions then cost next to nothing, even of long transactions."""
 
 
 @dataclass(eq=False)
@@ -184,7 +184,8 @@ class TurnPlanner:
             own = self._get_subscription(record.channel)
             users = [each for each in self._subscriptions.values() if table in each.tables]
             is_keyed = all(each.turns in own.turns.rivals for each in users)
-            self._tighten([table], TurnScope.TASK if is_keyed else TurnScope.KEY)
+            scope = TurnScope.TASK if is_keyed else TurnScope.KEY
+            self._tighten([table], scope, record.batch.partition)
             self._repeat(f"Overlapping records have used an entry of table {table} out of order.")
 
     def on_background_access(self, record: RecordEvent) -> None:
@@ -201,10 +202,11 @@ class TurnPlanner:
             return
         tables = [name for name, each in own.tables.items() if not each.conflicts.is_exclusive]
         if tables and self.punctuator.has_entry_due_by(partition, time_ms):
-            self._tighten(tables, TurnScope.TASK)
+            self._tighten(tables, TurnScope.TASK, partition)
             self._repeat("A timer or window became due before a record that had already begun.")
 
-    def _tighten(self, tables: Collection[str], scope: TurnScope) -> None:
+    def _tighten(self, tables: Collection[str], scope: TurnScope, partition: Partition) -> None:
+        offset = self.inbox.machine.committed_offsets.get(partition)
         for name in tables:
             contention = self._contention.setdefault(name, _Contention())
             if scope is TurnScope.TASK:
@@ -212,12 +214,20 @@ class TurnPlanner:
                 doubled_s = min(2 * contention.exclusive_s, _EXCLUSIVE_S_MAX)
                 contention.scope = scope
                 contention.exclusive_s = doubled_s if is_recurring else EXCLUSIVE_S_MIN
-                asyncio.get_running_loop().call_later(
-                    contention.exclusive_s, self._relax, contention, context=Context()
-                )
+                self._relax_later(contention, partition, offset)
         self._plan()
 
-    def _relax(self, contention: _Contention) -> None:
+    def _relax_later(
+        self, contention: _Contention, partition: Partition, offset: int | None
+    ) -> None:
+        relax = partial(self._relax, contention, partition, offset)
+        asyncio.get_running_loop().call_later(contention.exclusive_s, relax, context=Context())
+
+    def _relax(self, contention: _Contention, partition: Partition, offset: int | None) -> None:
+        """Let records overlap again, once the partition of the conflict has left ``offset``."""
+        if offset is not None and self.inbox.machine.committed_offsets.get(partition) == offset:
+            self._relax_later(contention, partition, offset)
+            return
         contention.scope = TurnScope.KEY
         contention.relaxed_s = env.monotonic()
         self._plan()

@@ -456,7 +456,7 @@ async def test_a_record_does_not_wait_for_the_record_that_encloses_it(tmp_path):
 
 
 async def test_records_overlap_again_some_time_after_a_conflict(tmp_path, monkeypatch):
-    monkeypatch.setattr(turn_planning, "EXCLUSIVE_S_MIN", 0.05)
+    monkeypatch.setattr(turn_planning, "EXCLUSIVE_S_MIN", 0.001)  # less than a repetition takes
     program = Program()
     table = program.app.Table("t", default=int)
 
