@@ -10,6 +10,7 @@ from uuid import UUID
 import pytest
 
 import onceflow
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.kafka.partitioner import PARTITIONERS, partition_for
@@ -480,7 +481,8 @@ async def test_json_keys_with_and_without_spaces_are_refused(tmp_path):
         await run(TopologyDriver(app, tmp_path), *[(each, 0) for each in keys])
 
 
-async def test_after_a_misplaced_first_record_the_advice_keeps_the_state(tmp_path):
+async def test_after_a_misplaced_first_record_the_advice_keeps_the_state(tmp_path, monkeypatch):
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     places = {e: [p(e.encode(), 4) for p in PARTITIONERS.values()] for e in USERS}
     stray = next(user for user, (murmur2, crc32, _) in places.items() if murmur2 != crc32)
     first = create_counter(tmp_path / "first")
