@@ -87,7 +87,8 @@ def test_a_record_gets_a_table_partition_for_writing_only_by_admission():
         for function in functions(module)
         if "parts[batch." in (code := ast.unparse(function.node)).replace("record.batch", "batch")
         and "admit_send_or_write(" not in code
-        and module.name != "onceflow.engine.tasks.table_passes"  # writes while no record is in flight
+        # A pass writes while no record is in flight.
+        and module.name != "onceflow.engine.tasks.table_passes"
     ]
     expect_none(found)
 
