@@ -170,7 +170,7 @@ IN_KEY_ORDER = """
     import asyncio
 
     orders = app.Table("orders", default=int)
-    latest = app.Table("latest")
+    latest = app.Table("latest", per_partition=True)
     source = app.topic(app.conf.id + "-in", key_type=str, value_serializer="json")
     out = app.topic(app.conf.id + "-out", value_serializer="json", partitions=1)
     overtaken = asyncio.Event()

@@ -97,7 +97,7 @@ def faust_command(program, *arguments):
 
 
 def orders(program, amounts):
-    rows = [(b"k%d" % n, b'{"amount": %d}' % n, n % 4, None) for n in amounts]
+    rows = [(b"k%d" % n, b'{"amount": %d}' % n, None, None) for n in amounts]
     program.send(f"{program.app_id}-orders", rows)
 
 

@@ -23,6 +23,7 @@ from onceflow.kafka import stalled_fetches
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, GroupProtocol
+from onceflow.kafka.partitioner import partition_for
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
@@ -167,6 +168,7 @@ async def test_a_worker_continues_with_exact_results(kafka, unique, tmp_path):
 async def test_results_stay_exact_after_fetches_with_leaderless_partitions(kafka, unique, tmp_path):
     """The client reads uninitialized memory, so it may continue, stall or crash."""
     name, count, rounds = unique("leaderless"), 4, 5
+    keys = {partition_for(b"%d" % n, count): b"%d" % n for n in range(100)}.values()
     [node] = AdminClient({"bootstrap.servers": kafka.bootstrap}).list_topics(timeout=60).brokers
     with KafkaProxy(kafka.bootstrap, rewritten=WITH_ADDRESSES - {Api.API_VERSIONS}) as proxy:
         host, port = proxy.bootstrap.split(":")
@@ -187,13 +189,13 @@ async def test_results_stay_exact_after_fetches_with_leaderless_partitions(kafka
             start().wait_ready()
             for n in range(1, rounds + 1):
                 rule = proxy.rewrite(Api.FETCH, change, times=3)
-                direct.send(f"in-{name}", [(b"%d" % p, b"%d" % n, p, None) for p in range(count)])
+                direct.send(f"in-{name}", [(key, b"%d" % n, None, None) for key in keys])
                 await until(lambda: len(read_output()) >= n * count and rule.hits == 3)  # noqa: B023
             program.workers[-1].stop()
             output = direct.read(f"out-{name}", count)
         finally:
             program.stop_all()
-    totals = {b"%d" % p: [] for p in range(count)}
+    totals = {key: [] for key in keys}
     for *_, key, value in output:
         totals[key].append(int(value))
     assert list(totals.values()) == [list(accumulate(range(1, rounds + 1)))] * count

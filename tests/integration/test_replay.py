@@ -306,8 +306,8 @@ WIDE = """
         async for event in stream.events():
             visits[event.key] += 1
             hourly[event.key] += 1
-            tags["all"].add(event.key)
-            unpaid.set(event.key + str(event.value), at=event.timestamp + 1, value=event.value)
+            tags[event.key].add(event.value % 7)
+            unpaid.set(f"{event.key}:{event.value}", at=event.timestamp + 1, value=event.value)
             await counted.send(key=event.key, value=event.value)
 
     @app.agent(orders)
@@ -320,8 +320,8 @@ WIDE = """
 
     @app.agent(paid)
     async def settle(stream):
-        async for order, payment in stream:
-            pairs[str(order)] += 1 if payment is None else 2
+        async for key, (order, payment) in stream.items():
+            pairs[f"{key}:{order}"] += 1 if payment is None else 2
 """
 
 

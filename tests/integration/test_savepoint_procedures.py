@@ -25,6 +25,7 @@ from harness.lake.servers import READER, REGION, run_object_store
 from harness.waiting import until
 from harness.workers.app_workers import READ_S, Program, Worker
 from harness.workers.fork_server import run_script, script
+from onceflow.kafka.partitioner import partition_for
 from onceflow.localkafka import LocalKafka
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
@@ -87,8 +88,9 @@ class Payment(NamedTuple):
 
 def create_payment(number):
     """Return the payment of one second. New accounts keep appearing, and old ones stay in use."""
-    account = number % ACCOUNTS if number % 9 else number
-    return Payment(number, f"a{account}", f"s{number % SHOPS}", 1 + number, account % PARTITIONS)
+    account = f"a{number % ACCOUNTS if number % 9 else number}"
+    partition = partition_for(account.encode(), PARTITIONS)
+    return Payment(number, account, f"s{number % SHOPS}", 1 + number, partition)
 
 
 def read_blocks(page, heading, language):

@@ -103,7 +103,7 @@ MORE_CHANGES = {
 
 def check_leaves(shop, change, code, said):
     worker = shop.program.start("w")
-    shop.program.send(shop.source, [(b"ann", b"%d" % n, n % 2, None) for n in range(10)])
+    shop.program.send(shop.source, [(b"%d" % n, b"%d" % n, None, None) for n in range(10)])
     shop.program.wait_values(f"{shop.app_id}-out", 10)
     change(shop)
     assert (worker.stop(), said in worker.log()) == (code, True), worker.tail()

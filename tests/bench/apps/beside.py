@@ -59,7 +59,7 @@ if os.environ["BENCH_BROKEN"]:
     async def feed():
         """Send clicks for as long as the worker runs."""
         for number in range(CLICKS_PER_S // 10):
-            await clicks.send(value=number)
+            await clicks.send(key=str(number), value=number)
 
     @app.agent(clicks)
     async def broken(stream):
