@@ -88,6 +88,8 @@ SOURCE = """
                 by_wall.set(event.key, at=time.time() + 3600, value="wall")
 """
 AT_S = 1_700_000_000
+KEYS = b"a", b"d"
+"""A key of each partition."""
 
 
 def test_one_record_closes_its_window_and_the_next_worker_knows_it(kafka, unique, tmp_path, capsys):
@@ -246,22 +248,22 @@ def test_results_due_after_downtime_are_emitted_once_despite_worker_crashes(
     admin.create_topics([NewTopic(orders, 2, 1, config=UNLIMITED_RETENTION)])[orders].result()
     program = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id=app_id, static=True)
     try:
-        program.send(orders, [(b"a", b"100", 0, AT_S * 1000), (b"b", b"100", 1, AT_S * 1000)])
+        program.send(orders, [(key, b"100", None, AT_S * 1000) for key in KEYS])
         program.start("one", QUIET_S="3600")
         program.wait_values(f"{app_id}-recent", 2, partitions=2)
         program.workers[-1].kill()
         # An hour later by both clocks.
-        program.send(orders, [(b"a", b"1", n, (AT_S + 3600) * 1000) for n in (0, 1)])
+        program.send(orders, [(key, b"1", None, (AT_S + 3600) * 1000) for key in KEYS])
         later = {"AHEAD_MS": "3600000", "QUIET_S": "1"}
         for told in ("wall:after_flush", "session", "event:after_commit"):
             program.start("one", DIE=told, **later).wait_killed()
         program.start("one", **later)
         rows = program.wait_values(f"{app_id}-ended", 4, partitions=2)
         assert program.workers[-1].stop() == 0, program.tails()
-        expected = [(b"a", AT_S), (b"a", AT_S + 3600), (b"a", AT_S + 3600), (b"b", AT_S)]
+        expected = [(key, at_s) for key in KEYS for at_s in (AT_S, AT_S + 3600)]
         assert sorted((key, json.loads(value)[0]) for _, key, value in rows) == expected
         rows = program.read(f"{app_id}-fired", 2)
-        expected = [(key, value) for key in (b"a", b"b") for value in (b'"event"', b'"wall"')]
+        expected = [(key, value) for key in KEYS for value in (b'"event"', b'"wall"')]
         assert sorted((key, value) for _, key, value in rows) == expected
     finally:
         program.stop_all()
@@ -340,15 +342,15 @@ def test_a_temporal_join_uses_the_price_at_event_time_despite_a_worker_crash(
     program = Program(
         tmp_path, SOURCE + VALUED, bootstrap=kafka.bootstrap, app_id=app_id, static=True
     )
-    prices = {key: sorted(chance.sample(range(10_000), 2_000)) for key in (b"a", b"b", b"c")}
-    sold = [(chance.choice((b"a", b"b", b"c")), chance.randrange(11_000)) for _ in range(600)]
+    prices = {key: sorted(chance.sample(range(10_000), 2_000)) for key in (*KEYS, b"b")}
+    sold = [(chance.choice([*prices]), chance.randrange(11_000)) for _ in range(600)]
     expected = []
     for n, (key, at) in enumerate(sold):
         held = bisect_right(prices[key], at)
         expected.append([n, prices[key][held - 1] if held else None])
 
     def rows(*given):
-        return [(key, b"%d" % n, key == b"a", AT_S * 1000 + at) for key, n, at in given]
+        return [(key, b"%d" % n, None, AT_S * 1000 + at) for key, n, at in given]
 
     def found(count):
         values = program.wait_values(f"{app_id}-valued", count, partitions=2)
@@ -418,7 +420,7 @@ def test_historical_records_are_counted_in_their_event_time_windows(kafka, uniqu
         at = datetime.fromtimestamp(at_s, ZoneInfo("Europe/Berlin"))
         ride = {"at": at.replace(tzinfo=None).isoformat()}
         value = json.dumps({"ride": ride, "town": town, "metres": metres}).encode()
-        rows.append((b"%d" % bike, value, bike % 2, None))
+        rows.append((b"%d" % bike, value, None, None))
         for key in (str(bike), town):
             expected[key, at_s // 3600 * 3600] += metres
     untimed = b'{"ride":{"at":"soon"},"town":"x","metres":1}'

@@ -47,7 +47,7 @@ SOURCE = """
     )
     known = app.GlobalTable("known")
     groups = app.Table("groups", default=int)
-    closings = app.Table("closings", default=int)
+    closings = app.Table("closings", default=int, per_partition=True)
 
     async def window_closed(key, value):
         closings["all"] += 1
@@ -105,9 +105,9 @@ SOURCE = """
 
     @app.agent(topic("orders", key_type=str))
     async def handling(stream):
-        async for value in stream:
-            handled["all"] += 1
-            await told.send(value=[value, handled["all"]])
+        async for key, value in stream.items():
+            handled[key] += 1
+            await told.send(value=[value, handled[key]])
             if value == "poison":
                 raise ValueError("cannot process poison")
             if value == "deadly":
