@@ -27,7 +27,7 @@ _COUNTS = {
     "engine.commit.replay_checkpointer": "_MOVES_MAX",
     "engine.delivery.outbox_dead_letters": "OUTBOX_UNTOLD_MAX",
     "engine.delivery.outbox_applier": "OUTBOX_POLL_RECORDS",
-    "engine.delivery.sighting_exchange": "EXCHANGES_MAX",
+    "engine.delivery.sighting_check": "EXCHANGES_MAX",
     "engine.event_time.callback_order_warnings": "_KEYS_MAX",
     "engine.punctuation.punctuation": "_CONCURRENT_EVERY",
     "engine.event_time.session_alarms": "ALARM_BYTES_MAX",

@@ -232,14 +232,16 @@ except TimeoutError:
     Step.GLOBAL: "{table}[item.key] += item.weight",
     Step.LIST: """\
 tags = {table}[item.key]
-tags.append(item.tag)
+tags.append("replaced after the write")
 {table}[item.key] = tags
-tags.append("changed after the write")""",
+tags[-1] = item.tag""",
     Step.MODEL: """\
-entry = {table}[item.key]
-entry.add(item.tag)
-{table}[item.key] = entry
-entry.add("changed after the write")""",
+if item.weight % 2:
+    {table}[item.key].add(item.tag)
+else:
+    entry = {table}[item.key]
+    entry.add(item.tag)
+    {table}[item.key] = entry""",
     Step.NESTED: """\
 entry = {table}.setdefault(item.key, {{"nested": {{"tags": []}}}})
 entry["nested"]["tags"].append("replaced after the write")
