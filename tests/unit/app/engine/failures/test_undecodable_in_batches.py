@@ -50,10 +50,13 @@ async def test_only_the_undecodable_record_is_dead_lettered(process, seed, tmp_p
         async for batch in stream.batches():
             await process(batch, done, revenue)
 
+    # With one output for both agents, they would be merged, and each batch would have one record.
+    offsets = app.topic("offsets", value_type=int)
+
     @app.agent(records)
     async def beside(stream):
         async for event in stream.events():
-            await done.send(key="beside", value=event.offset)
+            await offsets.send(value=event.offset)
 
     bad = {0, 39} if seed == 0 else set(draw.sample(range(40), 6))
     async with TopologyDriver(app, tmp_path) as driver:
@@ -65,8 +68,8 @@ async def test_only_the_undecodable_record_is_dead_lettered(process, seed, tmp_p
                 await driver.settle()
         await driver.settle()
         aborts = get_runtime(app).epochs.machine.attempt_id.attempt - aborts
-        found = [int(each.value) for each in driver.outputs("done") if each.key is None]
-        read_beside = [int(each.value) for each in driver.outputs("done") if each.key]
+        found = [int(each.value) for each in driver.outputs("done")]
+        read_beside = [int(each.value) for each in driver.outputs("offsets")]
         letters = [
             int(dict(e.headers)["onceflow-offset"]) for e in driver.outputs("odd-dead-letter")
         ]
