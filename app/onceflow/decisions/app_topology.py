@@ -57,6 +57,7 @@ class AppTopology:
         awaited_agents: The agents whose set-up continues after the worker has joined the group,
             each with the topics that it has opened. Emptied when the tasks have those topics.
         switched_off_agents: The agents that have returned without reading. Nothing waits for them.
+        batch_agents: The agents that have read lists or batches, or with ``noack()``.
         joined_topics: The topics that were added to a task while the task was already
             running. The name has nothing to do with stream joins.
         has_event_time: Whether any table or aggregate depends on the watermark, for example
@@ -84,6 +85,7 @@ class AppTopology:
         self.starting_agents: set[str] = set()
         self.awaited_agents: dict[str, set[str]] = {}
         self.switched_off_agents: set[str] = set()
+        self.batch_agents: set[str] = set()
         self.joined_topics: set[str] = set()
         self.has_event_time = False
         self.may_sort = False
@@ -118,12 +120,17 @@ class AppTopology:
         self.earlier_counts.pop(topic, None)
         self.on_change()
 
-    def on_agent_started(self, name: str, *, is_reading: bool = True) -> None:
+    def on_agent_started(
+        self, name: str, *, is_reading: bool = True, is_batched: bool = False
+    ) -> None:
         """Record that an agent has started to read, or has ended, so that its topics are known."""
         self.pending_repartitions.discard(name)
         self.starting_agents.discard(name)
         if is_reading == (name in self.switched_off_agents):
             self.switched_off_agents ^= {name}
+            self.on_change()
+        if is_batched and name not in self.batch_agents:
+            self.batch_agents.add(name)
             self.on_change()
 
     def set_partition_count(self, topic: str, count: int) -> None:

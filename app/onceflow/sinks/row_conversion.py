@@ -208,9 +208,12 @@ def encode_row_key(values: Sequence[object]) -> bytes:
 
 
 def identify_upsert_target(sink: object) -> tuple[str, str] | None:
-    """Return a value that is equal for the sinks that upsert into one table, or None."""
+    """Return a value that is equal for the sinks that may upsert into one table, or None.
+
+    It leaves out the host, which can have several names.
+    """
     is_upsert = isinstance(sink, KeyedSink) and bool(sink._key)  # noqa: SLF001 - as above
-    return (type(sink).__module__, getattr(sink, "label", "")) if is_upsert else None
+    return (getattr(sink, "system", ""), getattr(sink, "label", "")) if is_upsert else None
 
 
 def to_rows_or_deletions(value: object) -> Sequence[Row | Delete]:

@@ -154,8 +154,8 @@ class App(faust.App):
 
     Every onceflow setting is also a keyword argument. A new application should choose these two:
 
-    - `strict=True` stops a worker at a likely mistake, such as a lost update, instead of logging a
-      warning. It needs `web_enabled=False` or a `web_bind`.
+    - `strict=True` stops a worker at a likely mistake, such as a renamed table, instead of logging
+      a warning. It needs `web_enabled=False` or a `web_bind`.
     - `on_error` says what happens to a record whose agent raises an exception. By default, the
       record is retried three times and then goes to the dead-letter queue.
 

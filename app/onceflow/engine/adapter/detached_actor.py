@@ -54,7 +54,7 @@ class DetachedStream(Stream[Any]):
     def clone(self, **_: Any) -> NoReturn:
         self.reject("derives another stream from its own")
 
-    async def _start_reading(self, **_: bool) -> NoReturn:
+    async def _start_reading(self, *_: object, **__: bool) -> NoReturn:
         self.reject("reads several records at a time")
 
 

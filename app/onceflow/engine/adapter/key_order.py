@@ -7,9 +7,7 @@ If that function does something that cannot be buffered, the actor takes over an
 
 from __future__ import annotations
 
-import ast
 import asyncio
-import inspect
 import re
 from collections.abc import Iterator
 from contextvars import Context
@@ -42,6 +40,7 @@ from onceflow.engine.stores.detached_partition import is_plain_table
 from onceflow.engine.tables.table import Table
 from onceflow.engine.topology.agent_inspection import (
     find_agent_connections,
+    iter_stream_methods,
     unwrap_table,
 )
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
@@ -317,7 +316,7 @@ def _iter_obstacles(agent: Any, asked: tuple[Any, ...] = ()) -> Iterator[str]:
     for table in _list_tables(agent):
         if not is_plain_table(table):
             yield f"uses {table.name}, which is not a plain table"
-    for method in sorted(_UNSUPPORTED_METHODS.intersection(_iter_stream_methods(agent.fun))):
+    for method in sorted(_UNSUPPORTED_METHODS.intersection(iter_stream_methods(agent.fun))):
         yield f"calls {method}()"
 
 
@@ -332,15 +331,3 @@ def _iter_obstacles_in_app(agent: Any, asked: tuple[Any, ...]) -> Iterator[str]:
         # A commit would wait for the reply, and vice versa.
         if _may_ask(other, agent) and not (is_keyed and _stays_concurrent(other, asked)):
             yield f"answers ask() for {other.name}"
-
-
-def _iter_stream_methods(function: Any) -> Iterator[str]:
-    """Yield the methods that a function calls on its stream; ``array.take()`` is none of them."""
-    try:
-        source, stream = inspect.getsource(function), [*inspect.signature(function).parameters][:1]
-        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-    except (OSError, SyntaxError, TypeError):
-        return
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and ast.unparse(node).partition(".")[0] in stream:
-            yield node.attr

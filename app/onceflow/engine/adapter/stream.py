@@ -245,21 +245,22 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             if agent is not None and not self.reader.agent:
                 self.reader.agent = agent.name
             self.channel.set_owner(self.reader.agent)
-            get_runtime(self.app).context.topology.on_agent_started(self.reader.agent)
+            runtime = get_runtime(self.app)
+            is_plain = is_single and acks is AckMode.AUTOMATIC
+            runtime.context.topology.on_agent_started(self.reader.agent, is_batched=not is_plain)
             self.channel.cursor.readers.append(self.reader)
             cursor, is_alone = self.channel.cursor, self.concurrency_index is None
-            get_runtime(self.app).turns.on_reader_started(
+            runtime.turns.on_reader_started(
                 self.channel, acks, is_concurrent=not is_alone, reads_lists=is_list
             )
             keeps_order = is_alone or (cursor.turns is not None and cursor.turns.keeps_order)
-            cursor.is_sequential = is_alone and is_single and acks is AckMode.AUTOMATIC
+            cursor.is_sequential = is_alone and is_plain
             cursor.is_ordered = keeps_order and (
-                (is_single and acks is AckMode.AUTOMATIC)
-                or get_runtime(self.app).graph.order.joins_merges(self.reader.agent)
+                is_plain or runtime.graph.order.joins_merges(self.reader.agent)
             )
             cursor.is_starting = False
-            if get_runtime(self.app).inbox.is_running:
-                get_runtime(self.app).intake.merged.reset()
+            if runtime.inbox.is_running:
+                runtime.intake.merged.reset()
             if not self.reader.is_restarted:
                 self.app.topics.add(self.channel)
                 self._opened = opened_subscriptions.get(None)

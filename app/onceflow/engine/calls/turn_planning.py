@@ -6,7 +6,7 @@ the users of that table take turns: by key if they did not yet, and otherwise wi
 The latter ends after a while, because the conflict may have been a rare one.
 
 A table's users are the subscriptions that have accessed it, so nothing depends on what the code
-of an agent seems to use.
+of an agent seems to use. An upsert sink counts as a table of the concurrent agents that write it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.execution.in_flight_records import list_in_flight_records
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
-    from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.engine.stores.access_conflicts import ConflictDetector
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.engine.watermarks.state_registry_protocol import EventTimeStateView
     from onceflow.ids import Partition
@@ -47,6 +47,13 @@ _EXCLUSIVE_S_MAX: Final = 960.0
 """The highest such time. Repetitions then cost next to nothing, even of long transactions."""
 
 
+class SharedState(Protocol):
+    """A table, or the rows of an upsert sink."""
+
+    name: str
+    conflicts: ConflictDetector
+
+
 @dataclass(eq=False)
 class _Subscription:
     """What is known of one subscription.
@@ -54,7 +61,7 @@ class _Subscription:
     Fields:
         can_overlap: Whether a record can begin while an earlier one is unfinished.
         tasks: The asyncio tasks that read it.
-        tables: The tables that it has used.
+        tables, sinks: The tables that it has used, and the upsert sinks that it has written.
     """
 
     cursor: SubscriptionCursor
@@ -62,7 +69,12 @@ class _Subscription:
     turns: SubscriptionTurns
     can_overlap: bool = False
     tasks: list[asyncio.Task[Any]] = field(default_factory=list[Any])
-    tables: dict[str, StoredTable] = field(default_factory=dict[str, Any])
+    tables: dict[str, SharedState] = field(default_factory=dict[str, Any])
+    sinks: dict[str, SharedState] = field(default_factory=dict[str, Any])
+
+    @property
+    def state(self) -> dict[str, SharedState]:
+        return self.tables | self.sinks
 
 
 @dataclass(eq=False)
@@ -120,6 +132,14 @@ class TurnPlanner:
         if self._try_add_user(own, name) and own.tables[name].conflicts.is_exclusive:
             self._repeat(f"A record has used table {name} without waiting for its turn.")
 
+    def _on_sink_used(self, cursor: SubscriptionCursor, sink: SharedState) -> None:
+        own = self._subscriptions.get(cursor)
+        if own is not None and sink.name not in own.sinks:
+            own.sinks[sink.name] = sink
+            self._plan()
+            if sink.conflicts.is_exclusive:
+                self._repeat(f"A record has written to {sink.name} without waiting for its turn.")
+
     def _try_add_user(self, own: _Subscription, name: str) -> bool:
         table = next((each for each in self.state.list_tables() if each.name == name), None)
         # The engine alone writes the other tables.
@@ -133,7 +153,9 @@ class TurnPlanner:
         if (cursor := channel.cursor) not in self._subscriptions:
             known = self._subscriptions
             self._subscriptions = {e: known[e] for e in self.gate.cursors if e in known}
-            turns = SubscriptionTurns(cursor, partial(self._on_overtaken, cursor))
+            turns = SubscriptionTurns(
+                cursor, partial(self._on_overtaken, cursor), partial(self._on_sink_used, cursor)
+            )
             self._subscriptions[cursor] = _Subscription(cursor, tuple(channel.topics), turns)
         return self._subscriptions[cursor]
 
@@ -141,16 +163,16 @@ class TurnPlanner:
         users = defaultdict[str, list[_Subscription]](list)
         for each in self._subscriptions.values():
             each.turns.rivals = {each.turns: TurnScope.KEY} if each.turns.keeps_order else {}
-            for name in each.tables:
+            for name in each.state:
                 users[name].append(each)
         for name, group in users.items():
-            self._plan_table(group[0].tables[name], group)
+            self._plan_table(group[0].state[name], group)
         for each in self._subscriptions.values():
             if each.turns.rivals:
                 each.cursor.turns = each.turns
                 each.turns.drop_claims()
 
-    def _plan_table(self, table: StoredTable, users: Sequence[_Subscription]) -> None:
+    def _plan_table(self, table: SharedState, users: Sequence[_Subscription]) -> None:
         conflicts, contention = table.conflicts, self._contention.get(table.name)
         if not conflicts.is_watching and self._can_overlap(users):
             conflicts.watch(self)
@@ -182,18 +204,18 @@ class TurnPlanner:
         """Repeat the transaction, with stricter turns among the users of ``table``."""
         if self.gate.rejected is None:
             own = self._get_subscription(record.channel)
-            users = [each for each in self._subscriptions.values() if table in each.tables]
+            users = [each for each in self._subscriptions.values() if table in each.state]
             is_keyed = all(each.turns in own.turns.rivals for each in users)
             scope = TurnScope.TASK if is_keyed else TurnScope.KEY
             self._tighten([table], scope, record.batch.partition)
-            self._repeat(f"Overlapping records have used an entry of table {table} out of order.")
+            self._repeat(f"Overlapping records have used an entry of {table} out of order.")
 
     def on_background_access(self, record: RecordEvent) -> None:
         """Let the turns of the record's subscription last until their acknowledgement."""
         own = self._get_subscription(record.channel)
         if not own.turns.holds_until_ack:
             own.turns.holds_until_ack = True
-            if any(each.conflicts.is_exclusive for each in own.tables.values()):
+            if any(each.conflicts.is_exclusive for each in own.state.values()):
                 self._repeat("A record has used a table after the end of its turn.")
 
     def _on_overtaken(self, cursor: SubscriptionCursor, partition: Partition, time_ms: int) -> None:

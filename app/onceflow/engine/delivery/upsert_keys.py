@@ -3,13 +3,17 @@
 A row whose key contains its record's key belongs to that record's partition. As long as a sink has
 one input and only such rows, nothing is tracked. Any other key, such as an order id in a topic
 that is keyed by customer, is usually right too. So only evidence refuses it; see `KeySightings`.
+
+Within a partition, the overlapping records of a concurrent agent must write a row in their order.
+A `ConflictDetector` checks that, as it does for the entries of a table.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Sequence
+from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from onceflow.decisions.dataflow import AGENT
@@ -17,8 +21,9 @@ from onceflow.decisions.key_sightings import NO_ORIGIN, KeySightings, SplitKey
 from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
 from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
 from onceflow.engine.execution.detached_event import current_detached_record
-from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.stream_reader import DeliveredRecords, find_delivered_range
+from onceflow.engine.stores.access_conflicts import ConflictDetector
 from onceflow.errors import SerializationError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
@@ -31,6 +36,9 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
+_UNUSABLE_KEY: Final = (LookupError, TypeError, ValueError, SerializationError)
+"""With these errors, the database assigns the key, or the sink rejects the value."""
+
 
 class UpsertKeyWatch:
     """Collects the row keys of one sink that another partition could write too."""
@@ -40,6 +48,8 @@ class UpsertKeyWatch:
     ) -> None:
         self.rows: list[tuple[object, int, int, list[bytes]]] = []
         """The record, partition number, origin and keys of each value in the transaction."""
+        self.name = f"sink {sink.name}"
+        self.conflicts = ConflictDetector(self.name, lambda: False)
         self._name: str = sink.name
         self._table: str = sink.label or sink.name
         self._columns = get_upsert_key(sink)
@@ -51,6 +61,8 @@ class UpsertKeyWatch:
         """Which key column holds the record's key, once a row has shown that."""
         self._run_keys: tuple[object, set[bytes]] = None, set()
         self._keyed_topics: set[str] = set()
+        self._keyless: tuple[object, bool] = None, False
+        """The last record or list, and whether it has a stray record without a key."""
         self._is_tracking = False
         self._has_grown = False
         self._sightings = KeySightings("")
@@ -76,6 +88,8 @@ class UpsertKeyWatch:
         """Note the keys of a value that has joined the transaction."""
         if records is None:
             return
+        if records.record.turn is not None:
+            self._check_order(value, records.record)
         if value.__class__ is dict and self._position is not None and not self._is_tracking:
             batch = records.batch
             own = value.get(self._columns[self._position])
@@ -85,16 +99,26 @@ class UpsertKeyWatch:
             )
             if is_own and batch.__class__ is not CallbackRowBatch:
                 return  # The usual case, without further calls.
-        try:
-            keys = list_row_keys(value, self._columns)
+        with suppress(*_UNUSABLE_KEY):
+            keys = self._list_keys(value)
             is_local = not self._is_tracking and self._belong_to_partition(keys, records)
-            if is_local or not keys or (origin := self._find_origin(records)) is None:
-                return
-            encoded = [*map(encode_row_key, keys)]
-        except (LookupError, TypeError, ValueError, SerializationError):
-            return  # The database assigns the key, or the sink rejects the value.
-        self._is_tracking = True
-        self.rows.append((records.record, records.batch.number, origin, encoded))
+            if keys and not is_local and (origin := self._find_origin(records)) is not None:
+                encoded = [*map(encode_row_key, keys)]
+                self.rows.append((records.record, records.batch.number, origin, encoded))
+                self._is_tracking = True
+
+    def _list_keys(self, value: Any) -> list[Sequence[object]]:
+        """A key with a NULL identifies no row."""
+        return [each for each in list_row_keys(value, self._columns) if None not in each]
+
+    def _check_order(self, value: Any, record: RecordEvent) -> None:
+        turns = record.channel.cursor.turns if record.channel.is_read else None
+        if turns is not None and turns.keeps_order:
+            turns.on_sink_used(self)
+            with suppress(*_UNUSABLE_KEY):
+                for key in self._list_keys(value):
+                    text = encode_row_key(key).decode()
+                    self.conflicts.on_access(record, text, is_write=True)
 
     def _belong_to_partition(self, keys: list[Sequence[object]], records: DeliveredRecords) -> bool:
         """Return whether each row key has a key of ``records``, always in the same column."""
@@ -131,14 +155,26 @@ class UpsertKeyWatch:
             and run.topic in self._context.topology.repartition_topics
         ):
             return None  # The row of a callback has come back, as a dead letter does.
+        if self._has_stray_record(records):
+            return None
         if records.culprits.records > 1:
             return None if self._has_grown else NO_ORIGIN
         if (key := run.keys[records.record.index]) is None:
-            # Among records with keys, that is one record's fault, which must not stop the worker.
-            has_keys = self._position is not None or run.topic in self._keyed_topics
-            return None if has_keys else NO_ORIGIN
-        self._keyed_topics.add(run.topic)
+            return NO_ORIGIN
         return crc32(key, 1 if self._has_grown else crc32(run.topic.encode()))
+
+    def _has_stray_record(self, records: DeliveredRecords) -> bool:
+        """Among records with keys, one without is at fault itself, and must not stop the worker."""
+        record, topic = records.record, records.batch.run.topic
+        if self._keyless[0] is not record:
+            keys = [records.batch.run.keys[record.index]]
+            if records.culprits.records > 1:
+                keys = [key for e in record.list_batches or [record.batch] for key in e.run.keys]
+            if any(keys):
+                self._keyed_topics.add(topic)
+            has_keys = self._position is not None or topic in self._keyed_topics
+            self._keyless = record, has_keys and None in keys
+        return self._keyless[1]
 
     @property
     def has_keys(self) -> bool:
@@ -198,13 +234,14 @@ class UpsertKeys(dict[str, UpsertKeyWatch | None]):
         watch = None
         if sinks and not self.context.diagnostics.is_silenced(DiagnosticKind.SINK_KEY_SPLIT, name):
             watch = UpsertKeyWatch(sinks[min(sinks)], [*sinks], self._graph, self)
-            self._sightings.watches[f"sink {name}"] = watch
+            self._sightings.watches[watch.name] = watch
         self[name] = watch
         return watch
 
     def discard_rows(self) -> None:
         for watch in filter(None, self.values()):
             watch.rows.clear()
+            watch.conflicts.clear()
 
 
 def find_delivered_records() -> DeliveredRecords | None:

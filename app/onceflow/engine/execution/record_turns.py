@@ -110,6 +110,7 @@ class SubscriptionTurns:
     Fields:
         on_overtaken: Gets the partition of a record that ends after later ones have begun, and the
             highest event time among them.
+        on_sink_used: Gets the `SharedState` of an upsert sink before a record writes to it.
         rivals: The subscriptions with which this one takes turns. The relation is symmetric.
         keeps_order: Whether records overlap, but must give the results of their offset order.
         reads_lists: Whether the reader is ``take()``, which needs a turn only for a whole list.
@@ -118,6 +119,7 @@ class SubscriptionTurns:
 
     cursor: WaitingCursor
     on_overtaken: Callable[[Partition, int], None]
+    on_sink_used: Callable[[Any], None]
     rivals: dict[SubscriptionTurns, TurnScope] = field(default_factory=dict[Any, TurnScope])
     keeps_order: bool = False
     reads_lists: bool = False

@@ -16,7 +16,11 @@ from onceflow.engine.runtime.deployment_review import DeploymentReview, map_pend
 from onceflow.engine.runtime.unread_records import has_unprocessed_records
 from onceflow.engine.stores.key_mismatch_warnings import report_partition_counts
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
-from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.topology.agent_inspection import (
+    find_objects_named_by,
+    get_topic_names,
+    unwrap_table,
+)
 from onceflow.engine.topology.code_hints import find_names
 from onceflow.errors import ConfigError
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
@@ -78,7 +82,8 @@ def check_partition_counts(components: EngineComponents) -> None:
     """Report the agents that name a table with another partition count than their input.
 
     The topics must have been described. What the code does not show for certain, such as a table
-    that may only be queried with ``lookup()``, is left to `StoredTable.on_first_read`.
+    that may only be queried with ``lookup()``, or that a helper may use only for other agents, is
+    left to `StoredTable.on_first_read`.
     """
     graph = components.graph
     stored = components.state_registry.list_tables()
@@ -87,7 +92,8 @@ def check_partition_counts(components: EngineComponents) -> None:
     for name, agent in agents.items():
         if AGENT + name not in graph.expected.declarations:
             continue
-        named = {each.name for each in graph.get_agent_topics_and_tables(agent).tables}
+        objects = {id(unwrap_table(each)) for each in find_objects_named_by(agent.fun)}
+        named = {each.name for each in stored if id(each) in objects}
         declared = None if agent.ahead else graph.expected.declarations[AGENT + name]
         used = tables.keys() & named.union(declared or ())
         counts = _predict_input_counts(components, agent) if used else {}

@@ -148,6 +148,27 @@ def find_objects_used_by(function: Callable[..., Any]) -> ObjectsUsedByCode:
     return found
 
 
+def find_objects_named_by(function: Callable[..., Any]) -> list[Any]:
+    """Return the objects that a function names itself, unlike `find_objects_used_by`."""
+    if not isinstance(root := inspect.unwrap(function), FunctionType):
+        return []
+    known = get_function_scope(root)
+    codes = iter_code_objects(root.__code__)
+    return [value for code in codes for value in iter_values_loaded_by_code(code, known)]
+
+
+def iter_stream_methods(function: Any) -> Iterator[str]:
+    """Yield the methods that a function calls on its stream; ``array.take()`` is none of them."""
+    try:
+        source, stream = inspect.getsource(function), [*inspect.signature(function).parameters][:1]
+        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+    except (OSError, SyntaxError, TypeError):
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and ast.unparse(node).partition(".")[0] in stream:
+            yield node.attr
+
+
 def iter_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield a code object, followed by the code objects of all its nested functions."""
     yield code

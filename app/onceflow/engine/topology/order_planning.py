@@ -18,7 +18,7 @@ from onceflow.decisions.progress.implied_waits import (
     find_implied_waits,
 )
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
-from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.topology.agent_inspection import get_topic_names, iter_stream_methods
 from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.sinks.row_conversion import identify_upsert_target
@@ -153,9 +153,13 @@ class OrderPlanner:
         return find_implied_waits(flow, tables, readers, self._map_awaited_topics(local))
 
     def _is_batched(self, agent: str) -> bool:
+        """This can refuse a program, so a ``take`` of some other object must not count."""
         own = self._agents[agent]
         is_mixed = own.concurrency > 1 and own.order is RecordOrder.ARRIVAL
-        return is_mixed or bool(self.find_names(agent) & _BATCH_CALLS)
+        if is_mixed or agent in self.context.topology.batch_agents:
+            return True
+        is_named = not _BATCH_CALLS.isdisjoint(self.find_names(agent))
+        return is_named and not _BATCH_CALLS.isdisjoint(iter_stream_methods(own.fun))
 
     def _is_send(self, edge: Edge, origin: EdgeOrigin) -> bool:
         """An agent that opens streams may name a topic in order to read it."""

@@ -1,5 +1,6 @@
 """A sink key that several partitions write is refused, and the remedy keeps the newest row."""
 
+import asyncio
 import json
 import sqlite3
 from contextlib import closing
@@ -204,6 +205,47 @@ async def test_a_missing_key_stops_the_worker_only_if_no_record_had_one(tmp_path
     add_agent(app, orders, sink)
     steps = [order(key, "c", 1, 0), None, order(None, "c", 2, 1)]
     assert await run_steps(app, tmp_path, steps) == expected
+
+
+async def test_a_record_without_a_key_in_a_list_stops_no_worker(tmp_path):
+    app, orders, sink = create(tmp_path)
+
+    @app.agent(orders, sink=[sink])
+    async def store(stream):
+        async for batch in stream.take(5, within=0.01):
+            yield batch
+
+    steps = [order("d", "d", 1, 1), order(None, "c", 2, 1), None]
+    steps += [order("c", "c", 3, 0), order("e", "e", 4, 0)]
+    assert await run_steps(app, tmp_path, steps) == []
+    assert read_rows(tmp_path) == {"c": 3, "d": 1, "e": 4}
+
+
+async def test_rows_whose_key_is_null_are_not_one_row(tmp_path):
+    app, orders, sink = create(tmp_path)
+    add_agent(app, orders, sink)
+    steps = [order("a", None, 1, 0), order("b", None, 2, 1), order("c", "c", 3, 0)]
+    assert await run_steps(app, tmp_path, steps) == []
+    assert read_rows(tmp_path)["c"] == 3
+
+
+@pytest.mark.parametrize("keys", ["wxyz", [None] * 4])
+@pytest.mark.parametrize("customers", ["cccc", "abcd"])
+async def test_a_concurrent_agent_ends_with_the_newest_row(tmp_path, customers, keys):
+    app, orders, sink = create(tmp_path)
+    calls = []
+
+    @app.agent(orders, sink=[sink], concurrency=4)
+    async def store(stream):
+        async for order in stream:
+            calls.append(order["n"])
+            await asyncio.sleep(0.01 * (4 - order["n"]))
+            yield order
+
+    steps = [order(keys[n], customers[n], n, 0) for n in range(4)]
+    assert await run_steps(app, tmp_path, steps) == []
+    assert read_rows(tmp_path) == {each: n for n, each in enumerate(customers)}
+    assert customers == "cccc" or calls == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize(("number", "expected"), [(0, []), (1, SPLIT)])

@@ -14,7 +14,7 @@ import pytest
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
-from onceflow.sinks import SQLite
+from onceflow.sinks import PostgreSQL, SQLite
 from onceflow.testing import TopologyDriver
 
 START_S = int(time.time()) // 60 * 60 - 86_400
@@ -152,6 +152,21 @@ async def test_agents_that_share_an_upsert_sink_take_turns(tmp_path):
             await driver.feed("updated", 2, key=key)
         await driver.finish()
     assert read_rows(tmp_path / "db") == dict.fromkeys("abcde", 2)
+
+
+@pytest.mark.parametrize(("database", "merged"), [("eu", {"a", "b"}), ("us", set())])
+def test_upserts_take_turns_only_within_one_database(database, merged):
+    app, a, b = create_app("a", "b")
+
+    async def store(stream):
+        async for row in stream:
+            yield row
+
+    for topic, name, delivery in (a, "eu", {}), (b, database, {"delivery": "outbox"}):
+        agent, dsn = topic.get_topic_name(), f"postgresql://db.example.com/{name}"
+        sink = PostgreSQL(dsn, table="latest", key="id", name=agent, **delivery)
+        app.agent(topic, name=agent, sink=[sink])(store)
+    assert get_runtime(app).graph.order.merged_topics == merged
 
 
 async def test_the_writers_of_a_global_table_take_turns(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import linecache
 import time
 from contextlib import nullcontext
 
@@ -75,7 +76,9 @@ SORTED = "app.agent(mid, order='time')(emit)"
 
 
 def create(*lines):
-    exec("\n".join([HEADER, *lines]), names := {"__name__": "program", "onceflow": onceflow})
+    source, file = "\n".join([HEADER, *lines]), "intermediate_order_program.py"
+    linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
+    exec(compile(source, file, "exec"), names := {"__name__": "program", "onceflow": onceflow})
     return names["app"]
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -113,6 +113,58 @@ async def test_a_late_stream_that_has_missed_nothing_runs(tmp_path):
 
 async def test_a_web_view_may_follow_a_topic_from_its_request_on(tmp_path):
     assert await open_stream_after(tmp_path, [1], "starlette.middleware.base.call_next") == [2]
+
+
+class Basket(list):
+    def take(self):
+        return self.pop()
+
+
+@pytest.mark.parametrize("reads_lists", [False, True])
+async def test_timers_are_refused_only_behind_a_sender_that_does_read_lists(tmp_path, reads_lists):
+    app, orders, _, out = create_app()
+    timers = app.Timers("due", on_due=print)
+
+    def read(stream):
+        return stream.take(2, within=0.01) if reads_lists else stream
+
+    @app.agent(orders)
+    async def forward(stream):
+        async for items in read(stream):
+            await out.send(value=Basket(items).take())
+
+    @app.agent(out)
+    async def schedule(stream):
+        async for item in stream:
+            timers.set(item, NOON)
+
+    with pytest.raises(ConfigError, match="order_not_kept") if reads_lists else nullcontext():
+        async with TopologyDriver(app, tmp_path) as driver:
+            await driver.feed("orders", ["tea"])
+            await driver.settle()
+    assert read_outputs(driver) == ["tea"] * (not reads_lists)
+
+
+async def test_agents_with_different_partition_counts_may_share_a_helper(tmp_path):
+    app = onceflow.App("shop")
+    totals = app.Table("totals", default=int, partitions=1)
+    visits = app.Table("visits", default=int, partitions=2)
+
+    def count(kind, key):
+        (totals if kind == "total" else visits)[key] += 1
+
+    async def read(stream):
+        async for key, kind in stream.items():
+            count(kind, key)
+
+    for name, partitions in ("total", 1), ("visit", 2):
+        topic = app.topic(name, key_type=str, value_serializer="json", partitions=partitions)
+        app.agent(topic, name=name)(read)
+    async with TopologyDriver(app, tmp_path) as driver:
+        for name in "total", "visit":
+            await driver.feed(name, name, key="ann")
+        await driver.settle()
+        assert driver.table("totals") == driver.table("visits") == {"ann": 1}
 
 
 def create_app_with_hidden_edge():
