@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from itertools import starmap
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 REMEMBERED_KEYS_MIN: Final = 50_000
 """How many of the last distinct keys are remembered at least. Twice as many take about 12 MB."""
@@ -83,6 +83,13 @@ class KeySightings:
             self._recent = {}
         self._recent[digest] = place
 
+    def has_conflict(self, key: bytes, number: int, origin: int) -> bool:
+        """Return whether `add` would find that another partition uses ``key``."""
+        digest = blake2b(key, digest_size=8).digest()
+        place = number << _ORIGIN_BITS | origin
+        known = self._recent.get(digest, self._older.get(digest, place))
+        return any(_is_conflict(place, each) for each in (known, *self._foreign.get(digest, ())))
+
     def set_foreign(self, packs: Iterable[bytes]) -> None:
         """Compare with what other processes have published, now and in later calls of `add`."""
         self._foreign = {}
@@ -121,6 +128,21 @@ class KeySightings:
         self._accepted += self._pending.items()
         self._pending.clear()
         self._is_pending_published = False
+
+
+class KeyWatch(Protocol):
+    """Watches the keys of one sink, topic or table."""
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether there are keys that `collect` has not returned yet."""
+        ...
+
+    def collect(self) -> KeySightings:
+        """Return the sightings, including those of the transaction that is about to commit."""
+        ...
+
+    def report(self, split: SplitKey) -> None: ...
 
 
 def _is_conflict(one: int, other: int) -> bool:

@@ -518,7 +518,7 @@ class DiagnosticKind(StrEnum):
         "of them with ``group_by()``.",
     )
     """Keys that mean the same cannot match. Either a ``bytes`` key was looked up in a table that
-    has it as a string, or one side of a join has plain string keys and the other JSON strings."""
+    has it as a string, or records spell one key in several ways, such as plain and JSON strings."""
 
     AMBIGUOUS_KEY = _Row(
         "ambiguous_key",

@@ -8,9 +8,9 @@ Exchanges of sightings are therefore rationed.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.key_sightings import KeySightings, SplitKey
+from onceflow.decisions.key_sightings import KeySightings, KeyWatch
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.values import PublishedSightings
@@ -28,21 +28,6 @@ EXCHANGE_INTERVAL_S: Final = 30.0
 
 _VALID_MS: Final = 86_400_000
 """For how long published sightings count. Later, the program may well be another one."""
-
-
-class KeyWatch(Protocol):
-    """Watches the keys of one sink or topic."""
-
-    @property
-    def has_keys(self) -> bool:
-        """Whether there are keys that `collect` has not returned yet."""
-        ...
-
-    def collect(self) -> KeySightings:
-        """Return the sightings, including those of the transaction that is about to commit."""
-        ...
-
-    def report(self, split: SplitKey) -> None: ...
 
 
 class SightingCheck:

@@ -114,8 +114,8 @@ class MetadataStore:
     def scan(self, kind: Kind[K, V]) -> dict[K, V]:
         return self.snapshot.scan(kind)
 
-    def put(self, kind: Kind[K, V], key: K, value: V) -> None:
-        """Write a value in the current transaction, and in later ones until one commits."""
+    def put(self, kind: Kind[K, V], key: K, value: V | None) -> None:
+        """Write a value in this transaction, and in later ones until one commits. None deletes."""
         record = kind.encode(key, value)
         self._puts = {**self._puts, record.key: record}
 

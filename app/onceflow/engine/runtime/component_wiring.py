@@ -442,7 +442,9 @@ class EngineComponents:
             self.outbox_sinks,
         )
         self.sightings = SightingCheck(self.intake)
-        self.placement_rules = PlacementRules(self.offset_backup.store, context.incarnation)
+        self.placement_rules = PlacementRules(
+            self.offset_backup.store, context.incarnation, self.sightings.watches
+        )
         checks = self.sightings, RuleCheck(context, self.state_registry, self.placement_rules)
         self.exchange = WorkerExchange(context, self.clients, self.offset_backup, checks)
         upserts = UpsertKeys(self.context, self.graph, self.intake.gate, self.sightings)

@@ -14,18 +14,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from weakref import ref
+
+from faust.exceptions import KeyDecodeError
 
 from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref, is_part_of_batch
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.stores.key_parts import (
     DELIMITERS,
-    FIELDS,
     TEXT,
     WHOLE,
     KeyPart,
@@ -35,9 +36,16 @@ from onceflow.engine.stores.key_parts import (
     split_key,
     to_text,
 )
+from onceflow.engine.stores.key_spellings import KeyUse, SpellingCheck, is_registered
 from onceflow.engine.stores.partition_check import PartitionCheck, Partitioner, find_partitioners
-from onceflow.engine.stores.placement_rules import FORM, PARTITIONER, PROOF_KEYS, PlacementRules
-from onceflow.errors import DeserializationError
+from onceflow.engine.stores.placement_rules import (
+    FORM,
+    PARTITIONER,
+    PROOF_KEYS,
+    PROOF_OFFSET,
+    PlacementRules,
+)
+from onceflow.errors import DeserializationError, OnceflowError
 from onceflow.ids import Partition
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.schemas.registered_schema import get_schema_prefix
@@ -107,6 +115,7 @@ class KeyPlacement:
         self._diagnostics = self._context.diagnostics
         self._rules = get_component_registry(table.app)[PlacementRules]
         self._partitions = PartitionCheck(table.name, self._count, self._context, self._rules)
+        self._spellings = SpellingCheck(self._partitions)
         self._shortcuts: dict[tuple[str, object], _Shortcut] = {}
         self._version = -1
         self._list_batches: Sequence[InFlightBatch] = ()
@@ -171,8 +180,11 @@ class KeyPlacement:
             return self._reject_other_position(key, record, found[0][0], is_write=is_write)
         raw, (part, _) = fitting[0]
         choices = {shape: _join_selectors(each for _, each in fitting)}
-        choices |= self._find_form_choices(part, raw, record.batch.number, record.channel)
-        placed = self._partitions.find_choices(raw, record.batch.partition, record.batch.run.keys)
+        source = record.batch.partition
+        placed = self._partitions.find_choices(raw, source, record.batch.run.keys)
+        fail_if_alone = partial(self._fail_if_alone, key, *_locate(record))
+        use = KeyUse(key, part, raw, source)
+        choices |= self._spellings.check(use, record.channel, fail_if_alone)
         self._rules.narrow(self._name, choices)
         self._rules.add_right_key(self._name, self._partitions.name_source(topic), raw, placed)
         self._add_shortcut(key, shape, topic, part, raw)
@@ -225,32 +237,11 @@ class KeyPlacement:
             self._list_keys = RecordKeys(raw, lambda index: key_of(*places[index]))
         return self._list_keys
 
-    def _find_form_choices(
-        self, part: Any, raw: bytes, number: int, channel: Any
-    ) -> dict[str, frozenset[str]]:
-        """Return the forms of a record key, and refuse one that other topics do not have."""
-        is_registered = get_schema_aware_codec(channel.schema.key_serializer) is not None
-        forms = self._find_registry_forms(raw, number) if is_registered else find_forms(part, raw)
-        if not forms and _is_wrapped(raw, part):
-            forms = frozenset({"wrapped"})
-        if forms and self._rules.find_conflict(self._name, {FORM: forms}):
-            self._diagnostics.refuse(
-                DiagnosticKind.KEY_FORMAT_MISMATCH,
-                table=self._name,
-                meaning=f"the record keys of {channel} are serialized differently from the others "
-                f"that use {self._name}, so equal keys are in different partitions",
-            )
-            return {}
-        return {FORM: forms} if forms else {}
-
-    def _find_registry_forms(self, raw: bytes, number: int) -> frozenset[str]:
-        """A new schema id moves a key to another partition, unless the partitioner skips it."""
-        with_id = f"registry {(get_schema_prefix(raw) or b'').hex()}"
-        is_skipped = self._partitions.may_skip_schema_id(raw, number)
-        return frozenset({with_id, "registry"} if is_skipped else {with_id})
-
     def _add_shortcut(self, key: Any, shape: str, topic: str, part: Any, raw: bytes) -> None:
         self.load_rules()
+        if self._spellings.needs_every_key:
+            self._shortcuts.clear()
+            return
         place = self._partitions.find_settled_partitioner(topic)
         template = {to_text(part): b"%b", b'"%b"' % to_text(part): b'"%b"'}.get(raw)
         selectors = self._rules.get_rule(self._name)[shape]
@@ -315,15 +306,13 @@ class KeyPlacement:
             return False
         run = record.batch.run
         source = self._partitions.name_source(run.topic)
-        evidence = self._partitions.get_evidence(run.topic)
         subject = f"a record of {run.topic}"
         if None in keys.raw:
             if any(run.keys) or self._rules.has_had_right_key(source):
                 raise self._build_record_error(key, f"{subject} has no key")
             subject += " that has no key"
-        elif evidence.stored >= PROOF_KEYS and evidence.is_exception({to_text(key)}, set()):
-            self._shortcuts.clear()
-            raise self._build_record_error(key, f"{subject} has another key")
+        elif self._is_established(record):
+            self._fail_if_alone(key, *_locate(record), f"{subject} has another key")
         return self._refuse_key(key, record, subject, is_write=is_write)
 
     def _reject_other_position(
@@ -335,6 +324,8 @@ class KeyPlacement:
         selectors = self._rules.get_rule(self._name).get(split_key(key)[0], ())
         if any(each[0] in "<>" and ord(each[-1]) in raw for each in selectors):
             raise self._build_record_error(key, f"the key of {subject} contains the delimiter")
+        if self._is_established(record):
+            self._fail_if_alone(key, *_locate(record), f"{subject} has another key")
         self._diagnostics.refuse(
             self._choose_kind(),
             table=self._name,
@@ -357,6 +348,19 @@ class KeyPlacement:
                 f"key. The table has {self._count} partitions, and each has entries of its own",
             )
         return False
+
+    def _is_established(self, record: RecordEvent) -> bool:
+        """Return whether the code has been right for too long to be the cause of a wrong key."""
+        run = record.batch.run
+        stored = self._partitions.get_evidence(run.topic).stored
+        return stored >= (1 if run.offsets[record.index] >= PROOF_OFFSET else PROOF_KEYS)
+
+    def _fail_if_alone(self, key: Any, source: Partition, offset: int, cause: str) -> None:
+        """Fail a record with a wrong key, unless its topic has too many of them."""
+        stray = b"%d %d" % (source.number, offset)
+        if self._partitions.get_evidence(source.topic).is_exception({stray}, set()):
+            self._shortcuts.clear()
+            raise self._build_record_error(key, cause)
 
     def _build_record_error(self, key: Any, cause: str) -> DeserializationError:
         return DeserializationError(
@@ -398,11 +402,28 @@ class KeyPlacement:
         self, batch: RecordBatch, channel: Any, decode: Callable[[bytes], Any]
     ) -> None:
         """Check a batch of the topic that the table follows."""
-        self._partitions.check_all(batch.keys, Partition(batch.topic, batch.partition), batch.blame)
-        raw = batch.keys[0]
-        if raw is not None:
-            choices = self._find_form_choices(decode(raw), raw, batch.partition, channel)
-            self._rules.narrow(self._name, choices)
+        source = Partition(batch.topic, batch.partition)
+        self._partitions.check_all(batch.keys, source, batch.blame)
+        indexes = {raw: index for index, raw in enumerate(batch.keys) if raw is not None}
+        if is_registered(channel):  # The schema determines the bytes.
+            indexes = dict({get_schema_prefix(each[0]): each for each in indexes.items()}.values())
+        for raw, index in indexes.items():
+            try:
+                key = decode(raw)
+            except (KeyDecodeError, OnceflowError):  # The write reports it.
+                continue
+            fail_if_alone = partial(self._fail_if_alone, key, source, batch.offsets[index])
+            try:
+                use = KeyUse(key, key, raw, source)
+                self._rules.narrow(self._name, self._spellings.check(use, channel, fail_if_alone))
+            except DeserializationError as error:
+                raise batch.blame(index, "key", str(error).removesuffix(".")) from None
+            if key.__class__ in (str, bytes, int) and not self._spellings.needs_every_key:
+                return  # The decoder reads each of these from one form.
+
+
+def _locate(record: RecordEvent) -> tuple[Partition, int]:
+    return record.batch.partition, record.batch.run.offsets[record.index]
 
 
 def _match(
@@ -414,9 +435,3 @@ def _match(
 
 def _join_selectors(parts: Iterable[KeyPart]) -> frozenset[str]:
     return frozenset(name for each in parts for name in each.selectors)
-
-
-def _is_wrapped(raw: bytes, part: Any) -> bool:
-    """Return whether a record key is a JSON object or array of another shape than ``part``."""
-    shape = split_key(part)[0]
-    return (raw[:1] == b"{" and shape != FIELDS) or (raw[:1] == b"[" and shape == TEXT)

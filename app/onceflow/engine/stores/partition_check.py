@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import repeat
@@ -115,6 +116,11 @@ class PartitionCheck:
         is_silenced = self.context.diagnostics.is_silenced
         return any(is_silenced(kind, topic) for kind in _KINDS)
 
+    def is_grouped(self, topic: str) -> bool:
+        """Return whether ``group_by`` has placed the records of ``topic`` by their keys."""
+        is_named = topic.endswith(REPARTITION_SUFFIX) and not topic.endswith(DEDUPLICATED_SUFFIX)
+        return is_named and topic in self.context.topology.repartition_topics
+
     def find_choices(
         self, key: bytes, source: Partition, neighbors: Sequence[bytes | None]
     ) -> frozenset[str]:
@@ -128,15 +134,41 @@ class PartitionCheck:
         """
         topic, number = source
         if self.is_exempt(topic):
+            self._forget_partitioner(topic)
             return ANY_PARTITIONER
-        is_grouped = topic.endswith(REPARTITION_SUFFIX) and not topic.endswith(DEDUPLICATED_SUFFIX)
-        is_own = is_grouped and topic in self.context.topology.repartition_topics
+        is_own = self.is_grouped(topic)
         fitting = MURMUR2 if is_own else find_partitioners(key, number, self.count)
         if self._precedes_rescale(key, source):
             fitting = MURMUR2
+        elif not is_own and fitting & self.remaining not in (frozenset(), self.remaining):
+            self._follow_neighbors(fitting, source, neighbors)
         if fitting.isdisjoint(self.remaining):
             self._reject(key, source, () if is_own else neighbors, is_known=bool(fitting))
         return fitting
+
+    def _forget_partitioner(self, topic: str) -> None:
+        """Undo what an exempt topic has taught, which may have come from a misplaced record."""
+        learned = self.rules.get_topic_partitioners(self.table, self.name_source(topic))
+        if learned not in (None, ANY_PARTITIONER):
+            self.rules.forget_partitioner(self.table)
+
+    def _follow_neighbors(
+        self, fitting: frozenset[str], source: Partition, neighbors: Iterable[bytes | None]
+    ) -> None:
+        """Choose the partitioner of the other keys if they outvote a key that fits ``fitting``.
+
+        A misplaced key can be where another partitioner would put it, and must not choose that one.
+        """
+        topic, number = source
+        keys = [each for each in dict.fromkeys(neighbors) if each is not None]
+        keys = [each for each in keys[:PROOF_KEYS] if not self._precedes_rescale(each, source)]
+        fits = {each: find_partitioners(each, number, self.count) for each in keys}
+        votes = Counter(name for names in fits.values() for name in names & self.remaining)
+        most = max(votes.values(), default=0)
+        winners = frozenset(name for name, count in votes.items() if count == most)
+        if most >= len(keys) - 1 and most > 1 and winners.isdisjoint(fitting):
+            witness = next(each for each in keys if fits[each] & winners)
+            self.rules.add_right_key(self.table, self.name_source(topic), witness, winners)
 
     def _precedes_rescale(self, key: bytes, source: Partition) -> bool:
         """Return whether a record was placed for an earlier count, and so is where its state is."""
@@ -177,7 +209,8 @@ class PartitionCheck:
         if kind is DiagnosticKind.PARTITIONERS_DIFFER and not self.rules.is_proven(self.table):
             cause += (
                 ". The table has had few keys. If one of those was misplaced instead, silence this "
-                "error, which keeps the state, and correct that entry with 'onceflow state'"
+                "error for one run, which keeps the state and forgets the partitioner, and correct "
+                "that entry with 'onceflow state'"
             )
         self.context.diagnostics.refuse(
             kind, topic=topic, key=key.decode(errors="backslashreplace"), meaning=cause
@@ -194,9 +227,10 @@ class PartitionCheck:
         left = dict.fromkeys(keys)
         left.pop(None, None)
         distinct: list[bytes] = [*left]  # pyright: ignore[reportAssignmentType] - without None
-        if self.is_exempt(topic):
-            return
         self.rules.load()
+        if self.is_exempt(topic):
+            self._forget_partitioner(topic)
+            return
         is_bulk_tried = False
         for key in distinct:
             if not is_bulk_tried and (place := self.find_settled_partitioner(topic)):

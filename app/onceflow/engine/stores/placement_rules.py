@@ -17,8 +17,10 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final, TypeAlias
 
+from onceflow.decisions.key_sightings import KeyWatch
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords, MetadataStore
+from onceflow.environment import env
 
 Choices: TypeAlias = Mapping[str, frozenset[str]]
 """The choices for some aspects. A missing aspect allows every choice."""
@@ -28,6 +30,12 @@ FORM: Final = "form"
 
 PROOF_KEYS: Final = 32
 """The number of right keys that no wrong program or partitioner has by chance."""
+
+PROOF_OFFSET: Final = 1000
+"""From this offset on, a topic that has had right keys counts as right, however few they were."""
+
+_STRAY_MEMORY_S: Final = 3600.0
+"""Wrong keys that are further apart than this do not add up."""
 
 _RIGHT_PER_STRAY: Final = 4
 """A wrong partitioner misplaces at least half of the keys, so it stays well below this ratio."""
@@ -42,12 +50,14 @@ class TopicEvidence:
         right: the first right keys in this process.
         strays: the wrong keys since the last long series of right ones.
         streak: the number of right keys since the last wrong one.
+        stray_s: the monotonic time of the last wrong key.
     """
 
     stored: int = 0
     right: set[bytes] = field(default_factory=set[bytes])
     strays: set[bytes] = field(default_factory=set[bytes])
     streak: int = 0
+    stray_s: float = 0.0
 
     @property
     def right_count(self) -> int:
@@ -58,6 +68,10 @@ class TopicEvidence:
 
         ``right`` has further keys of the topic that fit, but have not been processed.
         """
+        now_s = env.monotonic()
+        if now_s - self.stray_s > _STRAY_MEMORY_S:
+            self.strays.clear()
+        self.stray_s = now_s
         self.strays |= strays
         self.streak = 0
         count = max(self.stored, len(self.right | right))
@@ -70,11 +84,16 @@ class PlacementRules:
     Attributes:
         version: Changes whenever a rule does.
         unconfirmed: This worker's narrowings that it has not read back; see `rule_check`.
+        watches: Where a table enters itself to have its sightings compared; see `key_spellings`.
     """
 
-    def __init__(self, store: MetadataStore, incarnation: str) -> None:
+    def __init__(
+        self, store: MetadataStore, incarnation: str, watches: dict[str, KeyWatch]
+    ) -> None:
         self.version = 0
         self.unconfirmed: dict[tuple[str, bytes], tuple[str, list[str]]] = {}
+        self.watches = watches
+        self._deleted: set[tuple[str, bytes]] = set()
         self._incarnation = incarnation
         self._store = store
         self._loaded = NO_METADATA
@@ -90,7 +109,8 @@ class PlacementRules:
 
     def merge(self, snapshot: MetadataRecords) -> None:
         for key, (aspect, choices) in snapshot.scan(kinds.KEY_RULE).items():
-            self._intersect(key[0], aspect, frozenset(choices))
+            if key not in self._deleted:
+                self._intersect(key[0], aspect, frozenset(choices))
             self.unconfirmed.pop(key, None)
         for table, entry in snapshot.scan(kinds.RIGHT_KEYS):
             count, _, topic = entry.decode().partition(" ")
@@ -128,6 +148,15 @@ class PlacementRules:
                 key = table, sha256(repr((self._incarnation, value)).encode()).digest()[:8]
                 self._store.put(kinds.KEY_RULE, key, value)
                 self.unconfirmed[key] = value
+
+    def forget_partitioner(self, table: str) -> None:
+        """Allow every partitioner again, and delete the stored choices with the next commit."""
+        for key, (aspect, _) in self._store.scan(kinds.KEY_RULE).items():
+            if key[0] == table and aspect.startswith(PARTITIONER):
+                self._rules[table].pop(aspect, None)
+                self._deleted.add(key)
+                self._store.put(kinds.KEY_RULE, key, None)
+        self.version += 1
 
     def _intersect(self, table: str, aspect: str, allowed: frozenset[str]) -> bool:
         rule = self._rules[table]

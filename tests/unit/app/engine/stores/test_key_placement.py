@@ -12,6 +12,7 @@ import pytest
 import onceflow
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.placement_rules import TopicEvidence
 from onceflow.errors import ConfigError
 from onceflow.kafka.partitioner import PARTITIONERS, partition_for
 from onceflow.testing import TopologyDriver
@@ -472,15 +473,6 @@ async def test_a_read_after_the_acknowledgement_is_checked(tmp_path):
         await run(TopologyDriver(app, tmp_path), ("order1", "ann"))
 
 
-async def test_json_keys_with_and_without_spaces_are_refused(tmp_path):
-    app = create_app()
-    table = app.Table("t", default=int)
-    add_agent(app, lambda key, _: add(table, key), key_type=Account)
-    keys = b'{"bank":"a","number":1}', b'{"bank": "b", "number": 1}'
-    with pytest.raises(ConfigError, match="key_format_mismatch:t"):
-        await run(TopologyDriver(app, tmp_path), *[(each, 0) for each in keys])
-
-
 async def test_after_a_misplaced_first_record_the_advice_keeps_the_state(tmp_path, monkeypatch):
     monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     places = {e: [p(e.encode(), 4) for p in PARTITIONERS.values()] for e in USERS}
@@ -496,3 +488,95 @@ async def test_after_a_misplaced_first_record_the_advice_keeps_the_state(tmp_pat
     async with third:
         await third.settle()
         assert third.table("t") == dict.fromkeys(USERS, 1)
+    async with create_counter(tmp_path / "fourth", first._log) as fourth:
+        await feed(fourth, *others)
+        assert fourth.table("t") == dict.fromkeys(USERS, 2) | {stray: 1}
+
+
+async def test_a_misplaced_first_record_does_not_outvote_the_records_behind_it(tmp_path):
+    crc32 = PARTITIONERS["crc32"]
+    mates = [each for each in USERS if partition_for(each.encode(), 4) == 0]
+    stray = next(each for each in USERS if each not in mates and crc32(each.encode(), 4) == 0)
+    async with create_counter(tmp_path) as driver:
+        await driver.feed("orders", stray, key=stray, partition=0)
+        await feed(driver, *[(each, each) for each in mates])
+        await feed(driver, *[(each, each) for each in USERS])
+        assert driver.table("t") == dict.fromkeys(USERS, 1) | dict.fromkeys(mates, 2)
+    assert len(driver.outputs(DEAD_LETTERS)) == 1
+
+
+async def test_another_key_fails_alone_in_a_long_topic_with_few_keys(tmp_path):
+    async with create_counter(tmp_path) as driver:
+        await feed(driver, *[("ann", "ann")] * 1000)
+        await feed(driver, ("ann", None), ("ann", "ann"))
+        assert driver.table("t") == {"ann": 1001}
+    assert len(driver.outputs(DEAD_LETTERS)) == 1
+
+
+async def test_one_wrong_table_key_in_many_records_is_refused(tmp_path):
+    async def feed_constant(driver):
+        async with driver:
+            await feed(driver, *[(each, each) for each in USERS])
+            await feed(driver, *[(each, "total") for each in USERS])
+
+    with pytest.raises(ConfigError, match="table_key_split:t"):
+        await feed_constant(create_counter(tmp_path))
+
+
+def test_wrong_keys_that_are_hours_apart_do_not_add_up():
+    evidence = TopicEvidence(stored=1)
+    assert evidence.is_exception({b"a"}, set())
+    evidence.stray_s -= 7200
+    assert evidence.is_exception({b"b"}, set())
+    assert not evidence.is_exception({b"c"}, set())
+
+
+SPELLINGS = {
+    "spaces": ({"key_type": Account}, '{"bank":"a","number":%d}', '{"bank": "a", "number": %d}'),
+    "fields": ({"key_type": Account}, '{"bank":"a","number":%d}', '{"number":%d,"bank":"a"}'),
+    "digits": ({"key_type": Decimal}, "%d.5", "%d.50"),
+    "case": ({"key_type": UUID}, f"{UUID(int=0xA00)}"[:-2] + "%02d", "0" * 29 + "A%02d"),
+    "wrapped": (JSON_KEYS, '{"id":%d}', '{"id": %d}'),
+}
+
+
+def create_speller(tmp_path, name, *, is_followed=False):
+    """Return a driver, and pairs of record keys that are equal, but in different partitions."""
+    options, *templates = SPELLINGS[name]
+    app = create_app()
+    table = app.Table("t", default=int)
+    if is_followed:
+        table.follow(app.topic("orders", value_serializer="json", **options))
+    else:
+        add_agent(
+            app, lambda key, _: add(table, key["id"] if name == "wrapped" else key), **options
+        )
+    pairs = [[(each % number).encode() for each in templates] for number in range(24)]
+    split = [each for each in pairs if len({partition_for(key, 4) for key in each}) == 2]
+    return TopologyDriver(app, tmp_path), split
+
+
+@pytest.mark.parametrize(
+    ("name", "is_followed"), [*[(each, False) for each in SPELLINGS], ("fields", True)]
+)
+async def test_one_record_that_spells_its_key_differently_fails_alone(tmp_path, name, is_followed):
+    driver, pairs = create_speller(tmp_path, name, is_followed=is_followed)
+    async with driver:
+        await feed(driver, *[(usual, 1) for usual, _ in pairs])
+        await feed(driver, (pairs[0][1], 1), (pairs[0][0], 2))
+        assert sorted(driver.table("t").values()) == [1] * (len(pairs) - 1) + [2]
+    assert [each.key for each in driver.outputs(DEAD_LETTERS)] == [pairs[0][1]]
+
+
+@pytest.mark.parametrize("name", SPELLINGS)
+async def test_producers_that_spell_keys_differently_are_refused(tmp_path, name):
+    driver, pairs = create_speller(tmp_path, name)
+    with pytest.raises(ConfigError, match="key_format_mismatch:t"):
+        await run(driver, *[(key, 0) for pair in pairs for key in pair])
+
+
+@pytest.mark.parametrize("name", SPELLINGS)
+async def test_any_one_spelling_is_right(tmp_path, name):
+    driver, pairs = create_speller(tmp_path, name)
+    await run(driver, *[(unusual, 0) for _, unusual in pairs * 2])
+    assert read_results(driver) == [1] * len(pairs) + [2] * len(pairs)
