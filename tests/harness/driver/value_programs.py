@@ -7,7 +7,7 @@ version of Python.
 from textwrap import indent
 
 PRELUDE = """
-import asyncio, collections, contextlib, copy, dataclasses, decimal, operator
+import asyncio, collections, contextlib, copy, dataclasses, decimal, heapq, json, operator, typing
 
 def load(key):
     return t[key]
@@ -55,7 +55,24 @@ class Bank:
     def put(self, key, account):
         self.accounts[key] = account
 
+    @property
+    def ledger(self):
+        return self.accounts
+
+def debit(key, account, cents):
+    withdraw(account, cents)
+    save_if_covered(account, key=key)
+
+def debit_unchecked(key, account, cents):
+    withdraw(account, cents)
+    save(key, account)
+
 bank, DRY_RUN = Bank(t), True
+HANDLERS = {30: debit_unchecked, 500: debit, 600: debit, 5: debit, 20: debit}
+
+import sys as storage
+storage = type(storage)("storage")  # Python compiles calls to imported modules in another way.
+storage.save = save
 """
 
 WITHDRAW = "a['cents'] -= x\n"
@@ -98,6 +115,48 @@ AS_IN_A_DICT = {
         "a['s'].add(x)\nt[k]['q'].append(x)\nt[k]['d'] += x"
     ),
     "deep copy": f"a = copy.deepcopy(t.get(k, new()))\n{WITHDRAW}",
+    "flag for a new entry": (
+        "a = t.get(k, None)\nis_new = a is None\nif is_new:\n    a = new()\na['cents'] -= x\n"
+        "if is_new:\n    t[k] = a"
+    ),
+    "flag that a branch sets": (
+        "a = t.get(k, None)\nis_new = False\nif a is None:\n    a = new()\n    is_new = True\n"
+        "a['cents'] -= x\nif is_new:\n    t[k] = a"
+    ),
+    "assigned last if new": ("a = t.get(k, new())\na['cents'] -= x\nif k not in t:\n    t[k] = a"),
+    "read by a library": (
+        "a = t[k]\njson.dumps(a)\nif x > 99:\n    a['cents'] = 0\n    t[k] = a\nelse:\n"
+        "    heapq.heappush(a['log'], x)"
+    ),
+    "read by a method": (
+        "a = t[k]\nstr(a['cents']).startswith('1')\nif x > 99:\n    a['cents'] = 0\n"
+        "    t[k] = a\nelse:\n    a['x'] = x"
+    ),
+    "two tasks": (
+        "async def f(n):\n    a = t[k]\n    await asyncio.sleep(0)\n    a['log'].append(n)\n"
+        "    t[k] = a\nawait asyncio.gather(f(1), f(x))"
+    ),
+    "read in a context manager": (
+        "with editing(k) as a:\n    a['cents'] -= x\n    seen.append(t[k]['cents'])"
+    ),
+    "two reads in try": (
+        "try:\n    a = t[k]\n    a['cents'] -= x\n    t[k]['log'].append(abs(x))\n    t[k] = a\n"
+        "except KeyError:\n    pass"
+    ),
+    "two reads in with": (
+        "with contextlib.nullcontext():\n    a = t[k]\n    a['log'].append(x)\n"
+        "    withdraw(load(k), x)\n    t[k] = a"
+    ),
+    "shortened": ("a = t.setdefault(k, [])\na.append(x)\nif len(a) > 2:\n    t[k] = a[-2:]"),
+    "restored from a copy": (
+        "a = t[k]\nold = copy.deepcopy(a)\na['cents'] -= x\nif a['cents'] < 0:\n    t[k] = old"
+    ),
+    "match": ("match t[k]:\n    case {'log': log}:\n        log.append(x)"),
+    "finally": (
+        "a = t[k]\ntry:\n    a['cents'] -= x\n    check(a)\nexcept ValueError:\n"
+        "    a['log'].append(x)\nfinally:\n    t[k] = a"
+    ),
+    "walrus": ("if (a := t.get(k, None)) is None:\n    t[k] = a = new()\na['cents'] -= x\n"),
 }
 """Bodies whose results are those of a dict."""
 
@@ -136,11 +195,49 @@ DECLINING = {
     "saved twice": f"a = t[k]\nsave(k, a)\n{WITHDRAW}{IF_COVERED}save(k, a)",
     "method": f"a = t[k]\n{WITHDRAW}{IF_COVERED}bank.put(k, a)",
     "closure": f"a = t[k]\ndef commit():\n    t[k] = a\n{WITHDRAW}{IF_COVERED}commit()",
+    "function of a module": (
+        "a = t[k]\na['cents'] -= x\nif a['cents'] >= 0:\n    storage.save(k, a)"
+    ),
+    "dict of handlers": ("HANDLERS[x](k, t[k], x)"),
+    "property": ("a = t[k]\na['cents'] -= x\nif a['cents'] >= 0:\n    bank.ledger[k] = a"),
+    "flag": (
+        "is_covered = False\na = t[k]\na['cents'] -= x\nif a['cents'] >= 0:\n"
+        "    is_covered = True\nif is_covered:\n    t[k] = a"
+    ),
+    "match": (
+        "a = t[k]\nmatch {'a': a}:\n    case {'a': b}:\n        b['cents'] -= x\n"
+        "if a['cents'] >= 0:\n    t[k] = a"
+    ),
+    "dict of values": (
+        "d = {e: t[e] for e in [k]}\nd[k]['cents'] -= x\nif d[k]['cents'] >= 0:\n    t[k] = d[k]"
+    ),
+    "attribute": (
+        "bank.a = t[k]\nbank.a['cents'] -= x\nif bank.a['cents'] >= 0:\n    t[k] = bank.a"
+    ),
+    "assigned as a copy": ("a = t[k]\na['cents'] -= x\nif a['cents'] >= 0:\n    t[k] = dict(a)"),
+    "key in a variable": (
+        "a = t[str(k)]\nj = str(k)\na['cents'] -= x\nif a['cents'] >= 0:\n    t[j] = a"
+    ),
+    "returned by a helper": (
+        "def f(a):\n    a['cents'] -= x\n    return a if a['cents'] >= 0 else None\n"
+        "if (b := f(t[k])) is not None:\n    t[k] = b"
+    ),
+    "cast": ("a = typing.cast(dict, t[k])\na['cents'] -= x\nif a['cents'] >= 0:\n    t[k] = a"),
+    "saved in a thread": (
+        "a = t[k]\na['cents'] -= x\nif a['cents'] >= 0:\n    await asyncio.to_thread(save, k, a)"
+    ),
 }
 """Bodies that subtract ``x`` from an account, and keep the result only if it is covered."""
 
 UNDECIDED = {
-    "shortened": "a = t[k]['log']\na.append(x)\nif len(a) > 9:\n    t[k] = a[-9:]",
+    "rebuilt": f"a = t[k]\n{WITHDRAW}if x > 999:\n    t[k] = {{**a, 'is_large': True}}",
+    "key that is made from its own": (
+        "a = t[k]\na['log'].append(x)\nold = k + '-old'\nif x == 20:\n    t[old] = a"
+    ),
+    "declined in one branch, and never assigned in another": (
+        "a = t[k]\nif x < 99:\n    a['log'].append(x)\nelse:\n    a['cents'] -= x\n"
+        "    if a['cents'] >= 0:\n        t[k] = a"
+    ),
     "copied to another key": f"a = t[k]\n{WITHDRAW}if x > 999:\n    t[k + '-old'] = a",
     "switched off": f"a = t[k] = new()\n{WITHDRAW}if not DRY_RUN:\n    t[k] = a",
 }

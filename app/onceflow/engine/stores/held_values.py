@@ -13,6 +13,7 @@ belongs to no record, and is refused.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -139,11 +140,8 @@ class HeldValue:
 
     @property
     def is_about_to_be_assigned(self) -> bool:
-        pending = {*self._iter_pending_frames()}
-        frame: FrameType | None = _get_frame()
-        while pending and frame is not None and frame not in pending:
-            frame = frame.f_back
-        return frame in pending
+        # The garbage collector tracks a frame from its end on, and not while it runs or waits.
+        return not all(map(gc.is_tracked, self._iter_pending_frames()))
 
     def _iter_pending_frames(self) -> Iterator[FrameType]:
         for origin in self.origins:
@@ -300,12 +298,12 @@ class ValueTracker:
 
     def _try_share(self, record: RecordEvent, held: HeldValue, origin: Origin, plan: Plan) -> bool:
         """Return whether a read of ``origin`` can have the object of ``held``, and note it then."""
-        is_tentative = any(
-            self.get_plan(each).unassigned is not Unassigned.STORED
-            for each in (origin, *held.origins)
-        )
+        plans = [plan, *map(self.get_plan, held.origins)]
+        is_tentative = any(each.unassigned is not Unassigned.STORED for each in plans)
         if held.is_about_to_be_assigned:
-            if is_tentative and (not plan.has_assignment or self._is_backup(held, origin)):
+            if not plan.has_assignment and any(each.is_conditional for each in plans):
+                return False
+            if is_tentative and plan.has_assignment and self._is_backup(held, origin):
                 return False
             if origin not in held.origins:
                 held.origins += (origin,)

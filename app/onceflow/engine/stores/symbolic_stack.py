@@ -23,9 +23,13 @@ class Relation(IntEnum):
     """How an object relates to the value that is followed."""
 
     NONE = 0
-    DERIVED = 1
-    """It is a part of the value, contains it, or was computed from it."""
-    SAME = 2
+    BACKUP = 1
+    """It is a copy from before any change, and has not been changed either."""
+    DERIVED = 2
+    """It is a part of the value, or was computed from it."""
+    CONTAINER = 3
+    """The value is one of its items or attributes."""
+    SAME = 4
 
 
 class Slot(NamedTuple):
@@ -60,6 +64,12 @@ class Call(NamedTuple):
     def method(self) -> str | None:
         return self.callee.expression[2] if self.callee.expression[0] == "attr" else None
 
+    @property
+    def name(self) -> str | None:
+        """The name of the function or method."""
+        callee = self.callee.expression
+        return callee[1] if callee[0] == "name" else self.method
+
 
 class Step(NamedTuple):
     """An instruction that can come next, with the state before it."""
@@ -88,6 +98,7 @@ _COMPUTES: Final = re.compile(
 """The instructions that push new objects, or else replace their operands with one result."""
 _NEVER_CONTINUES: Final = re.compile(r"JUMP_(FORWARD|BACKWARD)|RETURN_(VALUE|CONST)|RAISE_|RERAISE")
 _MAY_RAISE: Final = re.compile(r"CALL|SEND|BINARY_|COMPARE_OP|RAISE_|RERAISE")
+_COLLECTS: Final = re.compile(r"BUILD_(LIST|TUPLE|MAP|CONST_KEY_MAP)")
 _ADDS_TO_COMPREHENSION: Final = frozenset({"LIST_APPEND", "SET_ADD", "MAP_ADD"})
 
 
@@ -103,6 +114,17 @@ def is_in_place(instruction: dis.Instruction) -> bool:
 def _derive(expression: Expression, operands: list[Slot]) -> Slot:
     is_related = any(each.relation for each in operands)
     return Slot(expression, Relation.DERIVED if is_related else Relation.NONE)
+
+
+def _collect(expression: Expression, members: list[Slot]) -> Slot:
+    has_value = any(each.relation >= Relation.CONTAINER for each in members)
+    return Slot(expression, Relation.CONTAINER) if has_value else _derive(expression, members)
+
+
+def _select(expression: Expression, operands: list[Slot]) -> Slot:
+    """Return an item or an attribute of the first operand."""
+    is_value = operands[0].relation is Relation.CONTAINER
+    return Slot(expression, Relation.SAME) if is_value else _derive(expression, operands)
 
 
 def _pop(stack: list[Slot], count: int) -> list[Slot]:
@@ -140,6 +162,32 @@ class Bytecode:
                     states[step.position] = step.state
                     waiting.append(step.position)
         return states
+
+    @cached_property
+    def stores(self) -> dict[str, dict[int, Expression]]:
+        """What is assigned to each local variable, by position."""
+        stores: dict[str, dict[int, Expression]] = {}
+        parameters = self.code.co_varnames[: self.code.co_argcount + self.code.co_kwonlyargcount]
+        stores |= {name: {0: _NULL.expression} for name in parameters}
+        for position, state in self.states.items():
+            instruction = self.instructions[position]
+            stack = [*state.stack]
+            for action, name in _list_variables(instruction):
+                if action == "STORE":  # Where paths meet, the state has the expression of only one.
+                    stored = _NULL if instruction.is_jump_target else stack.pop()
+                    stores.setdefault(name, {})[position] = stored.expression
+        return stores
+
+    def resolve(self, expression: Expression) -> Expression:
+        """Return the expression of a variable that is assigned in one place, or else the same."""
+        for _ in self.stores:  # Variables may be assigned to each other.
+            found = (
+                [*self.stores.get(expression[1], {}).values()] if expression[0] == "name" else []
+            )
+            if len(found) != 1 or found[0][0] == "unknown":
+                break
+            expression = found[0]
+        return expression
 
     def find_position(self, offset: int) -> int:
         """Return the position of a frame's ``f_lasti``, which may point into an inline cache."""
@@ -193,22 +241,31 @@ class Bytecode:
             call = self.read_call(position, state.stack)
             arguments = tuple(each.expression for each in call.arguments)
             expression = ("call", call.callee.expression, arguments, call.keywords)
-            stack.append(_derive(expression, _pop(stack, self._count_call_slots(position))))
+            result = _derive(expression, _pop(stack, self._count_call_slots(position)))
+            is_cast = call.name == "cast" and len(arguments) > 1
+            stack.append(call.arguments[-1] if is_cast else result)
         elif instruction.opname != "PRECALL" and not _move_slots(instruction, effect, stack):
             stack += _compute_results(instruction, effect, stack)
         return State(tuple(stack), names)
+
+
+def _list_variables(instruction: dis.Instruction) -> list[tuple[str, str]]:
+    """Return LOAD or STORE, and the name, for each variable of an instruction."""
+    actions = _VARIABLE.findall(instruction.opname)
+    argument: Any = instruction.argval
+    return [*zip(actions, argument if len(actions) > 1 else [argument], strict=False)]
 
 
 def _move_variables(
     instruction: dis.Instruction, effect: int, stack: list[Slot], names: dict[str, Relation]
 ) -> dict[str, Relation]:
     """Load or store one or two variables, and return the relations of all variables."""
-    argument: Any = instruction.argval
-    variables: tuple[str, ...] = (argument,) if isinstance(argument, str) else argument
-    for action, name in zip(_VARIABLE.findall(instruction.opname), variables, strict=True):
+    variables = _list_variables(instruction)
+    for action, name in variables:
         if action == "LOAD":
             slot = Slot(("name", name), names.get(name, Relation.NONE))
-            stack += [slot] * (effect if len(variables) == 1 else 1)
+            has_null = len(variables) == 1 and effect > 1  # as for the call of `module.function`
+            stack += [_NULL, slot] if has_null else [slot]
         else:
             stored = stack.pop()
             names = names | {name: stored.relation}
@@ -229,7 +286,7 @@ def _move_slots(instruction: dis.Instruction, effect: int, stack: list[Slot]) ->
         stack.append(_NULL)
     elif name in _ADDS_TO_COMPREHENSION:
         added = _pop(stack, -effect)
-        stack[-depth] = _derive(stack[-depth].expression, [stack[-depth], *added])
+        stack[-depth] = _collect(stack[-depth].expression, [stack[-depth], *added])
     elif effect <= 0 and (name == "FOR_ITER" or _ONLY_POPS.match(name)):
         _pop(stack, -effect)
     else:
@@ -245,7 +302,9 @@ def _compute_results(instruction: dis.Instruction, effect: int, stack: list[Slot
         return [Slot(("const", instruction.argval))]
     if name in {"LOAD_ATTR", "LOAD_METHOD"}:
         owner = stack.pop()
-        return [_derive(("attr", owner.expression, instruction.argval), [owner])] * (1 + effect)
+        return [_select(("attr", owner.expression, instruction.argval), [owner])] * (1 + effect)
+    if name == "MATCH_KEYS":
+        return [_derive(unknown, stack[-2:])]
     if name == "FOR_ITER" or name.startswith("UNPACK_"):
         # A member of a collection may be the value, as in a loop over `table.items()`.
         member = Slot(unknown, Relation.SAME if stack[-1].relation else Relation.NONE)
@@ -255,10 +314,16 @@ def _compute_results(instruction: dis.Instruction, effect: int, stack: list[Slot
         raise ValueError(message)
     if effect > 0:
         return [Slot(unknown)] * effect
-    operands = _pop(stack, 1 - effect)
+    return [_combine(instruction, _pop(stack, 1 - effect))]
+
+
+def _combine(instruction: dis.Instruction, operands: list[Slot]) -> Slot:
+    """Return the result of an instruction that replaces its operands."""
+    name = instruction.opname
     expressions = [each.expression for each in operands]
-    kind = ("item",) if is_subscript(instruction) else ("op", name, instruction.arg)
-    result = _derive((*kind, *expressions), operands)
-    if is_in_place(instruction) and operands[0].relation:
-        return [Slot(result.expression, operands[0].relation)]
-    return [result]
+    if is_subscript(instruction):
+        return _select(("item", *expressions), operands)
+    result = ("op", name, instruction.argval, *expressions)
+    if is_in_place(instruction) and operands[0].relation > Relation.BACKUP:
+        return Slot(result, operands[0].relation)
+    return (_collect if _COLLECTS.match(name) else _derive)(result, operands)

@@ -11,14 +11,27 @@ from __future__ import annotations
 import builtins
 import inspect
 from collections import ChainMap, defaultdict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Container, Hashable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from onceflow.engine.stores.static_lookup import Scope, bind_arguments, build_scope, look_up
+from onceflow.engine.stores.branch_conditions import (
+    Assumption,
+    OrdinaryEntry,
+    assume_constant_flags,
+    select_steps,
+)
+from onceflow.engine.stores.static_lookup import (
+    Scope,
+    bind_arguments,
+    build_scope,
+    list_callees,
+    look_up,
+)
 from onceflow.engine.stores.symbolic_stack import (
     CALLS,
     RETURNS,
@@ -44,7 +57,16 @@ _RUNNERS: Final = ("asyncio", "onceflow.engine.adapter")
 """The packages that call the application, and hand no table value on to their own callers."""
 
 _ASSIGNING_METHODS: Final = frozenset({"__setitem__", "update", "set"})
-_READING_METHODS: Final = frozenset({"get", "keys", "values", "items", "copy", "count", "index"})
+_READING_METHODS: Final = frozenset(
+    {"get", "keys", "values", "items", "copy", "isoformat", "asdict", "model_dump", *dir(str)}
+) - {*dir(object)}
+_READING_PACKAGES: Final = frozenset(
+    {"copy", "dataclasses", "faust", "json", "logging", "math", "onceflow", "orjson", "typing"}
+)
+"""The packages whose functions do not change their arguments."""
+_COPYING_FUNCTIONS: Final = frozenset({"copy", "deepcopy", "dict", "list", "set"})
+_MAY_BE_CHANGED: Final = "<changed>"
+"""A name that no variable has. A state has it if a change may have come before."""
 _CHANGING_METHODS: Final = frozenset(
     {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "sort", "reverse"}
     | {"pop", "popleft", "popitem", "remove", "discard", "clear"}
@@ -110,12 +132,14 @@ class Plan(NamedTuple):
         pending: For each frame, the positions from which it can still get to an assignment.
         dependents: The assignments to the table, under any key, whose value depends on this one.
         key: How the first frame names the key, if that is known.
+        is_conditional: Whether a change can miss its assignment without an exception.
     """
 
     unassigned: Unassigned
     pending: list[set[int]]
     dependents: set[tuple[Bytecode, int]]
     key: Expression | None = None
+    is_conditional: bool = True
 
     @property
     def has_assignment(self) -> bool:
@@ -216,46 +240,53 @@ class _Graph:
     """The paths of a value. A node is an `_End`, or an instruction of a `_Walk`.
 
     Fields:
-        skips_disabled: Whether to leave out the branches that a global flag switches off.
+        assumption: Rules out branches.
         sources: The nodes that lead to each node, and whether they do so by an exception.
         changes: The nodes that may change the value, and whether they certainly do.
+        yields: Those of them that give the value to the caller of a generator.
         compared: What was tested for being larger or smaller than the value, as for a maximum.
     """
 
     is_table: Callable[[Any], bool]
-    skips_disabled: bool = False
+    assumption: Assumption = lambda *_: None
     sources: defaultdict[Hashable, set[tuple[Hashable, bool]]] = field(
         default_factory=lambda: defaultdict(set)
     )
     changes: dict[Hashable, bool] = field(default_factory=dict[Hashable, bool])
+    yields: set[Hashable] = field(default_factory=set[Hashable])
     compared: set[Expression] = field(default_factory=set[Expression])
     dependents: set[tuple[Bytecode, int]] = field(default_factory=set[tuple[Bytecode, int]])
 
     def link(self, node: Hashable, successor: Hashable, *, is_exceptional: bool = False) -> None:
         self.sources[successor].add((node, is_exceptional))
 
-    def find_ancestors(self, end: _End, *, with_exceptions: bool = True) -> set[Any]:
+    def find_ancestors(
+        self, *ends: Hashable, with_exceptions: bool = True, avoided: Container[Hashable] = ()
+    ) -> set[Any]:
         found = set[Hashable]()
-        waiting: list[Hashable] = [end]
+        waiting = [*ends]
         while waiting:
             for node, is_exceptional in self.sources[waiting.pop()]:
-                if node not in found and (with_exceptions or not is_exceptional):
+                is_open = node not in avoided and (with_exceptions or not is_exceptional)
+                if is_open and node not in found:
                     found.add(node)
                     waiting.append(node)
         return found
 
-    def decide(self) -> Unassigned:
+    def decide(self, start: Hashable) -> tuple[Unassigned, bool]:
+        """Return `Plan.unassigned` and `Plan.is_conditional`."""
         assigned = self.find_ancestors(_End.ASSIGNED)
         pending = assigned | self.find_ancestors(_End.PERHAPS_ASSIGNED)
         tentative = self.changes.keys() & pending & self.find_ancestors(_End.UNASSIGNED)
         if not tentative:
-            return Unassigned.STORED
+            return Unassigned.STORED, False
         certain = {node for node, is_certain in self.changes.items() if is_certain}
-        declined = self.find_ancestors(_End.UNASSIGNED, with_exceptions=False)
+        declined = tentative & self.find_ancestors(_End.UNASSIGNED, with_exceptions=False)
         # A change that no assignment follows may be the only one, and would have to be stored.
-        is_doubtful = certain - pending and not certain & tentative & declined
-        return (
-            Unassigned.REFUSED if is_doubtful or not tentative & assigned else Unassigned.DISCARDED
+        is_doubtful = start in self.find_ancestors(*certain - pending, avoided=certain & declined)
+        is_refused = is_doubtful or not tentative & assigned
+        return Unassigned.REFUSED if is_refused else Unassigned.DISCARDED, bool(
+            declined - self.yields
         )
 
 
@@ -325,22 +356,16 @@ class _Walk:
         if end := self._find_assignment(position, state):
             self._graph.link(node, end)
             return
-        steps = [*self._bytecode.iter_steps(position, self._note_changes(node, position, state))]
+        noted = self._note_changes(node, position, state)
+        evaluate = partial(self._graph.assumption, self._bytecode, self._scope)
+        steps = select_steps(self._bytecode, position, noted, evaluate)
         if name == "RAISE_VARARGS" and not steps:
             self._graph.link(node, _End.UNASSIGNED, is_exceptional=True)
-        before = self._enter_callee(node, position, state) if name in CALLS else node
-        if self._graph.skips_disabled:
-            steps = self._select_enabled(name, state, steps)
+        before: Hashable = node
+        if name in CALLS:
+            before, steps[0] = self._follow_call(node, position, state, steps[0])
         for step in steps:
             self._add_step(node if step.is_exceptional else before, lap, step)
-
-    def _select_enabled(self, name: str, state: State, steps: list[Step]) -> list[Step]:
-        if not (name.startswith("POP_JUMP") and name.endswith(("_IF_TRUE", "_IF_FALSE"))):
-            return steps
-        tested = state.stack[-1].expression
-        is_global = tested[0] == "name" and tested[1] not in self._bytecode.code.co_varnames
-        flag = look_up(tested, self._scope) if is_global else None
-        return [steps[flag == name.endswith("TRUE")]] if isinstance(flag, bool) else steps
 
     def _is_yielded(self, name: str, state: State) -> bool:
         is_generator = self._bytecode.code.co_flags & inspect.CO_GENERATOR
@@ -372,9 +397,12 @@ class _Walk:
         if not (is_dependent and self._is_table(table)):
             return None
         self._graph.dependents.add((self._bytecode, position))
-        own_key = self.entry[1] or key
-        if value.relation is not Relation.SAME:
-            return _End.PERHAPS_ASSIGNED if value.relation and key == own_key else None
+        own_key = self._bytecode.resolve(self.entry[1] or key)
+        key = self._bytecode.resolve(key)
+        is_copy = _relate_original(value.expression, state) is Relation.SAME
+        if value.relation is not Relation.SAME and not is_copy:
+            is_derived = value.relation > Relation.BACKUP
+            return _End.PERHAPS_ASSIGNED if is_derived and key == own_key else None
         is_own = key == own_key or {key[0], own_key[0]} <= {"name", "attr", "item"}
         return _End.ASSIGNED if is_own else _End.PERHAPS_ASSIGNED
 
@@ -383,15 +411,19 @@ class _Walk:
         instruction = self._bytecode.instructions[position]
         stack = state.stack
         if depth := _OWNER_DEPTHS.get(instruction.opname):
-            if stack[-depth].relation:
-                self._graph.changes[node] = True
-            elif instruction.opname.startswith("STORE_") and stack[-depth - 1].relation:
-                return self._relate_container(stack[-depth].expression, state)
+            owner = stack[-depth]
+            is_storing = instruction.opname.startswith("STORE_")
+            if owner.relation and owner.relation is not Relation.CONTAINER:
+                return self._note_change(node, [owner], state, is_certain=True)
+            if is_storing and stack[-depth - 1].relation:
+                return self._relate_container(owner.expression, [stack[-depth - 1]], state)
         elif self._is_yielded(instruction.opname, state):  # as by a context manager
             self._graph.changes[node] = True
+            self._graph.yields.add(node)
             self._return(node, stack[-1].relation)
         elif is_in_place(instruction) and stack[-2].relation:
-            self._graph.changes[node] = stack[-2].relation is Relation.SAME
+            is_certain = stack[-2].relation is Relation.SAME
+            return self._note_change(node, [stack[-2]], state, is_certain=is_certain)
         elif instruction.opname == "COMPARE_OP" and instruction.argval[0] in "<>":
             if stack[-1].relation or stack[-2].relation:
                 self._graph.compared |= {e for e, _ in stack[-2:] if e[0] != "const"}
@@ -400,54 +432,122 @@ class _Walk:
         return state
 
     def _note_call(self, node: Hashable, call: Call, state: State) -> State:
-        callee = call.callee.expression
-        if call.callee.relation:
-            if call.method not in _READING_METHODS:
-                self._graph.changes[node] = call.method in _CHANGING_METHODS
-        elif any(each.relation for each in call.arguments):
-            if call.method in _CHANGING_METHODS:
-                return self._relate_container(callee[1], state)
-            is_built_in = callee[0] == "name" and hasattr(builtins, callee[1])
-            if not is_built_in or callee[1] in {"setattr", "delattr"} or callee[1] in self._scope:
-                self._graph.changes[node] = False
+        is_changing = call.method in _CHANGING_METHODS
+        given = [each for each in call.arguments if each.relation]
+        if call.callee.relation and call.method not in _READING_METHODS:
+            return self._note_change(node, [call.callee], state, is_certain=is_changing)
+        if given and is_changing:
+            return self._relate_container(call.callee.expression[1], given, state)
+        if given and not self._only_reads(call):
+            return self._note_change(node, given, state, is_certain=False)
         return state
 
-    def _relate_container(self, expression: Expression, state: State) -> State:
+    def _only_reads(self, call: Call) -> bool:
+        callee = call.callee.expression
+        if callee[0] == "name" and callee[1] not in self._scope and hasattr(builtins, callee[1]):
+            return callee[1] not in {"setattr", "delattr"}
+        function = look_up(callee, self._scope)
+        package = str(function.__module__).partition(".")[0] if inspect.isroutine(function) else ""
+        return package in _READING_PACKAGES or call.method in _READING_METHODS
+
+    def _note_change(
+        self, node: Hashable, changed: list[Slot], state: State, *, is_certain: bool
+    ) -> State:
+        self._graph.changes[node] = is_certain
+        names = state.names | {_MAY_BE_CHANGED: Relation.DERIVED}
+        for each in changed:
+            if (name := self._find_variable(each.expression)) and names.get(name):
+                names[name] = max(names[name], Relation.DERIVED)  # It is no backup any more.
+        return State(state.stack, names)
+
+    def _find_variable(self, expression: Expression) -> str | None:
+        """Return the variable of which an expression is a part, unless that is the table."""
         while expression[0] in {"attr", "item"} and not self._is_table(expression):
             expression = expression[1]
-        if expression[0] != "name" or self._is_table(expression):
-            return state
-        return State(state.stack, state.names | {expression[1]: Relation.DERIVED})
+        return expression[1] if expression[0] == "name" and not self._is_table(expression) else None
 
-    def _enter_callee(self, node: Hashable, position: int, state: State) -> Hashable:
-        """Follow the value into the function of a call, and return the node after that call."""
+    def _relate_container(self, container: Expression, members: list[Slot], state: State) -> State:
+        if (name := self._find_variable(container)) is None:
+            return state
+        has_value = container[0] == "name" and any(e.relation is Relation.SAME for e in members)
+        relation = Relation.CONTAINER if has_value else Relation.DERIVED
+        return State(
+            state.stack, state.names | {name: max(relation, state.names.get(name, relation))}
+        )
+
+    def _follow_call(
+        self, node: Hashable, position: int, state: State, step: Step
+    ) -> tuple[Hashable, Step]:
+        """Follow the value into the functions of a call. Return the node and the step after it."""
         call = self._bytecode.read_call(position, state.stack)
-        callee = look_up(call.callee.expression, self._scope)
+        if call.name == "to_thread" and len(call.arguments) > len(call.keywords):
+            call = Call(call.arguments[0], call.arguments[1:], call.keywords)
+        after = node, "returned"
+        is_unpacked = self._bytecode.instructions[position].opname == "CALL_FUNCTION_EX"
+        walks = [
+            self._enter_callee(node, each, call, state, is_unpacked=is_unpacked)
+            for each in list_callees(call.callee.expression, self._bytecode, self._scope)
+        ]
+        if walks and all(walks):
+            self._graph.changes.pop(node, None)
+        else:
+            self._graph.link(node, after)
+        *others, (result, relation) = step.state.stack
+        relation = max([relation, *(each.returned for each in walks if each)])
+        if _relate_original(result, state) and _MAY_BE_CHANGED not in state.names:
+            relation = Relation.BACKUP
+        stack = (*others, Slot(result, relation))
+        return after, Step(step.position, State(stack, step.state.names))
+
+    def _enter_callee(
+        self, node: Hashable, callee: Any, call: Call, state: State, *, is_unpacked: bool
+    ) -> _Walk | None:
+        """Follow the value through a function of the application, if ``callee`` is one."""
         is_method = isinstance(callee, MethodType)
         function = callee.__func__ if is_method else callee
         if isinstance(function, FunctionType):
             function = inspect.unwrap(function)
         if not isinstance(function, FunctionType) or self._depth >= _CALL_DEPTH_MAX:
-            return node
+            return None
         code = function.__code__
-        parameters = bind_arguments(callee, len(call.arguments), call.keywords)
-        slots = dict(zip(parameters, call.arguments, strict=True))
+        slots = _bind_slots(callee, call, code.co_argcount - is_method if is_unpacked else None)
         if is_method and call.method and code.co_argcount:
             slots[code.co_varnames[0]] = _build_receiver(call, state)
         names = {name: state.names[name] for name in code.co_freevars if name in state.names}
         names |= {name: each.relation for name, each in slots.items()}
         if not any(names.values()) or not is_application_code(code, function.__globals__):
-            return node
-        after = node, "returned"
-        if node not in self._callees:
+            return None
+        if (walk := self._callees.get((node, function))) is None:
             given = {name: look_up(each.expression, self._scope) for name, each in slots.items()}
             scope = build_scope(function, given)
             walk = _Walk(self._graph, _get_bytecode(code), scope, None, self._depth + 1)
-            self._callees[node] = walk
+            self._callees[node, function] = walk
             self._graph.link(node, walk)
-        self._graph.changes.pop(node, None)
-        self._callees[node].follow([Step(0, State((), names))], after)
-        return after
+        names[_MAY_BE_CHANGED] = Relation.DERIVED  # The callee's copies count as no backups.
+        walk.follow([Step(0, State((), names))], (node, "returned"))
+        return walk
+
+
+def _bind_slots(callee: Any, call: Call, unpacked: int | None) -> dict[str, Slot]:
+    """Return the arguments by parameter. ``unpacked`` counts the parameters for ``f(*args)``."""
+    if unpacked is not None:  # Any parameter may get the value.
+        is_related = any(each.relation for each in call.arguments)
+        slot = Slot(("unknown",), Relation.DERIVED if is_related else Relation.NONE)
+        return dict.fromkeys(bind_arguments(callee, unpacked + 1, ()), slot)
+    pairs = zip(
+        bind_arguments(callee, len(call.arguments), call.keywords), call.arguments, strict=True
+    )
+    return dict(sorted(pairs, key=lambda pair: pair[1].relation))  # ``*rest`` gets the closest.
+
+
+def _relate_original(expression: Expression, state: State) -> Relation:
+    """Return the relation of the variable of which an expression is a copy, if it is one."""
+    if expression[0] != "call":
+        return Relation.NONE
+    _, callee, arguments, _ = expression
+    originals = arguments or callee[1:2]
+    is_copy = callee[-1] in _COPYING_FUNCTIONS and len(originals) == 1 and originals[0][0] == "name"
+    return state.names.get(originals[0][1], Relation.NONE) if is_copy else Relation.NONE
 
 
 def _build_receiver(call: Call, state: State) -> Slot:
@@ -460,14 +560,21 @@ def build_plan(origin: Origin, is_table: Callable[[Any], bool]) -> Plan:
     """Follow the value of ``origin``. ``is_table`` recognizes the table that it belongs to."""
     try:
         plan = _follow_origin(origin, _Graph(is_table))
-    except _NOT_UNDERSTOOD:
-        return Plan(Unassigned.REFUSED, [set[int]() for _ in origin], set())
-    if plan.unassigned is Unassigned.DISCARDED and origin[0][1].opname == "STORE_SUBSCR":
+        if plan.unassigned is Unassigned.STORED:
+            return plan
+        site = origin[0][1]
+        table, _ = _find_accessed_entry(site)
+        is_refused = plan.unassigned is Unassigned.REFUSED
+        ordinary = OrdinaryEntry(site.bytecode, site.position, table, is_short=is_refused)
+        if not _follow_origin(origin, _Graph(is_table, ordinary)).has_assignment:
+            return plan._replace(unassigned=Unassigned.STORED, is_conditional=False)
         # The code has stored the value, and a flag keeps it from ever storing it again. It has
         # decided nothing about the change, and is no dry run either.
-        enabled = _follow_origin(origin, _Graph(is_table, skips_disabled=True))
-        if not enabled.has_assignment:
+        enabled = _Graph(is_table, assume_constant_flags)
+        if site.opname == "STORE_SUBSCR" and not _follow_origin(origin, enabled).has_assignment:
             return plan._replace(unassigned=Unassigned.REFUSED)
+    except _NOT_UNDERSTOOD:
+        return Plan(Unassigned.REFUSED, [set[int]() for _ in origin], set())
     return plan
 
 
@@ -487,6 +594,8 @@ def _follow_origin(origin: Origin, graph: _Graph) -> Plan:
         walks.append(walk)
     for node in walks[-1].returns if walks else ():
         graph.link(node, _End.UNASSIGNED)
-    nodes = graph.find_ancestors(_End.ASSIGNED) | graph.find_ancestors(_End.PERHAPS_ASSIGNED)
+    nodes = graph.find_ancestors(_End.ASSIGNED, _End.PERHAPS_ASSIGNED)
     pending = [walk.select_positions(nodes) for walk in walks]
-    return Plan(graph.decide(), pending, graph.dependents, walks[0].entry[1] if walks else None)
+    unassigned, is_conditional = graph.decide(walks[0] if walks else None)
+    key = walks[0].entry[1] if walks else None
+    return Plan(unassigned, pending, graph.dependents, key, is_conditional)

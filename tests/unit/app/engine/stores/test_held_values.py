@@ -132,7 +132,7 @@ async def test_a_kept_value_may_be_assigned_again(app, tmp_path, body, commits):
 
 async def test_a_silenced_refusal_discards_the_change(tmp_path):
     app = onceflow.App("bank", topic_partitions=1, ignore_diagnostics=["value_not_assigned:t"])
-    declare(app, UNDECIDED["shortened"], app.Table("t", default=new))
+    declare(app, UNDECIDED["rebuilt"], app.Table("t", default=new))
     assert await run(app, tmp_path) == {}
 
 
