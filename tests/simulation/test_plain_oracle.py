@@ -14,7 +14,7 @@ def build(*features, partitions=2, seed=0):
 
 def order(number, at_s, topic="orders", **fields):
     value = {"id": number, "customer": "ann", "payee": "ann", "item": "tea", "cents": 10}
-    value |= {"kind": "purchase", "wait": 1} | fields
+    value |= {"kind": "purchase", "wait": 1, "quantity": "1"} | fields
     return Record(number, at_s, topic, 0, value["customer"], value)
 
 
@@ -33,7 +33,7 @@ def kinds_of(program, records, **committed):
     return [kind for kind, _ in Judge(program, records).judge(Committed(**committed)).problems]
 
 
-@pytest.mark.parametrize("route", ["group_by", "send", "concurrency", "take", "faust_app"])
+@pytest.mark.parametrize("route", ["group_by", "send", "concurrency", "take", "noack", "faust_app"])
 def test_records_of_two_agents_are_processed_in_event_time_order(route):
     records = order(3, 0.3), order(1, 0.1, cents=1), order(2, 0.2, "returns", cents=2)
     assert results_of(build("counter", "two_agents", route), *records) == [[1, 0], [2, 1], [3, 3]]
@@ -81,6 +81,13 @@ def test_a_sliding_window_ends_at_its_record():
 def test_a_window_closes_after_its_grace_period():
     records = order(1, 0.5), order(2, 1.1), order(3, 1.3)
     assert results_of(build("window_into_table"), *records) == [[1, 0], [2, 0], [3, 10]]
+
+
+def test_the_previous_window_can_be_read_even_if_it_has_closed():
+    records = order(1, 0.1), order(2, 0.2), order(3, 1.9), order(4, 3.1)
+    for seed in range(4):
+        found = results_of(build("previous_window", seed=seed), *records)
+        assert found == [[1, 0], [2, 0], [3, 2], [4, 0]]
 
 
 def test_a_join_pairs_the_records_of_a_key_within_its_interval():
@@ -181,10 +188,21 @@ def test_a_record_without_a_key_has_no_effect_only_if_it_is_dead_lettered():
     assert kinds_of(build("counter"), records, **committed) == ["missing dead letter"]
 
 
+def test_a_failing_record_must_be_dead_lettered_without_an_effect():
+    program = build("counter", "failing_record")
+    records = [order(1, 0.1), order(3, 0.15, quantity="many"), order(2, 0.2)]
+    committed = {"results": COUNTED, "entries": SPENT}
+    assert not kinds_of(program, records, dead_letters=[3], **committed)
+    assert kinds_of(program, records, **committed) == ["missing dead letter"]
+    committed["results"] = [*COUNTED, ["ann", ["counter", 3, 10]]]
+    assert kinds_of(program, records, dead_letters=[3], **committed) == ["wrong result of counter"]
+
+
 def test_every_feature_is_drawn_and_every_program_has_results():
-    designs = [draw_design(seed) for seed in range(200)]
+    designs = [draw_design(seed) for seed in range(300)]
     assert {name for each in designs for name in each.features} == FEATURES.keys()
     for design in designs:
         program = design.build_program()
         assert 2 <= len(design.features) <= 4
-        assert results_of(program, *design.draw_records(program))
+        records = design.draw_records(program)
+        assert results_of(program, *(each for each in records if not each.is_failing))

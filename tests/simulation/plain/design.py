@@ -44,6 +44,10 @@ class Record(NamedTuple):
     key: str | None
     value: object
 
+    @property
+    def is_failing(self):
+        return isinstance(self.value, dict) and self.value.get("quantity") == "many"
+
 
 @dataclass(frozen=True)
 class Design:
@@ -80,15 +84,18 @@ class Design:
         topics = references * 2 + random.choices(
             [*inputs], [each.weight for each in inputs.values()], k=RECORDS
         )
-        keyless = max(n for n, each in enumerate(topics[:-5]) if each == "orders")
+        orders = [n for n, each in enumerate(topics[:-5], 1) if each == "orders"]
+        failing = Random(f"{self.seed} failing").choice(orders)
         records, at_ms = [], 3
         for number, topic in enumerate(topics, 1):
             at_ms += random.choice((10, 20, 50, 100))
             order = _draw_order(random, number, _NUMBERS if program.has_numeric_keys else _NAMES)
             key = str(order[inputs[topic].keyed_by])
             partition = _place(inputs[topic].encode_key(key), inputs[topic])
-            if program.has_keyless_record and number == keyless + 1:
+            if program.has_keyless_record and number == orders[-1]:
                 key, partition = None, random.randrange(self.partitions)
+            if program.has_failing_record and number == failing:
+                order["quantity"] = "many"
             value = number if topic in references else order
             records.append(Record(number, at_ms / 1000, topic, partition, key, value))
         return records
@@ -126,6 +133,7 @@ def _draw_order(random, number, customers):
         "customer": random.choice(customers),
         "payee": random.choice(customers),
         "item": random.choice(_ITEMS),
+        "quantity": "1",
         "cents": random.randrange(1, 90),
         "kind": random.choice(("purchase", "purchase", "return", "return", "checkout")),
         "wait": random.choice((0.001, 0.001, 0.01, 0.06)),

@@ -107,6 +107,7 @@ class _Windows:
     def __init__(self, process, table, grace):
         self.process = process
         self.table = table
+        self.closed = {}
         self._grace = grace
 
     def __getitem__(self, key):
@@ -116,7 +117,9 @@ class _Windows:
         return self.table[self.open_current(key)[0]]
 
     def __setitem__(self, key, entry):
-        assert isinstance(entry, _WindowEntry), "only += is defined for all windows of a record"
+        """A value computed from the newest window stands for the same change in all of them."""
+        if not isinstance(entry, _WindowEntry):
+            self[key] += entry - self.read(key)
 
     def open(self, key, start, end):
         self.close_at(key, start, end, end + self._grace)
@@ -126,7 +129,7 @@ class _Windows:
         self.process.schedule((self.table.name, key, start), due_s, self._close, key, start, end)
 
     async def _close(self, key, start, end):
-        value = self.table.pop((key, start))
+        value = self.closed[key, start] = self.table.pop((key, start))
         if "on_window_close" in self.table.options:
             await self.table.options["on_window_close"]((key, (start, end)), value)
 
@@ -142,6 +145,10 @@ class _FixedWindows(_Windows):
         newest = math.floor(self.process.now_s / self._step) * self._step
         starts = range(newest, newest - self._size, -self._step)
         return [self.open(key, float(start), start + self._size) for start in starts]
+
+    def read_earlier(self, key, seconds):
+        window = key, math.floor((self.process.now_s - seconds) / self._step) * self._step
+        return (self.closed | self.table).get(window, self.table.options["default"]())
 
 
 class _Sessions(_Windows):
@@ -192,6 +199,9 @@ class _WindowEntry:
 
     def value(self):
         return self._windows.read(self._key)
+
+    def delta(self, seconds):
+        return self._windows.read_earlier(self._key, seconds)
 
     def close(self):
         self._windows.close_early(self._key)

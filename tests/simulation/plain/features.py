@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from textwrap import dedent
 from typing import NamedTuple
 
 
@@ -117,14 +118,25 @@ def changed_after_assignment(program, random):
 def conditional_assignment(program, random):
     program.add_table("wallets", 'default=lambda: {"cents": 100}')
     program.conditionally_assigned.append("wallets")
+    program.declare("""
+        def save_if_covered(customer, wallet):
+            if wallet["cents"] < 0:
+                return
+            wallets[customer] = wallet
+    """)
     text = """
         wallet = wallets[customer]
         wallet["cents"] += order["cents"] if order["kind"] == "return" else -order["cents"]
         PAUSE
-        if wallet["cents"] >= 0:
-            wallets[customer] = wallet
     """
-    program.add_step("conditional_assignment", text, 'wallet["cents"]')
+    assignment = random.choice(
+        [
+            'if wallet["cents"] >= 0:\n    wallets[customer] = wallet',
+            'if wallet["cents"] < 0:\n    pass\nelse:\n    wallets[customer] = wallet',
+            "save_if_covered(customer, wallet)",
+        ]
+    )
+    program.add_step("conditional_assignment", dedent(text) + assignment, 'wallet["cents"]')
 
 
 @step
@@ -191,6 +203,17 @@ def scan(program, random):
 
 
 @feature(is_step=True, weight=0.5)
+def key_of_one_partition(program, random):
+    """An order's id occurs in only one partition, but the program has to say so."""
+    is_stated = random.random() < 0.6
+    program.add_table("open_orders", "per_partition=True" * is_stated)
+    if not is_stated:
+        program.add_key_mistake("key without per_partition", "open_orders")
+    text = 'is_known = order["id"] in open_orders\nopen_orders[order["id"]] = order["cents"]'
+    program.add_step("key_of_one_partition", text, "is_known")
+
+
+@feature(is_step=True, weight=0.5)
 def global_counter(program, random):
     program.add_table("order_counts", "default=int", kind="GlobalTable")
     program.add_step("global_counter", "order_counts[customer] += 1", "order_counts[customer]")
@@ -245,6 +268,19 @@ def timer(program, random):
             reminders.set(customer, at=event.timestamp + 0.305, value=order["id"])
     """
     program.add_step("timer", text, "unpaid[customer]")
+    program.uses_event_time = True
+
+
+@feature(is_step=True, weight=0.5)
+def timer_of_another_key(program, random):
+    program.declare("""
+        async def restock(item, order_id):
+            await results.send(key=item, value=["timer_of_another_key", order_id, "due"])
+    """)
+    program.add_table("restocking", "on_due=restock", kind="Timers")
+    program.add_key_mistake("timer of another key", "restocking")
+    text = 'restocking.set(order["item"], at=event.timestamp + 0.205, value=order["id"])'
+    program.add_step("timer_of_another_key", text, "None")
     program.uses_event_time = True
 
 
@@ -305,6 +341,25 @@ def window_changed_in_place(program, random):
 
 
 @feature(is_step=True, weight=0.5)
+def window_assigned(program, random):
+    windows = random.choice([".tumbling(1, grace=0.2)", ".hopping(2, 1, grace=0.2)"])
+    _add_windows(program, "window_assigned", "calls", "int", windows)
+    if "hopping" in windows:
+        program.add_mistake("overlapping windows assigned", "calls")
+    program.add_step("window_assigned", "calls[customer] = calls[customer].value() + 1", "None")
+
+
+@feature(is_step=True, weight=0.5)
+def previous_window(program, random):
+    grace = random.choice([0.2, 1])
+    program.add_table("paces", "default=int", f".tumbling(1, grace={grace})")
+    if grace < 1:
+        program.add_mistake("read of a closed window", "paces")
+    program.add_step("previous_window", "paces[customer] += 1", "paces[customer].delta(1)")
+    program.uses_event_time = True
+
+
+@feature(is_step=True, weight=0.5)
 def window_into_table(program, random):
     """A window's callback writes a table that the agent reads."""
     program.add_table("closed_totals", "default=int")
@@ -352,6 +407,28 @@ def upsert(program, random):
         program.add_key_mistake("upsert from two partitions", "latest_rows")
     text = 'PAUSE\nyield {"id": order["id"], "customer": customer, "item": order["item"]}'
     program.add_step("upsert", text, "None")
+
+
+@feature(weight=2)
+def failing_record(program, random):
+    """The code raises for one record, before or after it has done everything else."""
+    program.has_failing_record = True
+    program.steps.insert(random.choice([0, len(program.steps)]), 'int(order["quantity"])')
+
+
+@feature(weight=0.5)
+def window_for_a_list(program, random):
+    program.add_input("scans", "customer", weight=2)
+    _add_windows(program, "window_for_a_list", "scanned", "int", ".tumbling(1, grace=0.2)")
+    program.state.remove("scanned")
+    program.add_mistake("window written for a list", "scanned")
+    program.declare("""
+        @app.agent(topic("scans"))
+        async def count_scans(stream):
+            async for scans in stream.take(3, within=0.1):
+                for scan in scans:
+                    scanned[scan["customer"]] += 1
+    """)
 
 
 @feature(weight=0.5)
@@ -522,6 +599,12 @@ def numeric_keys(program, random):
     program.has_numeric_keys = True
 
 
+@feature()
+def undecoded_keys(program, random):
+    """The record's key is ``b"17"``, and the table's ``"17"`` or ``17``."""
+    program.orders = 'app.topic("orders", value_serializer="json")'
+
+
 @feature("loop", weight=3)
 def concurrency(program, random):
     """As in Faust, such an agent cannot call ``stream.group_by()``."""
@@ -535,6 +618,13 @@ def take(program, random):
     """Lists have no single event time, so a program that needs one reads single records."""
     if not program.uses_event_time:
         program.loop = "take"
+    program.awaits = random.random() < 0.5
+
+
+@feature("loop")
+def noack(program, random):
+    if not program.uses_event_time:
+        program.loop = "noack"
     program.awaits = random.random() < 0.5
 
 
@@ -560,6 +650,13 @@ def faust_app(program, random):
     has_extensions = re.search(r"history=|app\.(group_by|join)", program.write_source())
     if not (program.uses_event_time or has_extensions):
         program.library = "faust"
+
+
+@feature()
+def strict(program, random):
+    """As in the manual's programs."""
+    if program.library == "onceflow":
+        program.options = ", strict=True, web_enabled=False"
 
 
 @feature("placement")

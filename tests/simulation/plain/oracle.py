@@ -126,6 +126,7 @@ class _Process:
                 if topic in topics:
                     event = SimpleNamespace(key=key, value=deepcopy(value), timestamp=self.now_s)
                     event.message = SimpleNamespace(topic=topic)
+                    event.ack = lambda: True
                     agent.send(event)
         for table in self.tables:
             if table.is_plain:
@@ -227,6 +228,9 @@ class _Stream:
 
     def events(self):
         return _Stream(self._regrouped_by, lambda event: event)
+
+    def noack(self):
+        return self
 
     def take(self, count, *, within):
         return _Stream(self._regrouped_by, lambda event: [event.value])

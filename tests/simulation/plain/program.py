@@ -24,7 +24,9 @@ import faust
 import onceflow
 from simulation.plain import database
 
-app = {library}.App("shop", broker="onceflow://localhost:9092", topic_partitions={partitions})
+app = {library}.App(
+    "shop", broker="onceflow://localhost:9092", topic_partitions={partitions}{options}
+)
 
 
 def topic(*names):
@@ -66,12 +68,15 @@ class Program:
 
     partitions: int
     library: str = "onceflow"
+    options: str = ""
+    orders: str = 'topic("orders")'
     route: str = "direct"
     loop: str = "records"
     awaits: bool = False
     second_agent: str | None = None
     has_numeric_keys: bool = False
     has_keyless_record: bool = False
+    has_failing_record: bool = False
     uses_event_time: bool = False
     writes_other_keys: bool = False
     inputs: dict[str, Input] = field(default_factory=dict)
@@ -120,14 +125,14 @@ class Program:
             self.add_mistake(cause, *subjects)
 
     def write_source(self):
-        blocks = [_HEAD.format(library=self.library, partitions=self.partitions)]
+        blocks = [_HEAD.format_map(vars(self))]
         blocks += self.declarations
         if self.steps:
             blocks += self._write_agents()
         return "\n\n\n".join(each.strip() for each in blocks) + "\n"
 
     def _write_agents(self):
-        blocks = ['orders = topic("orders")']
+        blocks = [f"orders = {self.orders}"]
         if self.route == "send":
             blocks.append(_RELAY)
         if self.second_agent == "orders":
@@ -147,8 +152,9 @@ class Program:
             arguments.append("concurrency=4")
         if self.sinks:
             arguments.append(f"sink=[{', '.join(self.sinks)}]")
-        body = [f"if {skipped}:\n    continue"] if skipped else []
-        body += ['customer = order["customer"]', "name = str(customer)", *self.steps]
+        finish = ["event.ack()"] if loop == "noack" else []
+        body = ["\n    ".join([f"if {skipped}:", *finish, "continue"])] if skipped else []
+        body += ['customer = order["customer"]', "name = str(customer)", *self.steps, *finish]
         lines = "\n".join(body).splitlines()
         text = "\n".join(
             each.replace("PAUSE", _PAUSE) for each in lines if self.awaits or "PAUSE" not in each
@@ -156,9 +162,9 @@ class Program:
         if loop == "take":
             text = f"for order in some:\n{indent(text, '    ')}"
             head = f"async for some in {stream}.take(3, within=0.1):"
-        elif self.uses_event_time:
+        elif self.uses_event_time or finish:
             text = f"order = event.value\n{text}"
-            head = f"async for event in {stream}.events():"
+            head = f"async for event in {stream}{'.noack()' * len(finish)}.events():"
         else:
             head = f"async for order in {stream}:"
         signature = f"@app.agent({', '.join(arguments)})\nasync def {name}(stream):"

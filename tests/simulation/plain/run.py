@@ -75,8 +75,11 @@ class Run:
     def _wait_for_verdict(self, calm_s):
         simulation, committed = self._simulation, self._committed
         judge = Judge(self._program, self._records, START_WALL_S + self._start_s)
+        judged = None
         while simulation.scheduler.now < calm_s + STALL_S and not simulation.problems:
-            verdict = judge.judge(committed)
+            if judged != committed.size:
+                judged = committed.size
+                verdict = judge.judge(committed)
             if committed.refusals:
                 simulation.sleep(AFTER_REFUSAL_S)
                 break

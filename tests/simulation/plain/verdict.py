@@ -19,6 +19,9 @@ EXCEPTIONS = {
     "order of results": "Results that come from different input partitions may reach an output "
     "topic in any order.",
     "record without a key": "It may be dead-lettered, and then has no effect.",
+    "failing record": "A record for which the code raises is dead-lettered, and has no effect.",
+    "default not stored": "Unlike in a `defaultdict`, reading a default need not create an entry.",
+    "skipped row": "An upsert sink may skip a row that a newer one replaces.",
     "refused write": "Until they stop too, other partitions go on without the refused record's "
     "write to one of their keys.",
     "rows before a refusal": "Two partitions that write one row are noticed only after both have "
@@ -46,6 +49,11 @@ class Committed:
     rows: dict = field(default_factory=dict)
     dead_letters: list = field(default_factory=list)
     refusals: list = field(default_factory=list)
+
+    @property
+    def size(self):
+        parts = self.results, self.dead_letters, *self.entries.values(), *self.rows.values()
+        return sum(map(len, parts))
 
 
 @dataclass
@@ -86,7 +94,8 @@ class Judge:
         for table in expected.entries:
             _compare_entries(table, expected, committed, verdict)
         for sink in expected.rows:
-            _compare_rows(sink, expected, committed, verdict)
+            is_split = any(sink in each for each in self._program.mistakes.values())
+            _compare_rows(sink, expected, committed, verdict, is_split=is_split)
         return verdict
 
     def _judge_order(self, committed, verdict):
@@ -129,6 +138,9 @@ class Judge:
         left_out = keyless - {value[1] for _, value in committed.results}
         if left_out:
             verdict.allow("record without a key")
+        if failing := {each.id for each in self._records if each.is_failing}:
+            verdict.allow("failing record")
+            left_out |= failing
         if awaited := left_out.difference(committed.dead_letters):
             verdict.missing.append(("missing dead letter", f"the records {sorted(awaited)}"))
         if others := [each for each in committed.dead_letters if each not in left_out]:
@@ -197,10 +209,15 @@ def _compare_entries(table, expected, committed, verdict):
     for key, values in right.items():
         if (found := last.get(key, show(None))) != values[-1]:
             verdict.missing.append((f"stale entry of {table}", f"{key}: {found}, not {values[-1]}"))
+        elif key not in last:
+            verdict.allow("default not stored")
 
 
-def _compare_rows(sink, expected, committed, verdict):
-    """A key's rows must be applied in order, and end with the last. Others may be skipped."""
+def _compare_rows(sink, expected, committed, verdict, *, is_split):
+    """A key's rows must be applied in order, and end with the last.
+
+    With ``is_split``, the program has a mistake by which two partitions can write one row.
+    """
     column = expected.row_keys[sink]
     for key in {*expected.rows[sink], *(row[column] for row in committed.rows.get(sink, ()))}:
         right = expected.rows[sink].get(key, [])
@@ -209,12 +226,15 @@ def _compare_rows(sink, expected, committed, verdict):
         if any(row not in right for row in found):
             verdict.wrong.append((f"wrong row of {sink}", detail))
         elif found != [row for row in right if row in found]:
-            if any(sink in each for each in committed.refusals):
+            if is_split and committed.refusals:
                 verdict.allow("rows before a refusal")
             else:
-                verdict.missing.append((f"reordered rows of {sink}", detail))
+                problems = verdict.missing if is_split else verdict.wrong
+                problems.append((f"reordered rows of {sink}", detail))
         elif found[-1:] != right[-1:]:
             verdict.missing.append((f"missing row of {sink}", detail))
+        elif found != right:
+            verdict.allow("skipped row")
 
 
 def _show_key(key):
