@@ -19,6 +19,7 @@ from collections.abc import MutableSet
 from contextlib import closing, redirect_stdout
 from importlib.util import find_spec
 from pathlib import Path
+from unittest import mock
 
 import faust
 
@@ -47,6 +48,9 @@ UPGRADE_STEPS = dict.fromkeys(
     ("value_type_missing",),
 )
 """The errors that the changelog tells a program to ignore, if it wants to keep its results."""
+
+IN_ARRIVAL_ORDER = {"quick_agent_beside_a_slow_one", "calls_of_several_agents"}
+"""The Faust programs that the changelog tells to opt out of merging, for their former speed."""
 
 
 def new_app(ignored=()):
@@ -224,7 +228,8 @@ def main(sources):
         else:
             app_class = faust.App if is_faust else onceflow.App
             job = run_for_progress(progress_programs()[name], app_class)
-        with redirect_stdout(sys.stderr):
+        settings = {"ONCEFLOW_ORDER": "arrival"} if is_faust and name in IN_ARRIVAL_ORDER else {}
+        with redirect_stdout(sys.stderr), mock.patch.dict(os.environ, settings):
             save(Path(), asyncio.run(job))
         print("done", flush=True)
 
