@@ -67,9 +67,10 @@ class Service:
 
 def make_app(design: Design, service: Service, database: SimulatedDatabase, **settings):
     app = onceflow.App(APP_ID, topic_partitions=design.partitions, **design.settings, **settings)
-    tables = {"history": app.Table("history", default=list)}
+    per_partition = design.has("null keys") or design.scanning is not None
+    tables = {"history": app.Table("history", default=list, per_partition=per_partition)}
     if design.has("totals after", "totals across"):
-        tables["totals"] = app.Table("totals", default=int)
+        tables["totals"] = app.Table("totals", default=int, per_partition=True)
     for name, topic in design.topics.items():
         uses, options = dict(tables), {}
         if design.is_ordered(name):
@@ -116,7 +117,7 @@ def _make_body(design, name, service, out, *, history, totals=None, prices=None,
         if design.has("totals across"):
             seen["totals"] = totals[ticket.label]
         if prices is not None:
-            seen["price"] = prices.get(ticket.entry, -1)
+            seen["price"] = prices.get(ticket.key, -1) if ticket.key else -1
         if answers is not None:
             await answers.send(key=ticket.label, value=ticket.number)
         if design.has("in place"):

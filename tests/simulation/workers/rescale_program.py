@@ -144,15 +144,15 @@ def _make_loop(style: str, body):  # noqa: C901 - one loop for each style
 
 
 def _make_body(agent, service, out, *, last, prices=None, windows=None, sessions=None, timers=None):
-    async def process(event: Event) -> dict:
-        event = service.call(agent, event)
+    async def process(received: Event) -> dict:
+        event = service.call(agent, received)
         key, number, previous, price = event.get_key(agent.name), event.number, None, None
         service.fail_if(agent, event, "once", "always")
         await asyncio.sleep(number % 4 * 0.1 if agent.style == "key order" else _WORK_S)
         if key is not None:
             previous, last[key] = last.get(key), number
         if prices is not None and event.is_regular:
-            price = prices.get(key, [None])[0]
+            price = prices.get(received.key, [None])[0]
         update_timed(key, event)
         await out.send(value=[agent.name, number, previous, price])
         service.fail_if(agent, event, "once after effects")

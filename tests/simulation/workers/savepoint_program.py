@@ -29,7 +29,7 @@ class Service(rescale_program.Service):
     def distort(self, event: Event) -> Event:
         if not self.is_bad:
             return event
-        key = event.key if event.number % 3 else f"wrong {event.key}"
+        key = event.key if event.number % 3 or event.key is None else f"wrong {event.key}"
         failure = "" if event.number % 7 else "always"
         return event._replace(number=event.number + 1001, key=key, failure=failure)
 
