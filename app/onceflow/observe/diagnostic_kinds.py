@@ -7,7 +7,7 @@ setting ``ignore_diagnostics``. ``make reference`` generates the manual's list f
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import NamedTuple, Self
+from typing import Self
 
 
 class Severity(StrEnum):
@@ -26,10 +26,8 @@ class Severity(StrEnum):
     """Stops nothing, and fails no test."""
 
 
-class _Row(NamedTuple):
-    name: str
-    severity: Severity
-    fix: str
+def _row(name: str, severity: Severity, fix: str) -> tuple[str, Severity, str]:
+    return name, severity, fix
 
 
 class DiagnosticKind(StrEnum):
@@ -55,7 +53,7 @@ class DiagnosticKind(StrEnum):
         """The fix as a clause of a message, without markup."""
         return self.fix[0].lower() + self.fix[1:].replace("``", "").removesuffix(".")
 
-    AGENT_REPLACED = _Row(
+    AGENT_REPLACED = _row(
         "agent_replaced",
         Severity.ERROR,
         "Give each agent its own ``name=``.",
@@ -64,7 +62,7 @@ class DiagnosticKind(StrEnum):
     the module and the function, so this happens to agents from a loop, a factory, or several
     objects of a class."""
 
-    CALLBACK_NEVER_CALLED = _Row(
+    CALLBACK_NEVER_CALLED = _row(
         "callback_never_called",
         Severity.SUSPICION,
         "Give the table windows with a grace period, as in ``tumbling(60, grace=10)``.",
@@ -72,7 +70,7 @@ class DiagnosticKind(StrEnum):
     """A table has ``on_window_close``, but no windows with ``grace=`` or ``expires=``, so nothing
     closes."""
 
-    WINDOWS_NEVER_CLOSE = _Row(
+    WINDOWS_NEVER_CLOSE = _row(
         "windows_never_close",
         Severity.ADVICE,
         "Give the windows ``grace=`` to close them, or ``expires=`` to only delete old windows. "
@@ -81,7 +79,7 @@ class DiagnosticKind(StrEnum):
     """The windows of a table or aggregate have neither ``grace=`` nor ``expires=``. No result is
     ever final, and the state grows without limit."""
 
-    TOPIC_MISSPELT = _Row(
+    TOPIC_MISSPELT = _row(
         "topic_misspelt",
         Severity.ADVICE,
         "Correct the name. With ``topic_allow_declare=False``, workers create no topics.",
@@ -89,7 +87,7 @@ class DiagnosticKind(StrEnum):
     """A declared topic does not exist yet, and its name differs from that of another topic only in
     case, in separators or by one mistyped letter."""
 
-    WEB_SERVER_EXPOSED = _Row(
+    WEB_SERVER_EXPOSED = _row(
         "web_server_exposed",
         Severity.SUSPICION,
         "Pass ``web_enabled=False`` if the application has no web views. Otherwise set "
@@ -98,7 +96,7 @@ class DiagnosticKind(StrEnum):
     """Faust's web server listens on all interfaces, which is its default. It has no
     authentication."""
 
-    ORDER_NOT_KEPT = _Row(
+    ORDER_NOT_KEPT = _row(
         "order_not_kept",
         Severity.ERROR,
         'Apply the remedy for the ``cause``, or accept any order with ``order="arrival"``.',
@@ -106,7 +104,7 @@ class DiagnosticKind(StrEnum):
     """An ``order="time"``, timers or a TTL need an order of ``topic`` that cannot be restored, or a
     record has been overtaken by newer ones or would overtake a callback."""
 
-    EDGE_OBSERVED_LATE = _Row(
+    EDGE_OBSERVED_LATE = _row(
         "edge_observed_late",
         Severity.ERROR,
         "Add the ``uses=`` that the message names.",
@@ -114,7 +112,7 @@ class DiagnosticKind(StrEnum):
     """An agent or callback first used a table or topic after event time had advanced without it, so
     results may differ from those with a known edge."""
 
-    SUBSCRIBED_LATE = _Row(
+    SUBSCRIBED_LATE = _row(
         "subscribed_late",
         Severity.ERROR,
         "Declare an agent on the topic, or call ``topic.stream()`` before the agent's first "
@@ -124,7 +122,7 @@ class DiagnosticKind(StrEnum):
     topic, as in ``@app.task``, or in an agent after a long ``await``. It has missed those records.
     A stream that a web view opens is not reported."""
 
-    REPARTITION_TOPIC_SHARED = _Row(
+    REPARTITION_TOPIC_SHARED = _row(
         "repartition_topic_shared",
         Severity.ERROR,
         "Give one ``group_by()`` another ``name=``, or delete the group of a retired application.",
@@ -133,7 +131,7 @@ class DiagnosticKind(StrEnum):
     application, and is running or has read further. Each would also process the records of the
     other."""
 
-    OUTAGE_NOT_AWAITED = _Row(
+    OUTAGE_NOT_AWAITED = _row(
         "outage_not_awaited",
         Severity.ADVICE,
         "Add ``transient=onceflow.is_transient_error``. For the ``sink=`` of a window or timer, "
@@ -143,7 +141,7 @@ class DiagnosticKind(StrEnum):
     minutes of the last, after errors that are typical of an outage, such as failed connections,
     timeouts, rate limits and server errors."""
 
-    IDEMPOTENCY_KEY_SHARED = _Row(
+    IDEMPOTENCY_KEY_SHARED = _row(
         "idempotency_key_shared",
         Severity.ADVICE,
         "If they call the same service, request the keys with ``per_agent=True``. That changes "
@@ -153,7 +151,7 @@ class DiagnosticKind(StrEnum):
     """Two agents got the same idempotency key for a record of ``topic``. If both call the same
     service, it ignores the second call. Workers sample this check."""
 
-    RESPONSE_BEFORE_COMMIT = _Row(
+    RESPONSE_BEFORE_COMMIT = _row(
         "response_before_commit",
         Severity.ADVICE,
         "Wait for the commit, with a timeout: ``await (await topic.send(...))``.",
@@ -162,7 +160,7 @@ class DiagnosticKind(StrEnum):
     record that the client considers accepted. The check covers the exactly-once sends in the
     request's own task, and not those of threads or further tasks."""
 
-    TOO_MANY_PARTITIONS = _Row(
+    TOO_MANY_PARTITIONS = _row(
         "too_many_partitions",
         Severity.ADVICE,
         "Run more workers or processes (``--processes``), or use fewer partitions. ``onceflow "
@@ -171,7 +169,7 @@ class DiagnosticKind(StrEnum):
     """For a minute of traffic, the worker has had more input and changelog ``partitions`` than one
     worker can keep up with. Its commits get slow, and its results late."""
 
-    COMMITS_SLOW = _Row(
+    COMMITS_SLOW = _row(
         "commits_slow",
         Severity.ADVICE,
         "Run more workers or processes, use fewer partitions, or allow a longer commit interval "
@@ -179,7 +177,7 @@ class DiagnosticKind(StrEnum):
     )
     """For a minute, the worker has been behind, and commits have taken most of its time."""
 
-    SQLITE_ON_NETWORK_MOUNT = _Row(
+    SQLITE_ON_NETWORK_MOUNT = _row(
         "sqlite_on_network_mount",
         Severity.ADVICE,
         "Stop the workers, and move the file and any ``-wal`` file beside it to a local disk.",
@@ -187,7 +185,7 @@ class DiagnosticKind(StrEnum):
     """The file of a SQLite ``sink`` is on a network file system, such as NFS or SMB, which SQLite's
     write-ahead log does not support. The check needs Linux."""
 
-    ICEBERG_SNAPSHOT_LOST = _Row(
+    ICEBERG_SNAPSHOT_LOST = _row(
         "iceberg_snapshot_lost",
         Severity.ADVICE,
         "If the table lacks rows of this sink that you need, deliver them again within "
@@ -197,7 +195,7 @@ class DiagnosticKind(StrEnum):
     current snapshot. The table was rolled back, or its catalog does not commit atomically. A
     rollback is reported at every start until the snapshot expires, whichever writer added it."""
 
-    SINK_TOPIC_TRUNCATED = _Row(
+    SINK_TOPIC_TRUNCATED = _row(
         "sink_topic_truncated",
         Severity.ADVICE,
         "If you need the records, deliver them again within ``outbox_retention``; see 'onceflow "
@@ -206,7 +204,7 @@ class DiagnosticKind(StrEnum):
     """The target topic of a Kafka ``sink`` has lost records that this worker committed, as in an
     unclean leader election. A partition ends before them, or has reused their offsets."""
 
-    VALUE_NOT_ASSIGNED = _Row(
+    VALUE_NOT_ASSIGNED = _row(
         "value_not_assigned",
         Severity.ERROR,
         "To store the change, read the entry once, change the value, and assign it on every path: "
@@ -217,7 +215,7 @@ class DiagnosticKind(StrEnum):
     > 9: table[key] = cart[-9:]``. Or it has changed two copies of one entry, or a value that it has
     kept from an earlier record. If this is silenced, such a change is discarded."""
 
-    VALUE_CHANGES_IN_TRANSIT = _Row(
+    VALUE_CHANGES_IN_TRANSIT = _row(
         "value_changes_in_transit",
         Severity.ADVICE,
         "Unless that is intended, as with a serializer that rounds, declare the topic with a "
@@ -226,7 +224,7 @@ class DiagnosticKind(StrEnum):
     """An object of the class ``value_type`` was sent to ``topic``, which the application reads
     itself, and does not arrive as it was sent. ``problem`` names the field."""
 
-    PRIVATE_FIELDS_OMITTED = _Row(
+    PRIVATE_FIELDS_OMITTED = _row(
         "private_fields_omitted",
         Severity.ADVICE,
         "To publish them, rename them or send ``dataclasses.asdict(value)``. If they are meant to "
@@ -236,7 +234,7 @@ class DiagnosticKind(StrEnum):
     underscore. They are written only if the application itself reads the topic with a structured
     value type, such as a dataclass."""
 
-    OVERLAPPING_WINDOWS_ASSIGNED = _Row(
+    OVERLAPPING_WINDOWS_ASSIGNED = _row(
         "overlapping_windows_assigned",
         Severity.ERROR,
         "Update each window from its own value: ``table[key] += x``, or "
@@ -246,7 +244,7 @@ class DiagnosticKind(StrEnum):
     ``table[key] = table[key].value() + 1``, or changed the value in place. The read sees one
     window, but the record belongs to several."""
 
-    CLOSED_WINDOW_READ = _Row(
+    CLOSED_WINDOW_READ = _row(
         "closed_window_read",
         Severity.ERROR,
         "Make ``grace=`` at least as long as the argument of ``delta()``, or let "
@@ -255,7 +253,7 @@ class DiagnosticKind(StrEnum):
     """``delta()`` went back to a window whose grace period had passed at the record's time. Closed
     windows are deleted, so the result would be the default, or too low."""
 
-    WINDOW_WRITTEN_FOR_BATCH = _Row(
+    WINDOW_WRITTEN_FOR_BATCH = _row(
         "window_written_for_batch",
         Severity.ERROR,
         "Iterate over single records, or use ``take_events()`` and pass each one: "
@@ -264,7 +262,7 @@ class DiagnosticKind(StrEnum):
     """A windowed table was written while processing a list or batch whose records belong to
     different windows. They would all count in the windows of one record."""
 
-    LATE_RECORDS_DROPPED = _Row(
+    LATE_RECORDS_DROPPED = _row(
         "late_records_dropped",
         Severity.WARNING,
         "Pass ``late=`` to keep them in a topic, or lengthen ``grace=``. If the log has "
@@ -273,7 +271,7 @@ class DiagnosticKind(StrEnum):
     """Records arrived after the grace period of a table, aggregate or join that has no ``late=``,
     so results lack them. ``onceflow_late_records_total`` counts them."""
 
-    LATE_AFTER_SILENCE = _Row(
+    LATE_AFTER_SILENCE = _row(
         "late_after_silence",
         Severity.ADVICE,
         "Give the ``topics`` a longer idle timeout (``idle_after=``), or the table a longer grace "
@@ -283,7 +281,7 @@ class DiagnosticKind(StrEnum):
     producer paused or was behind the others. ``onceflow_late_records_total`` counts further late
     records."""
 
-    DEDUPLICATION_LATE = _Row(
+    DEDUPLICATION_LATE = _row(
         "deduplication_late",
         Severity.ADVICE,
         "Increase ``grace=``, or set ``late=`` to keep such records from the agent.",
@@ -292,7 +290,7 @@ class DiagnosticKind(StrEnum):
     ``lag_s`` seconds behind stream time, which exceeds the grace period.
     ``onceflow_late_records_total`` counts all such records."""
 
-    TTL_TIME_AHEAD = _Row(
+    TTL_TIME_AHEAD = _row(
         "ttl_time_ahead",
         Severity.ADVICE,
         "Look for a producer with a wrong clock or an outage. A lower ``clock_ahead_ms`` ignores "
@@ -301,7 +299,7 @@ class DiagnosticKind(StrEnum):
     """The event time of ``table`` is ``ahead_s`` ahead of the wall clock or of a record. Its
     entries may have expired early."""
 
-    IMPLAUSIBLE_WINDOW_TIME = _Row(
+    IMPLAUSIBLE_WINDOW_TIME = _row(
         "implausible_window_time",
         Severity.ADVICE,
         "None if the window size and ``expires=`` have the same unit. Otherwise declare the topic "
@@ -310,7 +308,7 @@ class DiagnosticKind(StrEnum):
     """``relative_to_field()``, or ``timestamp=`` of an aggregate, got a number that means a year
     from 2200 on, so it probably has another unit. It is used without conversion."""
 
-    WINDOW_BOUNDS_CONFLICT = _Row(
+    WINDOW_BOUNDS_CONFLICT = _row(
         "window_bounds_conflict",
         Severity.ADVICE,
         "Add up each key's results for the periods that begin or end near ``stored``.",
@@ -319,7 +317,7 @@ class DiagnosticKind(StrEnum):
     rescale has mixed the state of workers with different time zone databases. A key that gets
     further records for that period can have two results, each with a part of its records."""
 
-    CALLBACK_BEFORE_RECORD = _Row(
+    CALLBACK_BEFORE_RECORD = _row(
         "callback_before_record",
         Severity.ADVICE,
         "Lengthen ``grace=`` of the timers, or ``ttl=``, by the delay between your producers. For "
@@ -328,7 +326,7 @@ class DiagnosticKind(StrEnum):
     """A timer fired, or ``on_expire`` ran, before an older record that uses its key, so the record
     could not prevent the call. Workers check a sample of the keys."""
 
-    IDLE_TIMEOUT_MISSING = _Row(
+    IDLE_TIMEOUT_MISSING = _row(
         "idle_timeout_missing",
         Severity.ADVICE,
         "Set ``idle_after=`` on both topics.",
@@ -336,7 +334,7 @@ class DiagnosticKind(StrEnum):
     """Of two topics that ``send()`` connects, only one has ``idle_after=``. That time has passed,
     but windows or timers still wait for the estimated idle timeout of the other, ``topic``."""
 
-    EVENT_TIME_CYCLE = _Row(
+    EVENT_TIME_CYCLE = _row(
         "event_time_cycle",
         Severity.ADVICE,
         "Give the returning results a table of their own, and an agent of their own if they pass "
@@ -346,7 +344,7 @@ class DiagnosticKind(StrEnum):
     """The results of a window, join or timer can return to ``table``, directly or through topics. A
     watermark cannot wait for itself, so results within the cycle can be late."""
 
-    EXPIRED_WINDOW_CHAINED = _Row(
+    EXPIRED_WINDOW_CHAINED = _row(
         "expired_window_chained",
         Severity.ADVICE,
         "Replace ``expires=`` with ``grace=``.",
@@ -355,7 +353,7 @@ class DiagnosticKind(StrEnum):
     Its results have the time of the partition's newest record at the commit, so in a backlog they
     count for later windows."""
 
-    EARLIER_RECORDS_SKIPPED = _Row(
+    EARLIER_RECORDS_SKIPPED = _row(
         "earlier_records_skipped",
         Severity.WARNING,
         "If the table needs their keys, send these changes again.",
@@ -364,7 +362,7 @@ class DiagnosticKind(StrEnum):
     earlier records cannot be deserialized, or fail in ``time=`` or ``select=``. The table lacks
     them."""
 
-    TABLE_WAIT_OVER = _Row(
+    TABLE_WAIT_OVER = _row(
         "table_wait_over",
         Severity.ADVICE,
         "Find out what delays the tables' topics, or raise or remove ``wait=``.",
@@ -372,7 +370,7 @@ class DiagnosticKind(StrEnum):
     """Records were processed although a table had not caught up, because their agent's ``wait=``
     had passed. ``onceflow_waits_given_up_total`` counts these records."""
 
-    TABLE_READ_AHEAD = _Row(
+    TABLE_READ_AHEAD = _row(
         "table_read_ahead",
         Severity.ADVICE,
         "Unless it is a global table of reference data, read the table in the agent or with "
@@ -381,7 +379,7 @@ class DiagnosticKind(StrEnum):
     """An ``ahead=`` function reads a table. It sees only committed entries, and unless the table is
     global, only those of its own worker. A repeated call may see newer entries."""
 
-    ORDER_NOT_GUARANTEED = _Row(
+    ORDER_NOT_GUARANTEED = _row(
         "order_not_guaranteed",
         Severity.ADVICE,
         "The message names the remedy for each ``cause``.",
@@ -389,7 +387,7 @@ class DiagnosticKind(StrEnum):
     """The order of ``topic`` is not restored, because its records pass through a cycle or a
     callback, or are handled in lists. Ignoring this advice also accepts ``order_not_kept``."""
 
-    CONCURRENCY_IGNORED = _Row(
+    CONCURRENCY_IGNORED = _row(
         "concurrency_ignored",
         Severity.ADVICE,
         "Move that feature to another agent, or remove ``concurrency=``. See "
@@ -398,7 +396,7 @@ class DiagnosticKind(StrEnum):
     """An agent with ``in_order="key"`` uses a feature that cannot run concurrently, so it processes
     one record at a time."""
 
-    CALLS_CONFLICT = _Row(
+    CALLS_CONFLICT = _row(
         "calls_conflict",
         Severity.ADVICE,
         "Read shared entries after the call, or update them in a later agent.",
@@ -406,7 +404,7 @@ class DiagnosticKind(StrEnum):
     """An entry of ``table`` keeps changing while a record of an agent with ``in_order="key"`` is
     running. Its calls are repeated, and other users of the table wait."""
 
-    TABLE_KEY_SPLIT = _Row(
+    TABLE_KEY_SPLIT = _row(
         "table_key_split",
         Severity.ERROR,
         "Repartition the stream by the table's key with ``group_by()``, and rename the table if it "
@@ -416,7 +414,7 @@ class DiagnosticKind(StrEnum):
     """A table, timers or an aggregate with several partitions were used with a key that does not
     belong to the record's key. Each partition would have its own value, and none the total."""
 
-    SINK_KEY_SPLIT = _Row(
+    SINK_KEY_SPLIT = _row(
         "sink_key_split",
         Severity.ERROR,
         "Repartition the input by the sink's key with ``app.group_by()``. If any of a key's rows "
@@ -426,7 +424,7 @@ class DiagnosticKind(StrEnum):
     older row could replace a newer one. A worker compares each row with its last 50,000 keys, and
     with the keys that other workers have published."""
 
-    GROUP_KEY_SPLIT = _Row(
+    GROUP_KEY_SPLIT = _row(
         "group_key_split",
         Severity.ERROR,
         "Make the key function return each key in one form, for example with "
@@ -436,7 +434,7 @@ class DiagnosticKind(StrEnum):
     """The key function of ``group_by()`` has returned equal keys with different bytes, such as 1.5
     and 1.50. They go to different partitions of ``topic``, so their state would be split."""
 
-    VALUE_TYPE_MISSING = _Row(
+    VALUE_TYPE_MISSING = _row(
         "value_type_missing",
         Severity.ERROR,
         "Declare the table with a ``value_type=`` that names the class, or assign plain data.",
@@ -444,7 +442,7 @@ class DiagnosticKind(StrEnum):
     """A value that was assigned to ``table`` would be read back unequal. Unless ``value_type``
     names its class, an enum member comes back as its value, and a dataclass as a dict."""
 
-    TABLE_KEY_ELSEWHERE = _Row(
+    TABLE_KEY_ELSEWHERE = _row(
         "table_key_elsewhere",
         Severity.ERROR,
         "Repartition the stream with ``group_by()`` by the key that is looked up, or use a "
@@ -455,7 +453,7 @@ class DiagnosticKind(StrEnum):
     the partition of its current record, so it would miss the entry. Silencing this diagnostic
     allows reads with any key in any table."""
 
-    PARTITION_COUNTS_DIFFER = _Row(
+    PARTITION_COUNTS_DIFFER = _row(
         "partition_counts_differ",
         Severity.ERROR,
         "Repartition the stream with ``group_by()`` to the table's count, or use a "
@@ -465,7 +463,7 @@ class DiagnosticKind(StrEnum):
     would miss entries. This is reported at startup and by ``onceflow check`` if the agent's code
     shows it, and otherwise at the first lookup."""
 
-    TABLE_ROWS_ELSEWHERE = _Row(
+    TABLE_ROWS_ELSEWHERE = _row(
         "table_rows_elsewhere",
         Severity.ERROR,
         "To see all entries, use a ``GlobalTable`` or a table with one partition. For a result per "
@@ -474,7 +472,7 @@ class DiagnosticKind(StrEnum):
     """An agent or callback iterates over a table, takes its length or clears it, but sees only the
     partition of its current record. A ranking or a total would lack the other partitions."""
 
-    RECORD_KEY_ELSEWHERE = _Row(
+    RECORD_KEY_ELSEWHERE = _row(
         "record_key_elsewhere",
         Severity.ERROR,
         "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
@@ -484,7 +482,7 @@ class DiagnosticKind(StrEnum):
     their keys, so a key can have entries in several partitions. If the producer has a partitioner
     of its own for all topics of a table, declare the table with ``per_partition=True``."""
 
-    PARTITIONERS_DIFFER = _Row(
+    PARTITIONERS_DIFFER = _row(
         "partitioners_differ",
         Severity.ERROR,
         "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
@@ -493,7 +491,7 @@ class DiagnosticKind(StrEnum):
     """Topics that use the same table have different partitioners. Joins and table lookups would
     miss matches."""
 
-    PARTITIONER_CHANGED = _Row(
+    PARTITIONER_CHANGED = _row(
         "partitioner_changed",
         Severity.ERROR,
         "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
@@ -502,7 +500,7 @@ class DiagnosticKind(StrEnum):
     """The producer of a topic has changed its partitioner, or its producers use different ones. A
     key would have state in two partitions."""
 
-    GLOBAL_TABLE_CONFLICT = _Row(
+    GLOBAL_TABLE_CONFLICT = _row(
         "global_table_conflict",
         Severity.ERROR,
         "Repartition the stream by the table's key with ``group_by()``. If only one partition ever "
@@ -511,7 +509,7 @@ class DiagnosticKind(StrEnum):
     """A global table was written with a key that does not belong to the record's key. Several
     partitions could write that key, and workers would see different values for it."""
 
-    KEY_FORMAT_MISMATCH = _Row(
+    KEY_FORMAT_MISMATCH = _row(
         "key_format_mismatch",
         Severity.ERROR,
         "Declare the topics with the same ``key_type`` and ``key_serializer``, or repartition one "
@@ -520,7 +518,7 @@ class DiagnosticKind(StrEnum):
     """Keys that mean the same cannot match. Either a ``bytes`` key was looked up in a table that
     has it as a string, or records spell one key in several ways, such as plain and JSON strings."""
 
-    AMBIGUOUS_KEY = _Row(
+    AMBIGUOUS_KEY = _row(
         "ambiguous_key",
         Severity.ADVICE,
         "None if that is intended. Otherwise use each key in one form and with one type.",
@@ -528,7 +526,7 @@ class DiagnosticKind(StrEnum):
     """JSON does not tell the keys of a table or topic apart as Python does. For example, a UUID and
     its text share an entry, or a key is read back as another one. The record is processed."""
 
-    STATE_ABANDONED = _Row(
+    STATE_ABANDONED = _row(
         "state_abandoned",
         Severity.SUSPICION,
         "Restore the name, or rename it in a blue/green upgrade with ``renamed=``. If the state "
@@ -538,7 +536,7 @@ class DiagnosticKind(StrEnum):
     """The previous deployment stored state under a name that the program no longer declares. A
     renamed table, aggregate or join starts empty, and renamed timers never fire."""
 
-    UNSAFE_DEPLOYMENT = _Row(
+    UNSAFE_DEPLOYMENT = _row(
         "unsafe_deployment",
         Severity.ADVICE,
         "Return to the previous code, run ``onceflow check`` on the new code, and follow its plan.",
@@ -547,7 +545,7 @@ class DiagnosticKind(StrEnum):
     not followed: old workers still run, records or rows wait for a removed part, or a table has
     state that the new code does not find."""
 
-    COPY_IS_STANDBY = _Row(
+    COPY_IS_STANDBY = _row(
         "copy_is_standby",
         Severity.ADVICE,
         "A worker refuses to begin such an upgrade, so it only warns of one that has begun. If "
@@ -559,7 +557,7 @@ class DiagnosticKind(StrEnum):
     upgrade, and emits nothing. A cutover ends the original's output, and only the topics and sinks
     with the suffix get output from then on."""
 
-    ADDED_TABLE_MISSING = _Row(
+    ADDED_TABLE_MISSING = _row(
         "added_table_missing",
         Severity.ADVICE,
         "None during a rolling restart or a rollback. Otherwise declare the table again, or "
@@ -569,7 +567,7 @@ class DiagnosticKind(StrEnum):
     code has during a rolling restart or after a rollback. The added state stays, but is not
     updated, and its windows and timers do not fire."""
 
-    PATTERN_TOPIC_REJECTED = _Row(
+    PATTERN_TOPIC_REJECTED = _row(
         "pattern_topic_rejected",
         Severity.ADVICE,
         "Remove the cause. The topic then joins without a restart, unless it is an output.",
@@ -577,7 +575,7 @@ class DiagnosticKind(StrEnum):
     """A topic matches a pattern, but is not read: it lacks the partition count of the tables, its
     Read ACL is missing, its declarations disagree, or the application has begun to send to it."""
 
-    PATTERN_RECORDS_LOST = _Row(
+    PATTERN_RECORDS_LOST = _row(
         "pattern_records_lost",
         Severity.ADVICE,
         "If only the topic's ACLs were revoked, grant them again. Otherwise compare the results "
@@ -587,7 +585,7 @@ class DiagnosticKind(StrEnum):
     """A topic of a pattern was deleted while it had unprocessed offsets. Their records are lost,
     unless the offsets held only transaction markers and aborted records."""
 
-    HISTORY_SKIPPED = _Row(
+    HISTORY_SKIPPED = _row(
         "history_skipped",
         Severity.ADVICE,
         "If the agent needs those records, run it in an application with another id.",
@@ -596,7 +594,7 @@ class DiagnosticKind(StrEnum):
     offsets, and does not get the earlier records. This is not reported if the deployment also
     removes an agent, which may be a rename."""
 
-    STATE_REINTERPRETED = _Row(
+    STATE_REINTERPRETED = _row(
         "state_reinterpreted",
         Severity.SUSPICION,
         "Restore the definition, or compute the state from the input again, with ``rebuild=`` in "
@@ -606,7 +604,7 @@ class DiagnosticKind(StrEnum):
     field type, serializer or followed topic, or another ``key``, ``value`` or ``timestamp`` of an
     aggregate. Results are partial, or mix old and new values."""
 
-    FIELD_RENAMED = _Row(
+    FIELD_RENAMED = _row(
         "field_renamed",
         Severity.SUSPICION,
         "Restore the name, make it an alias of the new field, or declare both fields and move the "
@@ -615,7 +613,7 @@ class DiagnosticKind(StrEnum):
     """The class of a table's values has lost one field and gained another. If that is a rename, the
     new field does not get the stored value."""
 
-    FIELD_REMOVED = _Row(
+    FIELD_REMOVED = _row(
         "field_removed",
         Severity.WARNING,
         "None during a rolling restart or a rollback. Otherwise declare the field again if you "
@@ -624,7 +622,7 @@ class DiagnosticKind(StrEnum):
     """The class of a table's values lacks a field that the previous deployment stored. An entry
     keeps the data as long as agents assign the object that they have read."""
 
-    FIELD_DROPPED = _Row(
+    FIELD_DROPPED = _row(
         "field_dropped",
         Severity.WARNING,
         "Declare the field, or change and assign the object that was read. If a later deployment "
@@ -634,7 +632,7 @@ class DiagnosticKind(StrEnum):
     object, for example from ``dataclasses.replace()``. That erases the field. During a rolling
     restart or after a rollback, the new code then reads the field's default."""
 
-    TABLE_KEYS_CHANGED = _Row(
+    TABLE_KEYS_CHANGED = _row(
         "table_keys_changed",
         Severity.SUSPICION,
         "Restore the topic's previous ``key_type``, or convert the key before using it, as in "
@@ -644,7 +642,7 @@ class DiagnosticKind(StrEnum):
     new entries instead of finding the existing ones. ``written`` shows one of the new keys, and
     ``stored`` shows one of the existing keys."""
 
-    RECORDS_LEFT_BEHIND = _Row(
+    RECORDS_LEFT_BEHIND = _row(
         "records_left_behind",
         Severity.SUSPICION,
         "Restore the previous name (for a ``group_by()``, also the name of its agent), or read "

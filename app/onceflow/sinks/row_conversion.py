@@ -183,12 +183,15 @@ class KeyedSink:
     _key: tuple[str, ...] = ()
 
 
+def _get_key(sink: Any) -> tuple[str, ...]:
+    is_keyed = isinstance(sink, KeyedSink)
+    return sink._key if is_keyed else ()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] - its other attributes are public
+
+
 def get_upsert_key(sink: Any) -> tuple[str, ...]:
     """Return the key columns of a sink that upserts, unless the application encodes its rows."""
-    is_known = isinstance(sink, KeyedSink) and cast("Any", sink).encode.__module__.startswith(
-        "onceflow."
-    )
-    return sink._key if is_known else ()  # noqa: SLF001 - a sink's other attributes are public
+    key = _get_key(sink)
+    return key if key and sink.encode.__module__.startswith("onceflow.") else ()
 
 
 def list_row_keys(value: Any, key: Sequence[str]) -> list[Sequence[object]]:
@@ -197,9 +200,7 @@ def list_row_keys(value: Any, key: Sequence[str]) -> list[Sequence[object]]:
         return [[*map(value.__getitem__, key)]]
     return [
         extract_key_values(row, key, "") if isinstance(row, Delete) else [row[e] for e in key]
-        for row in to_rows_or_deletions(
-            cast("Any", value).select([*key]) if is_columnar(value) else value
-        )
+        for row in to_rows_or_deletions(value.select([*key]) if is_columnar(value) else value)
     ]
 
 
@@ -212,8 +213,7 @@ def identify_upsert_target(sink: object) -> tuple[str, str] | None:
 
     It leaves out the host, which can have several names.
     """
-    is_upsert = isinstance(sink, KeyedSink) and bool(sink._key)  # noqa: SLF001 - as above
-    return (getattr(sink, "system", ""), getattr(sink, "label", "")) if is_upsert else None
+    return (getattr(sink, "system", ""), getattr(sink, "label", "")) if _get_key(sink) else None
 
 
 def to_rows_or_deletions(value: object) -> Sequence[Row | Delete]:

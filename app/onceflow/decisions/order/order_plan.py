@@ -24,8 +24,8 @@ from onceflow.decisions.dataflow import (
     Edge,
     find_transitive_closure,
 )
+from onceflow.decisions.order.implied_waits import ImpliedWait
 from onceflow.decisions.order.wait_graph import WaitGraph
-from onceflow.decisions.progress.implied_waits import ImpliedWait
 
 
 class RecordOrder(StrEnum):

@@ -256,7 +256,9 @@ class Repartitioner:
         at_s = get_inherited_time(event) if isinstance(event, RecordEvent) else None
         named = [build_topic_header(event.message.topic)] if self._names_topics else []
         if new_keys is None:
-            options = {"headers": [*event.message.headers, *named]} if named else {}
+            options: dict[str, Any] = {}
+            if named:
+                options["headers"] = [*(event.message.headers or ()), *named]
             await event.forward(self.target, key=key, timestamp=at_s, **options)
             return
         await self.target.resolve_key_quoting()

@@ -31,8 +31,11 @@ def check_is_retained(table: StoredTable, record: RecordEvent, until_ms: int) ->
     The record's own time decides, and not the watermark, so that a late record stops no worker.
     """
     batch = record.batch
-    is_callback = isinstance(batch, CallbackBatch) and batch.table.follows_clock
-    if (batch.due_ms if is_callback else batch.run.event_times[record.index]) >= until_ms:
+    if isinstance(batch, CallbackBatch) and batch.table.follows_clock:
+        at_ms = batch.due_ms
+    else:
+        at_ms = batch.run.event_times[record.index]
+    if at_ms >= until_ms:
         table.context.diagnostics.refuse(
             DiagnosticKind.CLOSED_WINDOW_READ,
             table=table.name,

@@ -409,7 +409,7 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
         """
         wrapper: Any = self.wrapper
         table, back_s = wrapper.table, want_seconds(d)
-        record = event or self.event
+        record: Any = event or self.event
         at_s = wrapper.get_timestamp(record) - back_s
         is_closing = table.follows_clock and isinstance(wrapper, WindowWrapper)
         if is_closing and record.__class__ is RecordEvent:

@@ -111,8 +111,9 @@ class InitialLoads:
         """An uncommitted record of this worker must not reopen a load that another has finished."""
         for partition in [p for p, at in self._stored.items() if self.inputs.get(p) is not at]:
             del self._stored[partition]
-            for kind in (kinds.INITIAL_LOAD, kinds.LOAD_SOURCES, kinds.FIRST_VALUES):
-                self.backup.store.withdraw(kind, partition)
+            self.backup.store.withdraw(kinds.INITIAL_LOAD, partition)
+            self.backup.store.withdraw(kinds.LOAD_SOURCES, partition)
+            self.backup.store.withdraw(kinds.FIRST_VALUES, partition)
         self._pending = {p: at for p, at in self._pending.items() if self.inputs.get(p) is at}
 
     def _list_inputs(self, topic: str) -> list[Partition]:

@@ -257,8 +257,9 @@ class ValueTracker:
         held.is_outdated = False
         held.earlier = None
         has_attributes = held.has_attributes = mutability is _ATTRIBUTES
+        content: Any = value.__dict__ if has_attributes else value
         try:  # `take_snapshot`, without its call
-            held.snapshot = dumps(value.__dict__ if has_attributes else value, MARSHAL_VERSION)
+            held.snapshot = dumps(content, MARSHAL_VERSION)
         except ValueError:
             held.snapshot = take_general_snapshot(value)
         if earlier is not None and (earlier.earlier is not None or earlier.is_outdated):

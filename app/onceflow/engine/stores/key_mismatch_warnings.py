@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
@@ -15,7 +15,17 @@ from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
 from onceflow.state.window_key_codec import GRACE_KEY
 
 if TYPE_CHECKING:
-    from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.engine.context.worker_context import WorkerContext
+
+
+class _KeyedTable(Protocol):
+    name: str
+    key_type: Any
+    key_serializer: Any
+    materialized_key_type: Any
+
+    @property
+    def context(self) -> WorkerContext: ...
 
 
 def report_partition_counts(
@@ -33,7 +43,7 @@ def report_partition_counts(
     )
 
 
-def check_bytes_miss(table: StoredTable, part: TablePartition, key: bytes, as_text: Any) -> None:
+def check_bytes_miss(table: _KeyedTable, part: TablePartition, key: bytes, as_text: Any) -> None:
     """Refuse a lookup of an undecoded record key that has missed, if the table has string keys.
 
     ``as_text`` is the key of the partition that has a string in place of ``key``.

@@ -52,7 +52,6 @@ from onceflow.schemas.registered_schema import get_schema_prefix
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
-    from onceflow.engine.stores.table_base import StoredTable
 
 
 class KeyedState(Protocol):
@@ -74,6 +73,15 @@ class KeyedState(Protocol):
     def follower(self) -> str | None: ...
     @property
     def materialized_topics(self) -> frozenset[str]: ...
+
+
+class _CallbackSource(Protocol):
+    """The table whose entry has a callback."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def placement(self) -> KeyPlacement | None: ...
 
 
 def is_any_key_intended(state: KeyedState) -> bool:
@@ -144,16 +152,13 @@ class KeyPlacement:
             cls = part.__class__
             text = part if cls is bytes else b"%d" % part if cls is int else None
             text = part.encode(errors="surrogatepass") if cls is str else text
-            if (
-                text is not None
-                and (
-                    (raw := template % text) == run.keys[record.index]
+            if text is not None and not find_delimiter(text):
+                raw = template % text
+                if place(raw, self._count) == run.number and (
+                    raw == run.keys[record.index]
                     or (reference is self._list_record and raw in self._list_keys.present)
-                )
-                and not find_delimiter(text)
-                and place(raw, self._count) == run.number
-            ):
-                return True
+                ):
+                    return True
         return self._check_slowly(key, record, is_write=is_write)
 
     def _check_slowly(self, key: Any, record: RecordEvent, *, is_write: bool) -> bool:
@@ -262,7 +267,7 @@ class KeyPlacement:
     # -- callbacks --
 
     def _try_callback(
-        self, shape: str, parts: list[KeyPart], number: int, source: StoredTable, entry_key: Any
+        self, shape: str, parts: list[KeyPart], number: int, source: _CallbackSource, entry_key: Any
     ) -> bool:
         """Narrow the rule for an access by the callback of an entry; return whether it is right."""
         if source.placement is None:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 from faust.types import AgentT
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, Edge, EdgeOrigin
-from onceflow.decisions.order.order_plan import OrderPlan, RecordOrder
-from onceflow.decisions.progress.implied_waits import (
+from onceflow.decisions.order.implied_waits import (
     FollowedTable,
     ImpliedWaits,
     TableReader,
     find_implied_waits,
 )
+from onceflow.decisions.order.order_plan import OrderPlan, RecordOrder
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
 from onceflow.engine.topology.agent_inspection import get_topic_names, iter_stream_methods
 from onceflow.engine.topology.code_hints import find_reachable_objects
