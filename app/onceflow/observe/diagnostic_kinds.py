@@ -211,9 +211,9 @@ class DiagnosticKind(StrEnum):
         "``table[key] = value``. Otherwise change a ``copy.deepcopy(value)``.",
     )
     """A table value was changed in place, and the change can be neither stored nor safely
-    discarded. The code assigns something made from the value on another path, as in ``if len(cart)
-    > 9: table[key] = cart[-9:]``. Or it has changed two copies of one entry, or a value that it has
-    kept from an earlier record. If this is silenced, such a change is discarded."""
+    discarded. The code assigns something made from the value on another path, as in ``if is_large:
+    table[key] = {**cart, "large": True}``. Or it has changed two copies of one entry, or a value
+    that it has kept from an earlier record. If this is silenced, such a change is discarded."""
 
     VALUE_CHANGES_IN_TRANSIT = _row(
         "value_changes_in_transit",

@@ -38,7 +38,7 @@ from onceflow.engine.adapter.repartition import Repartitioner, derive_repartitio
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
 from onceflow.engine.adapter.stream_selection import limit_to_selection, report_undecoded
 from onceflow.engine.adapter.stream_take import TakeBuffer
-from onceflow.engine.adapter.stream_turns import begin_turn, end_turn
+from onceflow.engine.adapter.stream_turns import add_reader, begin_turn, end_turn
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.adapter.unsupported_joins import UnsupportedJoinsMixin
 from onceflow.engine.api_types import Duration, V_co
@@ -245,22 +245,14 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             if agent is not None and not self.reader.agent:
                 self.reader.agent = agent.name
             self.channel.set_owner(self.reader.agent)
-            runtime = get_runtime(self.app)
-            is_plain = is_single and acks is AckMode.AUTOMATIC
-            runtime.context.topology.on_agent_started(self.reader.agent, is_batched=not is_plain)
-            self.channel.cursor.readers.append(self.reader)
-            cursor, is_alone = self.channel.cursor, self.concurrency_index is None
-            runtime.turns.on_reader_started(
-                self.channel, acks, is_concurrent=not is_alone, reads_lists=is_list
+            add_reader(
+                self.channel,
+                self.reader,
+                acks,
+                is_single=is_single,
+                is_list=is_list,
+                is_alone=self.concurrency_index is None,
             )
-            keeps_order = is_alone or (cursor.turns is not None and cursor.turns.keeps_order)
-            cursor.is_sequential = is_alone and is_plain
-            cursor.is_ordered = keeps_order and (
-                is_plain or runtime.graph.order.joins_merges(self.reader.agent)
-            )
-            cursor.is_starting = False
-            if runtime.inbox.is_running:
-                runtime.intake.merged.reset()
             if not self.reader.is_restarted:
                 self.app.topics.add(self.channel)
                 self._opened = opened_subscriptions.get(None)

@@ -328,7 +328,7 @@ class _Walk:
     def select_positions(self, nodes: set[Hashable]) -> set[int]:
         """Return the positions of this function that are among ``nodes``, except its returns."""
         own = {(self, *place): place[1] for place in self._states}
-        return {own[node] for node in (own.keys() & nodes) - self.returns}
+        return {own[node] for node in (own.keys() & nodes) - (self.returns - self._graph.yields)}
 
     def _add_step(self, node: Hashable, lap: int, step: Step) -> None:
         place = lap, step.position

@@ -114,7 +114,7 @@ ERRORS = {
     ),
     "value_not_assigned": Program(
         "t = app.Table('t', default=list)",
-        "v = t[k]\nv.append(x)\nif len(v) > 9:\n    t[k] = v[1:]",
+        "v = t[k]\nv.append(x)\nif x > 999:\n    t[k] = [*v, 'large']",
     ),
     "overlapping_windows_assigned": Program(
         "t = count().hopping(120, 60, grace=1)", "t[k] = t[k].value() + x"
