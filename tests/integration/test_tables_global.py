@@ -19,7 +19,7 @@ SOURCE = """
     facts = app.topic(app.conf.id + "-facts", key_type=str, value_serializer="json")
     asked = app.topic(app.conf.id + "-asked", key_type=str, value_serializer="json")
     told = app.topic(app.conf.id + "-told", key_type=str, value_serializer="json", partitions=1)
-    known = app.GlobalTable("known")
+    known = app.GlobalTable("known", per_partition=True)
 
     @app.agent(facts)
     async def remember(stream):

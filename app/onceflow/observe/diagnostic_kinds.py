@@ -466,11 +466,15 @@ class DiagnosticKind(StrEnum):
     TABLE_ROWS_ELSEWHERE = _row(
         "table_rows_elsewhere",
         Severity.ERROR,
-        "To see all entries, use a ``GlobalTable`` or a table with one partition. For a result per "
-        "partition, declare the table with ``per_partition=True``.",
+        "To see all entries, declare the table with ``partitions=1``, and repartition each stream "
+        "that uses it with ``group_by(..., partitions=1)``. If the table has entries, also give it "
+        "a new name. A table that follows a topic can be a ``GlobalTable`` instead. For a result "
+        "per partition, declare the table with ``per_partition=True``.",
     )
     """An agent or callback iterates over a table, takes its length or clears it, but sees only the
-    partition of its current record. A ranking or a total would lack the other partitions."""
+    partition of its current record. A ranking or a total would lack the other partitions. A
+    global table that the application writes has the other partitions, but not as of the record.
+    Silencing this diagnostic for it accepts that, also for lookups."""
 
     RECORD_KEY_ELSEWHERE = _row(
         "record_key_elsewhere",
@@ -503,11 +507,13 @@ class DiagnosticKind(StrEnum):
     GLOBAL_TABLE_CONFLICT = _row(
         "global_table_conflict",
         Severity.ERROR,
-        "Repartition the stream by the table's key with ``group_by()``. If only one partition ever "
-        "writes a key, declare the table with ``per_partition=True``.",
+        "Repartition the stream by the table's key with ``group_by()``. If a record needs several "
+        "keys, use a new table with ``partitions=1`` behind ``group_by(..., partitions=1)``. If "
+        "only one partition ever uses a key, declare the table with ``per_partition=True``.",
     )
-    """A global table was written with a key that does not belong to the record's key. Several
-    partitions could write that key, and workers would see different values for it."""
+    """Code that writes a global table has used a key that does not belong to the record's key.
+    Several partitions could write that key, and a read could be older or newer than its record. To
+    accept such reads, but no such writes, silence ``table_key_elsewhere`` for the table."""
 
     KEY_FORMAT_MISMATCH = _row(
         "key_format_mismatch",

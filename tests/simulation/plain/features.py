@@ -219,6 +219,19 @@ def global_counter(program, random):
     program.add_step("global_counter", "order_counts[customer] += 1", "order_counts[customer]")
 
 
+@feature(is_step=True, weight=0.5)
+def global_table_of_other_keys(program, random):
+    program.add_table("guests", kind="GlobalTable")
+    program.add_key_mistake("written GlobalTable read beyond the key", "guests")
+    read = random.choice(["len(guests)", "sum(guests.values())", 'guests.get(order["payee"])'])
+    text = f"""
+        others = {read}
+        if order["kind"] != "checkout":
+            guests[customer] = order["cents"]
+    """
+    program.add_step("global_table_of_other_keys", text, "others")
+
+
 @step
 def followed_table(program, random):
     program.add_input("discount-changes", "customer", is_reference=True)

@@ -16,8 +16,9 @@ _REASONS: Final = {
 
 _REMEDIES: Final = {
     DisorderCause.CYCLE: "move the table lookups and after= out of the agents that send to "
-    "{origin}. If they need the result, as a transfer needs earlier credits, make the program "
-    "tolerate a delay, and add this diagnostic to ignore_diagnostics",
+    "{origin}. If they need the result, as a transfer needs earlier credits, make both changes "
+    "in one agent, in a new table with partitions=1 behind group_by(..., partitions=1). Otherwise "
+    "make the program tolerate a delay, and add this diagnostic to ignore_diagnostics",
     DisorderCause.CALLBACK: "let a callback update the table itself. Otherwise make the program "
     "tolerate a delay, and add this diagnostic to ignore_diagnostics",
     DisorderCause.BATCHES: "process them one at a time: without take(), batches(), noack() "

@@ -12,19 +12,25 @@ partitions. A reprocessed record may see newer rows in the replica than the abor
 agent that must see the same rows again needs a table that is co-partitioned with its topic.
 
 Each key must be written by the records of only one partition, so every write is checked.
+
+Partitions do not wait for each other, so a read of another partition can be older or newer than its
+record. If the application writes the table, records must therefore not scan it, and the code that
+writes it must read only keys that it could write.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, cast
 
 from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
 
+from onceflow.decisions.dataflow import AGENT, CALLBACK
 from onceflow.engine.api_types import K, V
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.codec_protocol import find_equal_store_key
 from onceflow.engine.stores.global_table_replica import (
@@ -35,12 +41,15 @@ from onceflow.engine.stores.global_table_replica import (
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
+from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.stored_value import extract_type_hint
 from onceflow.serialization.tables.key_equality import KeyEncodingCount
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import BOUNDS_BYTES
 
 _SET_LAYOUTS = (StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS)
+_SCAN = DiagnosticKind.TABLE_ROWS_ELSEWHERE
 
 
 def list_non_global_changelogs(state_registry: StatefulOperatorRegistry) -> frozenset[str]:
@@ -102,12 +111,49 @@ class ReplicatedTable(Table[K, V]):
         if part is None:
             value = self.committed(key)
         else:
+            self.check_lookup(part, key)
             value = part.get_value(key)
             if value is ABSENT:
                 value = self._find_in_local_partitions(part, key)
         if value is ABSENT and (value := self._find_in_replica(key)) is ABSENT:
             self.note_missed_lookup(key)
         return value
+
+    @cached_property
+    def _writers(self) -> frozenset[str]:
+        """The processors that are known to write this table before they have done so."""
+        return get_dataflow_graph(self.app).expected.find_writers(self.name)
+
+    def check_lookup(self, part: TablePartition, key: Any) -> None:
+        """Refuse a key that may be in another partition, if the current code writes this table."""
+        if self.placement is None or self.materialized_topics:
+            return
+        record = current_record()
+        if not isinstance(record, RecordEvent):
+            return
+        channel, entry = record.channel, record.batch.get_callback_entry()
+        owner = channel.cursor.owner if channel.is_read else ""
+        processor = AGENT + owner if entry is None else CALLBACK + entry[0].name
+        if (
+            self.name in channel.written_tables or processor in self._writers
+        ) and not self.context.diagnostics.is_silenced(_SCAN, self.name):
+            self.placement.check(part.get_written_key(key), is_write=False)
+
+    def check_replicated_scan(self) -> None:
+        """Refuse a record's scan, if the records of several partitions write this table."""
+        if self.placement is None or self.materialized_topics:
+            return
+        if self.writing_topics or self._writers:
+            self.context.diagnostics.refuse(
+                _SCAN,
+                table=self.name,
+                meaning=f"the code uses all entries of the global table {self.name}, but its "
+                f"{self.partition_count} partitions are written independently, so it would miss "
+                "earlier changes and see later ones",
+                action="declare the table with partitions=1, and repartition each stream that "
+                "uses it with group_by(..., partitions=1). If the table has entries, also give it "
+                "a new name. For reference data, let the table follow() a topic instead",
+            )
 
     def _find_in_local_partitions(self, part: TablePartition, key: Any) -> Any:
         """Look up a key in this worker's partitions other than ``part``.
@@ -157,6 +203,9 @@ class ReplicatedTable(Table[K, V]):
         return find_equal_store_key(codec, key, head, seek, get_type_hint)
 
     def _iter_items(self) -> Iterator[tuple[Any, Any]]:
+        if self.part_for_read() is not None:
+            scanned = self if self.indexed_table is None else self.indexed_table
+            cast("ReplicatedTable[K, V]", scanned).check_replicated_scan()
         codec = self.shared_codec
         seen: set[bytes] = set()
         for store_key, row, value in self._iter_all_rows():
@@ -198,5 +247,6 @@ class GlobalTable(FaustGlobalTable, ReplicatedTable[K, V]):
     Each worker keeps a replica of the committed entries of all partitions, so an agent can read any
     key without repartitioning. The replica is updated asynchronously: a reprocessed record may see
     newer entries than its first attempt saw. A key that is written must belong to its record's
-    key, as in a `Table`.
+    key, as in a `Table`, and so must a key that the writing agent reads. If the application writes
+    a table with several partitions, its records cannot iterate over it or take its length.
     """

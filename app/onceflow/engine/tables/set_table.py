@@ -667,6 +667,8 @@ class SetGlobalTable(  # pyright: ignore[reportIncompatibleMethodOverride, repor
     def _member_store_keys(self, key: Any, prefix: bytes) -> Iterable[bytes]:
         rows: dict[bytes, None] = {}
         part = self.part_for_read(key)
+        if part is not None:
+            self.check_lookup(part, (key, None))
         stop = build_set_key_range_end(prefix)
         for each in self.parts.values():
             if part is None:

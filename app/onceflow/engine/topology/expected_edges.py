@@ -24,7 +24,7 @@ from onceflow.engine.topology.agent_inspection import (
 from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.engine.topology.possible_uses import find_possible_uses
 from onceflow.engine.topology.start_up import StartUp
-from onceflow.engine.topology.table_reads import find_tables_only_read
+from onceflow.engine.topology.table_reads import find_tables_only_read, find_tables_written
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 
@@ -83,6 +83,14 @@ class ExpectedEdges:
                 self.origins.pop(Edge(CALLBACK + name, Access.USES, name), None)
                 self.only_read[name] = find_tables_only_read(callback, sources)
         self.possible = {*self._iter_possible_edges()} if env.limit("hints", 1) else set[Edge]()
+
+    def find_writers(self, table: str) -> frozenset[str]:
+        """Return the processors whose source shows that they write a table."""
+        return frozenset(
+            processor
+            for processor, code in self._code.items()
+            if any(table in find_tables_written(each, self._sources.values()) for each in code)
+        )
 
     def narrow_possible_edges(self) -> bool:
         """Drop the edges that the start-up has ruled out since. Return whether there were any."""

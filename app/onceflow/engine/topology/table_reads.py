@@ -1,55 +1,77 @@
-"""Finds the tables that a callback only reads, so that they need not wait for its results.
+"""Finds the tables that the source of a function only reads, and those that it plainly writes.
 
-Only ``key in table``, ``table.get(key)`` and ``table[key]`` count as reads. Code that gets hold of
-a table in any other way, or whose source is unknown, may write it.
+Only ``key in table``, ``table.get(key)`` and ``table[key]`` count as reads. Assignments, ``del``
+and methods such as ``pop`` count as writes. Code that gets hold of a table in any other way, or
+whose source is unknown, may do either.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from types import CodeType
-from typing import Any
+from typing import Any, Final
 
 from faust.types.tables import WindowWrapperT
 
 from onceflow.engine.topology.code_hints import ITEMS_MAX, CodeSearch
 from onceflow.observe.source_lines import SourceLine, list_function_nodes
 
+_WRITING_METHODS: Final = frozenset(
+    {"add", "append", "apply", "clear", "discard", "pop", "remove", "setdefault", "update"}
+)
+
 
 def find_tables_only_read(function: Any, tables: Collection[Any]) -> frozenset[str]:
     """Return the names of the ``tables`` that a function, and the code that it names, only read."""
-    search = _WriteSearch(function, tables)
+    search = _UseSearch(function, tables, _find_paths_only_read)
     written = {id(each) for each in search.run()}
-    return frozenset(each.name for each in tables if id(each) in search.read - written)
+    return frozenset(each.name for each in tables if id(each) in search.used - written)
 
 
-class _WriteSearch(CodeSearch):
-    """A search that does not follow reads. ``read`` has the ids of their tables."""
+def find_tables_written(function: Any, tables: Collection[Any]) -> frozenset[str]:
+    """Return the names of the ``tables`` that a function, or code that it names, plainly writes."""
+    search = _UseSearch(function, tables, _find_paths_written)
+    search.run()
+    return frozenset(each.name for each in tables if id(each) in search.used)
 
-    def __init__(self, function: Any, tables: Collection[Any]) -> None:
+
+class _UseSearch(CodeSearch):
+    """A search that ends at the names of ``find_paths``. ``used`` has the ids of their tables."""
+
+    def __init__(
+        self,
+        function: Any,
+        tables: Collection[Any],
+        find_paths: Callable[[CodeType], list[list[str]]],
+    ) -> None:
         super().__init__(function, tables)
-        self.read: set[int] = set()
+        self._find_paths = find_paths
+        self.used: set[int] = set()
 
     def _load(self, code: CodeType, scope: Mapping[str, Any], path: Sequence[str]) -> Any:
         found = super()._load(code, scope, path)
         cls: type[Any] = type(found)  # isinstance() would evaluate lazy proxies
         table = found.table if issubclass(cls, WindowWrapperT) else found
-        for read in _find_paths_only_read(code) if id(table) in self._tables else ():
-            if read == path[: len(read)] and super()._load(code, scope, read) is found:
-                self.read.add(id(table))
+        for name in self._find_paths(code) if id(table) in self._tables else ():
+            if name == path[: len(name)] and super()._load(code, scope, name) is found:
+                self.used.add(id(table))
                 return None
         return found
+
+
+def _list_nodes(code: CodeType) -> list[ast.AST]:
+    """Return the syntax nodes of the function of ``code``; none if its source is unknown."""
+    last_line = max([line or 0 for *_, line in code.co_lines()], default=0)
+    nodes = list_function_nodes(SourceLine(code.co_filename, last_line))
+    return nodes if nodes and getattr(nodes[0], "name", "") in code.co_qualname.split(".") else []
 
 
 @lru_cache(maxsize=ITEMS_MAX)
 def _find_paths_only_read(code: CodeType) -> list[list[str]]:
     """Return the dotted names that the function of ``code`` uses in no other way than to read."""
-    last_line = max([line or 0 for *_, line in code.co_lines()], default=0)
-    nodes = list_function_nodes(SourceLine(code.co_filename, last_line))
-    if not nodes or getattr(nodes[0], "name", "") not in code.co_qualname.split("."):
-        return []
+    nodes = _list_nodes(code)
     read = {each for node in nodes for each in _list_read_operands(node)}
     uses = [e for e in nodes if isinstance(e, ast.Name | ast.Attribute) and e not in read]
     paths = {*map(ast.unparse, read)}.difference(map(ast.unparse, uses))
@@ -64,3 +86,20 @@ def _list_read_operands(node: ast.AST) -> list[ast.expr]:
             return operands
         case _:
             return []
+
+
+@lru_cache(maxsize=ITEMS_MAX)
+def _find_paths_written(code: CodeType) -> list[list[str]]:
+    """Return the dotted names whose items the function of ``code`` changes."""
+    written = filter(None, map(_find_written_operand, _list_nodes(code)))
+    return [ast.unparse(each).partition("[")[0].split(".") for each in written]
+
+
+def _find_written_operand(node: ast.AST) -> ast.expr | None:
+    match node:
+        case ast.Subscript(operand, _, ast.Store() | ast.Del()):
+            return operand
+        case ast.Call(ast.Attribute(operand, method)) if method in _WRITING_METHODS:
+            return operand
+        case _:
+            return None
