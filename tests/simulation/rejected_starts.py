@@ -56,13 +56,13 @@ def with_outbox(app):
 
 
 def regrouped(app, partitions=None, between=3):
-    counts = app.Table("counts", default=int, partitions=partitions)
+    get_counts = hide(app.Table("counts", default=int, partitions=partitions))
 
     @app.agent(_topic(app, "b"), name="count")
     async def count(stream):
         async for key in stream.group_by(str, name="key", partitions=between):
-            counts[key] += 1
-            await app.send("out", value=counts[key])
+            get_counts()[key] += 1
+            await app.send("out", value=get_counts()[key])
 
 
 def lookup(app, *, between=None, **options):

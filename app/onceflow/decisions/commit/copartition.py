@@ -25,7 +25,7 @@ are worse:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from onceflow.errors import TopologyError
@@ -90,6 +90,15 @@ def check_tasks_not_split(
         "workers of a group must subscribe to the same topics and use the range assignor. Stop the "
         "workers that run another version of the application, then start again."
     )
+
+
+def merge_overlapping(sets: Iterable[AbstractSet[str]]) -> list[set[str]]:
+    """Unite the sets that share a member, until no two of them do."""
+    merged: list[set[str]] = []
+    for each in sets:
+        united = {*each}.union(*[other for other in merged if other & each])
+        merged = [*[other for other in merged if not other & each], united]
+    return merged
 
 
 def infer_table_partitions(sources: Mapping[str, int | None], default: int) -> int:

@@ -884,7 +884,8 @@ class App(faust.App):
                 `"address.city"`, or a function that takes a value and returns the new key.
             name: A name for the new key. It becomes part of the names of the repartition topic and
                 of the agent that writes that topic.
-            partitions: The partition count of the repartition topic. None uses `topic_partitions`.
+            partitions: The partition count of the repartition topic. With None, a new topic gets
+                that of the tables and sinks behind it, or else `topic_partitions`.
 
         Returns:
             A `Topic` with the same values under the new keys.

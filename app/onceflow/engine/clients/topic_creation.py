@@ -291,6 +291,8 @@ class TopicCreator:
         """The counts from which inputs have grown. Internal topics may keep them."""
         self.matched_ids: Mapping[str, str] = context.topology.matched_ids
         """The ids of the topics that only patterns read. They are never created."""
+        self._aligned: dict[str, int] = {}
+        """The counts that new topics take from their peers; see `align_partition_counts`."""
         self._needed: dict[str, int] = {}
         """The partition count that each input topic needs in order to match its tables.
 
@@ -496,7 +498,8 @@ class TopicCreator:
         plans, default = self.plans, self._app.conf.topic_partitions
         counts = {
             table: {
-                topic: self._find_kept_count(topic) or plans[topic].partitions for topic in topics
+                e: self._find_kept_count(e) or plans[e].partitions or self._aligned.get(e)
+                for e in topics
             }
             for table, topics in sources.items()
         }
@@ -517,6 +520,22 @@ class TopicCreator:
             {each.name: each.partition_count for each in leading}, counts, default
         )
         self._needed |= {name: each.partition_count for each in listed for name in each.alike}
+
+    def align_partition_counts(self, peer_sets: Iterable[Mapping[str, int | None]]) -> None:
+        """Give the new topics of each set the count on which its other topics agree.
+
+        A set maps co-partitioned topics to their declared counts. They must have been looked up.
+        An unused topic decides only if no other does, and is replaced if it disagrees.
+        """
+        self._aligned = {}
+        for peers in peer_sets:
+            known = {n: self._find_kept_count(n) or self.inherited_counts.get(n) for n in peers}
+            binding = {peers[n] if n in self.unused else known[n] or peers[n] for n in peers}
+            counts = {*filter(None, binding)} or {*filter(None, known.values())}
+            if len(counts) == 1:
+                count = counts.pop()
+                self._aligned |= dict.fromkeys(peers, count)
+                self.replanned |= {n for n in self.unused.intersection(peers) if known[n] != count}
 
     def _find_kept_count(self, name: str) -> int | None:
         """Return the count of an existing topic; None if the program chooses its count anew."""
@@ -606,6 +625,7 @@ class TopicCreator:
             (plan.partitions if plan else None)
             or self._find_kept_count(name)
             or self.inherited_counts.get(name)
+            or self._aligned.get(name)
             or self._needed.get(name)
             or self._app.conf.topic_partitions
         )

@@ -35,6 +35,7 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.code_hints import may_call
+from onceflow.engine.topology.copartitioned_topics import list_group_by_peers
 from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.ids import LEADER_SUFFIX, PENDING_AGENT_SUFFIX
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -348,6 +349,8 @@ class _TopologyBuilder:
         self._sinks: dict[str, SinkNode] = {}
 
     def build(self) -> Topology:
+        peers = list_group_by_peers(self._app, self._runtime.graph, self._sources)
+        self._runtime.topic_creator.align_partition_counts(peers)
         sources = self._runtime.graph.guess_table_input_topics()
         self._runtime.topic_creator.infer_partition_counts(self._sources, sources)
         for edge, origin in self._runtime.graph.map_edges_to_origins().items():
