@@ -35,6 +35,7 @@ ON_REAL_BROKERS = {
 WITHOUT_EXIT_CODE_4 = (
     "cli",
     "coordinator.transaction_log_client.build_in_doubt_row",
+    "decisions.deployment.plan",
     "demo",
     "engine.adapter.consumer",
     "engine.adapter.worker",
@@ -45,6 +46,7 @@ WITHOUT_EXIT_CODE_4 = (
     "engine.runtime.program_checks",
     "engine.runtime.status_collector",
     "engine.runtime.stop_at_end_of_input",
+    "engine.stores.partition_check._reject",
     "engine.stores.store_manager._format_alter_command",
     "engine.upgrade.table_rebuild_checks",
     "http",
@@ -74,6 +76,7 @@ WITHOUT_EXIT_CODE_4 = (
     "operate.state_import.table_import._build_entry",
     "operate.state_import.typed_values",
     "operate.topology_export",
+    "operate.upgrade.cutover._build_timeout_error",
     "operate.upgrade.cutover.describe_already_active",
     "operate.upgrade.finish._explain_nothing_to_remove",
     "operate.upgrade.status.describe_window_overlap",

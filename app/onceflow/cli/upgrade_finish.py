@@ -84,7 +84,8 @@ def finish(
     if not plan.removals:
         print_message(f"The upgrade is already finished. {plan.active} is the active version.")
     elif execute:
-        print_message(f"The upgrade is finished. {plan.active} is the active version.")
+        outcome = "abandoned" if flags.abandon else "finished"
+        print_message(f"The upgrade is {outcome}. {plan.active} is the active version.")
     else:
         print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
 

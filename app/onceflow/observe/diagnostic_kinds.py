@@ -30,6 +30,17 @@ def _row(name: str, severity: Severity, fix: str) -> tuple[str, Severity, str]:
     return name, severity, fix
 
 
+_RECOMPUTE = (
+    "If the table has entries, then run 'onceflow reset MODULE:APP --execute' with the corrected "
+    "code: the workers recompute all tables from the retained input, and emit all results again. "
+    "'onceflow check' shows whether that is needed."
+)
+_REPARTITION_INPUTS = (
+    f"Repartition the inputs by their keys with ``app.group_by()``. {_RECOMPUTE} Switching a "
+    "producer's partitioner does not move stored entries."
+)
+
+
 class DiagnosticKind(StrEnum):
     """The names of all diagnostics. The docstring of each is its description in the manual.
 
@@ -407,9 +418,9 @@ class DiagnosticKind(StrEnum):
     TABLE_KEY_SPLIT = _row(
         "table_key_split",
         Severity.ERROR,
-        "Repartition the stream by the table's key with ``group_by()``, and rename the table if it "
-        "has entries. If each partition is meant to have its own entries, or the key occurs in "
-        "only one, declare it with ``per_partition=True``.",
+        f"Repartition the stream by the table's key with ``group_by()``. {_RECOMPUTE} If each "
+        "partition is meant to have its own entries, or the key occurs in only one, declare the "
+        "table with ``per_partition=True`` instead.",
     )
     """A table, timers or an aggregate with several partitions were used with a key that does not
     belong to the record's key. Each partition would have its own value, and none the total."""
@@ -479,8 +490,7 @@ class DiagnosticKind(StrEnum):
     RECORD_KEY_ELSEWHERE = _row(
         "record_key_elsewhere",
         Severity.ERROR,
-        "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
-        "Switching a producer's partitioner does not move stored entries.",
+        _REPARTITION_INPUTS,
     )
     """The records of a topic are not in the partitions that murmur2, CRC32 or FNV-1a choose for
     their keys, so a key can have entries in several partitions. If the producer has a partitioner
@@ -489,8 +499,7 @@ class DiagnosticKind(StrEnum):
     PARTITIONERS_DIFFER = _row(
         "partitioners_differ",
         Severity.ERROR,
-        "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
-        "Switching a producer's partitioner does not move stored entries.",
+        _REPARTITION_INPUTS,
     )
     """Topics that use the same table have different partitioners. Joins and table lookups would
     miss matches."""
@@ -498,8 +507,7 @@ class DiagnosticKind(StrEnum):
     PARTITIONER_CHANGED = _row(
         "partitioner_changed",
         Severity.ERROR,
-        "Repartition the inputs by their keys with ``app.group_by()``, and rebuild their tables. "
-        "Switching a producer's partitioner does not move stored entries.",
+        _REPARTITION_INPUTS,
     )
     """The producer of a topic has changed its partitioner, or its producers use different ones. A
     key would have state in two partitions."""

@@ -10,6 +10,7 @@ from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.advice import (  # noqa: F401
     imports,
+    keys,
     markers,
     offsets,
     refusals,

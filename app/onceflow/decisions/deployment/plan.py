@@ -91,6 +91,8 @@ class Situation:
         options: The options that each command needs, such as ``--broker``.
         has_run: Whether the application has committed anything.
         is_running: Whether any worker has not released its partitions.
+        is_refused: Whether an error about misplaced keys has stopped the running version, which
+            therefore cannot take part in a blue/green upgrade.
         ignored: The setting ``ignore_diagnostics`` of the new code.
         errors: The diagnostics that would stop a strict worker, and that the user intends.
         savepoint: A location for a savepoint.
@@ -110,6 +112,7 @@ class Situation:
     upgrade: Mapping[str, object] = field(default_factory=dict[str, object])
     is_upgrade: bool = False
     prefix: Sequence[str] = ()
+    is_refused: bool = False
 
     def build_command(self, name: str, *arguments: str) -> list[str]:
         return [*self.prefix, "onceflow", *name.split(), self.app_path, *arguments, *self.options]
@@ -136,7 +139,7 @@ def plan_deployment(
         return DeploymentPlan(Method.FIRST_START, (), [start], unknown)
     method = Method.REBUILD if situation.is_upgrade else choose_method(changes, situation.ignored)
     if method is Method.REBUILD:
-        steps = [*_iter_upgrade_steps(situation)]
+        steps = [*(_iter_reset_steps if situation.is_refused else _iter_upgrade_steps)(situation)]
     else:
         steps = [*_iter_restart_steps(method, changes, situation)]
     described = dict.fromkeys(_describe_change(each, situation.ignored) for each in changes)
@@ -233,6 +236,19 @@ def _iter_drain_steps(changes: Sequence[Change], situation: Situation) -> Iterat
         yield Step(Action.WAIT, text, command, Code.RUNNING)
     yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
     yield Step(Action.START_PRODUCERS, "Start the producers.")
+
+
+def _iter_reset_steps(situation: Situation) -> Iterator[Step]:
+    yield _STOP_WORKERS
+    yield Step(
+        Action.WAIT,
+        "An error has stopped the running version, so no blue/green cutover is possible. Reset the "
+        "application instead: it then recomputes all tables from the input, and emits all results "
+        f"again. {_WHILE_MEMBERS_REMAIN}",
+        situation.build_command("reset", "--execute"),
+    )
+    start = situation.build_command("worker")
+    yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
 
 
 def _iter_upgrade_steps(situation: Situation) -> Iterator[Step]:

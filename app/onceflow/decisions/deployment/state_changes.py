@@ -19,6 +19,9 @@ from onceflow.decisions.upgrade.table_manifest import (
 
 CHANGES_OF_KEYS: Final = ChangeKind.PARTITIONING_CHANGED, ChangeKind.KEY_TYPE_CHANGED
 
+_SAME_KEY: Final = "current_event, key"
+"""The stored description of a key function that returns ``faust.current_event().key``."""
+
 
 class TableVersion(NamedTuple):
     """A table as one version of the application has it."""
@@ -121,6 +124,7 @@ def _compare_table(old: TableVersion, new: TableVersion) -> Iterator[Change]:
     ]:
         yield Change(ChangeKind.RETENTION_CHANGED, new.name, ", ".join(changed))
     if detail := _compare_keys(old.usage.keys, new.usage.keys):
+        detail = detail.replace(_SAME_KEY, "a group_by() of the record key")
         yield Change(ChangeKind.PARTITIONING_CHANGED, new.owner, f"it is partitioned by {detail}")
     elif detail := _compare_keys(old.usage.key_types, new.usage.key_types):
         yield Change(ChangeKind.KEY_TYPE_CHANGED, new.owner, f"its records' keys are {detail}")

@@ -488,6 +488,18 @@ def _get_field(value: Any, name: str) -> Any:
     return getattr(value, name)
 
 
+def build_concurrency_error(agent: str, operation: str) -> ConfigError:
+    """Return the error for a concurrent agent that calls ``group_by`` or ``through``."""
+    remedy = "send() the records to the topic, and have another agent read it"
+    if operation == "group_by":
+        remedy = "repartition outside the agent: @app.agent(app.group_by(topic, key, name=...))"
+    return ConfigError(
+        f"The agent {agent} has a concurrency above 1, so it cannot use stream.{operation}(). It "
+        f"has processed no records. Remove that call, and {remedy}. See 'onceflow docs "
+        "repartitioning'."
+    )
+
+
 def derive_repartition_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
     """Declare the repartition topic of ``Stream.group_by``."""
     app, runtime, agent = source.app, get_runtime(source.app), source.app.agents.get(prefix)

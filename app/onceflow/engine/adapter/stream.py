@@ -34,7 +34,11 @@ from onceflow.engine.adapter.deduplication import (
 )
 from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
 from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
-from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
+from onceflow.engine.adapter.repartition import (
+    Repartitioner,
+    build_concurrency_error,
+    derive_repartition_topic,
+)
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
 from onceflow.engine.adapter.stream_selection import limit_to_selection, report_undecoded
 from onceflow.engine.adapter.stream_take import TakeBuffer
@@ -742,7 +746,8 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             name: A name that becomes part of the repartition topic's name. It is required unless
                 `key` is a model's field, such as `Order.customer`.
             topic: A topic to use instead of the internal repartition topic.
-            partitions: The partition count of the internal repartition topic.
+            partitions: The partition count of the internal repartition topic. With None, a new
+                topic gets that of the agent's tables and sinks, or else `topic_partitions`.
 
         Example:
             ```python
@@ -928,8 +933,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             function that sends one record to ``target``. Nothing is sent until then.
         """
         if self.concurrency_index is not None:
-            message = f"Agent with concurrency>1 cannot use stream.{operation}!"
-            raise ConfigError(message)
+            raise build_concurrency_error(self.prefix, operation)
         if self.is_paired:
             message = (
                 f"{operation}() cannot be combined with ahead=: it forwards the records but not "

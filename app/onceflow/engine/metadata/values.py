@@ -204,12 +204,16 @@ class SinkBaseline(Struct, frozen=True):
     rows: tuple[Incarnation, ...] = ()
 
 
-class StartRejection(Struct):
-    """The setting ``topic_partitions`` of a rejected worker, and the counts of its topics."""
+class StartRejection(Struct, omit_defaults=True):
+    """The setting ``topic_partitions`` of a rejected worker, and the counts of its topics.
+
+    ``refused`` is the worker's incarnation, if an error about misplaced keys has stopped it.
+    """
 
     default_count: int
     internal: dict[str, int]
     inputs: dict[str, int]
+    refused: str = ""
 
 
 class IdleNotice(NamedTuple):

@@ -205,14 +205,24 @@ class DeploymentReview:
 
     async def is_running(self) -> bool:
         """Return whether a worker owns partitions, or was killed while it did."""
+        return bool(await self._find_owners())
+
+    async def is_refused(self) -> bool:
+        """Return whether an error about misplaced keys has stopped the running version."""
+        rejection = self._metadata.get(kinds.REJECTED_START)
+        refused = rejection.refused if rejection else ""
+        return bool(refused) and refused in await self._find_owners()
+
+    async def _find_owners(self) -> set[str]:
+        """Return the incarnations that have not released their partitions."""
         clients = self._components.clients
         partitions = [
             e for e in await clients.admin.list_partitions() if e.topic in self.before.topics
         ]
         latest = OffsetReadConsistency.LATEST
         committed = await clients.read_offsets(partitions, latest) if partitions else {}
-        states = {at.marker.released for at in committed.values() if at.marker}
-        return bool(states - {PartitionReleaseState.RELEASED})
+        markers = filter(None, [at.marker for at in committed.values()])
+        return {e.incarnation for e in markers if e.released is not PartitionReleaseState.RELEASED}
 
     async def has_records(self, changelog: str) -> bool:
         admin = self._components.clients.admin
@@ -257,5 +267,5 @@ async def _find_cause(review: DeploymentReview, change: Change) -> str:
     if change.rule.method is Method.DRAIN_FIRST:
         for each in await review.find_unread_records([change.topic]):
             return each.detail
-    is_running = await review.is_running()
+    is_running = await review.is_running() and not await review.is_refused()
     return "workers of the previous version still run, or were killed" if is_running else ""

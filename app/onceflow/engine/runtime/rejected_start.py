@@ -34,6 +34,7 @@ from onceflow.kafka.admin import MetadataCache, TopicDescription
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.partitioner import partition_for
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -46,6 +47,19 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
+
+_KEY_ERRORS: Final = frozenset(
+    {
+        DiagnosticKind.TABLE_KEY_SPLIT,
+        DiagnosticKind.TABLE_KEY_ELSEWHERE,
+        DiagnosticKind.GLOBAL_TABLE_CONFLICT,
+        DiagnosticKind.GROUP_KEY_SPLIT,
+        DiagnosticKind.RECORD_KEY_ELSEWHERE,
+        DiagnosticKind.PARTITIONERS_DIFFER,
+        DiagnosticKind.PARTITIONER_CHANGED,
+    }
+)
+"""The errors that stop the same code again, and whose remedy repartitions a table."""
 
 _WRITE_S_MAX: Final = 3.0
 """How long the record of a rejection may delay the exit."""
@@ -79,10 +93,12 @@ class RejectedStartCleaner:
             return
         counts, read = creator.partition_counts, self.context.topology.partition_counts
         own = {name for name, plan in creator.plans.items() if plan.is_internal} - {backup.topic}
+        is_refused = any(each.name in _KEY_ERRORS for each in self.context.diagnostics.found)
         rejection = StartRejection(
             self.context.app.conf.topic_partitions,
             {name: count for name, count in counts.items() if name in own},
             {name: count for name, count in read.items() if name not in own},
+            self.context.incarnation if is_refused else "",
         )
         record = kinds.REJECTED_START.encode(None, rejection)
         with suppress(OnceflowError):  # The worker must still report the rejection.

@@ -387,8 +387,8 @@ class StatusCollector(EpochListener):
         elif at.held_by is DeliveryWaitReason.OTHER_VERSION:
             role = self._runtime.context.upgrade.role
             why = (
-                f"blue/green upgrade with {role.other}: this version is {_ROLES[role.stage]} "
-                f"(role '{role.stage}'); see 'onceflow upgrade status'"
+                f"blue/green upgrade with {role.other}: this version is {_ROLES[role.stage]}; "
+                "see 'onceflow upgrade status'"
             )
         return (PartitionState.RUNNING, why) if why else _PARTITION_STATES[of_task]
 

@@ -193,6 +193,12 @@ class PartitionCheck:
             f"a record of {topic} is in partition {number}, where {expected or 'no partitioner'} "
             f"does not put its key, so it would miss its entries of the table {self.table}"
         )
+        if self.is_grouped(topic) and (others := self._list_inputs_without_murmur2()):
+            cause = (
+                f"the producers of {', '.join(others)} partition keys with {expected}, but "
+                f"group_by() uses murmur2, so the records of {topic} would miss their entries of "
+                f"the table {self.table}"
+            )
         common = ANY_PARTITIONER.intersection(*fits.values()) if is_known else frozenset[str]()
         earlier = self.rules.get_topic_partitioners(self.table, self.name_source(topic))
         has_other_partitioner = common if earlier is None else common & earlier
@@ -215,6 +221,11 @@ class PartitionCheck:
         self.context.diagnostics.refuse(
             kind, topic=topic, key=key.decode(errors="backslashreplace"), meaning=cause
         )
+
+    def _list_inputs_without_murmur2(self) -> list[str]:
+        find = self.rules.get_topic_partitioners
+        topics = sorted(self.context.topology.partition_counts)
+        return [e for e in topics if MURMUR2.isdisjoint(find(self.table, e) or MURMUR2)]
 
     def check_all(
         self,

@@ -47,6 +47,11 @@ _CODE_IS_UNKNOWN: Final = (
     "rebuild those tables ('onceflow docs blue-green')."
 )
 
+_RESET_IS_UNKNOWN: Final = (
+    "Whether the input still has every record that the tables depend on. Run the reset without "
+    "--execute first: it warns if not."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class PlanRequest:
@@ -108,12 +113,12 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
         await _check_input(runtime, review.new.tables)
     if not (review.known or review.running.agents or any(e.topic for e in review.state_changes)):
         return plan_deployment((), replace(situation, has_run=False), ())
-    is_running = await review.is_running()
+    is_running, is_refused = await review.is_running(), await review.is_refused()
     changes = await review.find_topology_changes()
     changes += [
         each
         for each in (*review.state_changes, *await _compare_partition_counts(runtime, review))
-        if is_running or not each.topic or await review.has_records(each.topic)
+        if (is_running and not is_refused) or not each.topic or await review.has_records(each.topic)
     ]
     changes += await review.find_unread_records(_list_unread_topics(runtime, review, changes))
     removed = sorted({each.subject for each in changes if each.kind is ChangeKind.TABLE_REMOVED})
@@ -125,11 +130,15 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
     situation = replace(
         situation,
         is_running=is_running,
+        is_refused=is_refused,
         errors=errors if settings.strict else (),
         savepoint=f"savepoints/{runtime.app.conf.id}-{now}",
     )
     unknown = [*_iter_unknown(review, changes)]
-    if choose_method(changes, situation.ignored) is Method.REBUILD:
+    is_rebuild = choose_method(changes, situation.ignored) is Method.REBUILD
+    if is_rebuild and is_refused:
+        unknown.append(_RESET_IS_UNKNOWN)
+    elif is_rebuild:
         rebuilt = [
             each for each in changes if get_method(each, situation.ignored) is Method.REBUILD
         ]

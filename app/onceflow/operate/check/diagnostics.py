@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+from onceflow.engine.adapter.repartition import build_concurrency_error
 from onceflow.engine.ordering.order_reports import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import (
@@ -13,9 +17,16 @@ from onceflow.engine.runtime.program_checks import (
 )
 from onceflow.engine.runtime.topic_advice import report_topic_advice
 from onceflow.engine.runtime.topology_description import predict_order
+from onceflow.engine.topology.agent_inspection import iter_stream_methods
 from onceflow.engine.watermarks.chained_stages import build_stage_graph, report_stage_advice
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
+
+
+def _check_concurrent_agents(agents: Mapping[str, Any]) -> None:
+    for name, agent in agents.items():
+        if agent.concurrency > 1 and "group_by" in iter_stream_methods(agent.fun):
+            raise build_concurrency_error(name, "group_by")
 
 
 async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Finding]:
@@ -24,6 +35,7 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
     findings: list[Finding] = []
     try:
         check_declarations(runtime)
+        _check_concurrent_agents(runtime.app.agents)
         order, state = predict_order(runtime), runtime.state_registry
         report_order_gaps(order, diagnostics)
         report_stage_advice(build_stage_graph(order, state), state, diagnostics)

@@ -418,10 +418,19 @@ class CutoverExecutor:
             await asyncio.sleep(_POLL_S)
 
     def _build_timeout_error(self, cause: str) -> OnceflowError:
+        advice = "Run the command again, or increase --wait."
+        if f"no worker of {self._versions.active} is running" in cause:
+            advice = (
+                "A cutover needs its workers: start them, and run the command again. If an error "
+                "such as table_key_split stops them, stop the new workers, run 'onceflow upgrade "
+                "finish MODULE:APP --abandon --execute', and undo version=, upgrade_from= and "
+                "rebuild= in the new code. Then recompute the state with 'onceflow reset "
+                "MODULE:APP --execute', which emits all results again."
+            )
         return OnceflowError(
             f"{self._versions.standby} was not ready for the cutover within "
             f"{self._options.wait_s:.0f} s: {cause}. Nothing was changed: {self._versions.active} "
-            "is still active. Run the command again, or increase --wait."
+            f"is still active. {advice}"
         )
 
     async def _wait_for_backlog(self) -> tuple[Progress, list[str]]:

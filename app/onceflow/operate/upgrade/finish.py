@@ -459,7 +459,8 @@ async def _retire_versions(
                 "changed. Check 'onceflow upgrade status MODULE:APP', and run the command again."
             )
         if retiring := [each.version for each in current.removals if not each.is_resumed]:
-            report(f"Retiring {', '.join(retiring)}; a rollback is then no longer possible")
+            lost = "a cutover" if plan.options.abandon else "a rollback"
+            report(f"Retiring {', '.join(retiring)}; {lost} is then no longer possible")
             await asyncio.to_thread(
                 writer.write, await _build_retirement_records(runtime, family, retiring)
             )

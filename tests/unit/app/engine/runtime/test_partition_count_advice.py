@@ -58,7 +58,7 @@ def list_advice(app):
     ("form", "kind", "at_start"),
     [
         ("direct", "Table", ADVICE),
-        ("grouped", "Table", ADVICE),
+        ("grouped", "Table", []),
         ("hidden", "Table", []),
         ("aligned", "Table", []),
         ("query", "Table", []),
