@@ -240,7 +240,9 @@ async def report_unsafe_changes(components: EngineComponents, review: Deployment
         return
     with suppress(OnceflowError):  # Advice stops nothing. The next request reports the cause.
         changes = [
-            e for e in review.state_changes if e.rule.diagnostic == DiagnosticKind.UNSAFE_DEPLOYMENT
+            e
+            for e in review.state_changes
+            if e.rule.diagnostic == str(DiagnosticKind.UNSAFE_DEPLOYMENT)
         ]
         if (
             review.known and review.running.program is not None
