@@ -54,12 +54,13 @@ _KEY_ERRORS: Final = frozenset(
         DiagnosticKind.TABLE_KEY_ELSEWHERE,
         DiagnosticKind.GLOBAL_TABLE_CONFLICT,
         DiagnosticKind.GROUP_KEY_SPLIT,
+        DiagnosticKind.SINK_KEY_SPLIT,
         DiagnosticKind.RECORD_KEY_ELSEWHERE,
         DiagnosticKind.PARTITIONERS_DIFFER,
         DiagnosticKind.PARTITIONER_CHANGED,
     }
 )
-"""The errors that stop the same code again, and whose remedy repartitions a table."""
+"""The errors that stop the same code again, and whose remedy is to repartition."""
 
 _WRITE_S_MAX: Final = 3.0
 """How long the record of a rejection may delay the exit."""
