@@ -495,8 +495,8 @@ def build_concurrency_error(agent: str, operation: str) -> ConfigError:
         remedy = "repartition outside the agent: @app.agent(app.group_by(topic, key, name=...))"
     return ConfigError(
         f"The agent {agent} has a concurrency above 1, so it cannot use stream.{operation}(). It "
-        f"has processed no records. Remove that call, and {remedy}. See 'onceflow docs "
-        "repartitioning'."
+        f"has processed no records. Remove that call, and {remedy}. See "
+        "'onceflow docs repartitioning'."
     )
 
 
