@@ -359,5 +359,5 @@ def play(run: str, scenarios=SCENARIOS, shop=Shop) -> str:
         try:
             simulation.run(lambda: scenarios[name](shop(simulation)))
         except AssertionError:
-            return traceback.format_exc(-3)
+            return traceback.format_exc(-3) + "".join(f"\n{e}" for e in simulation.problems[:1])
         return ""

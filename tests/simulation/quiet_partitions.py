@@ -219,5 +219,5 @@ def play(request: str) -> str:
         try:
             simulation.run(lambda: globals()[name](Doors(simulation, route)))
         except AssertionError:
-            return traceback.format_exc(limit=-1)
+            return traceback.format_exc(limit=-1) + " ".join(map(str, simulation.problems[:1]))
         return " ".join(map(str, simulation.problems))
