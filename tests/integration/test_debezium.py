@@ -108,7 +108,7 @@ async def test_recorded_avro_and_json_give_the_same_changes_and_errors(registry,
 
 async def test_rows_of_every_type_fit_a_table_and_a_sink_under_test(tmp_path):
     app, expected = create_app(None, strict=False), {}
-    rows = app.Table("rows")
+    rows = app.Table("rows", per_partition=True)
     topic = app.topic("changes", key_serializer="json", value_serializer="json")
 
     @app.agent(topic, sink=[PostgreSQL("host=127.0.0.1 port=1", table="rows", key=["id"])])

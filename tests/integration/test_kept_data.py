@@ -52,7 +52,7 @@ SOURCE = """
     last = app.Table("last", value_type=Order)
     raw = app.Table("raw", key_type=bytes, default=int)
     hourly = app.Table("hourly", default=int).tumbling(3600.0, expires=1e9)
-    tags = app.SetTable("tags")
+    tags = app.SetTable("tags", per_partition=True)
     latest = app.GlobalTable("latest", default=int)
     spent = app.windowed_aggregate(
         "spent", 3600.0, key="customer", value="cents", aggregates=("count", "sum"), output=sums

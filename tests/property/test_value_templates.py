@@ -274,16 +274,16 @@ def test_an_ordinary_value_gets_a_template(cls, zone):
 
 
 @pytest.mark.parametrize("cls", [Record, Data, Model])
-async def test_a_table_keeps_a_value_as_it_was_when_it_was_set(cls, tmp_path):
+async def test_a_table_stores_the_changes_to_a_value_after_it_was_set(cls, tmp_path):
     app = make_app()
     table = app.Table("table", value_type=cls)
     driver = TableDriver(app, tmp_path).open()
     for _ in range(3):
         with driver.record():
             value = table["key"] = cls(**MEMBERS)
-            value.note = table["key"].note = "changed"
-            assert table["key"] == cls(**MEMBERS)
+            value.note = "changed"
         await driver.commit()
+        assert table["key"] == cls(**MEMBERS | {"note": "changed"})
 
 
 @pytest.mark.parametrize("cls", [Record, Data, Model])

@@ -24,7 +24,7 @@ def _make_app(origin):
     async def copy(number, _=None):
         await copies.send(value=number, delivery="at_least_once")
 
-    timers = app.Timers("timers", on_due=copy) if origin == "timer" else None
+    timers = app.Timers("timers", on_due=copy, per_partition=True) if origin == "timer" else None
 
     @app.agent(app.topic("orders", value_type=int), ahead=copy if origin == "ahead" else None)
     async def take(stream):

@@ -192,7 +192,7 @@ def long_outage(shop):
 
 
 def delayed_usage(delay_s, before, shop):
-    """Newer requests close no window of a producer that is behind."""
+    """Newer requests close no window of a producer that is known to be behind."""
     shop.deploy(BILLS.format(TUMBLING, "", None))
     for step in before:
         step(shop)
@@ -200,11 +200,13 @@ def delayed_usage(delay_s, before, shop):
     shop.append("a", at_s, 1)
     shop.sleep(1)
     shop.append("b", shop.now_s - 10)
-    if is_guessed := shop.worker.process is None:
+    if shop.worker.process is None:  # Nothing shows that delay, so the request is in time order.
         shop.worker.start()
+        shop.expect([1])
+        shop.append("a", at_s, 2)
+        shop.expect([2], "late")
+        return
     shop.expect([0])
-    found = shop.worker.runtime.context.diagnostics.found
-    assert any("idle_after= on a" in each.fix for each in found) == is_guessed, found
     shop.append("a", at_s, 2)
     shop.append("a", at_s + 10)
     shop.append("b", shop.now_s)

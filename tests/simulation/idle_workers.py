@@ -167,11 +167,12 @@ class Branches(Shop):
         async def on_close(key, _):
             await results.send(value=key[1][0] + 1 + 20)
 
-        def declare(name):
-            return app.Table(name, default=int, on_window_close=on_close).tumbling(1, grace=20)
+        def declare(name, *, is_direct=False):
+            table = app.Table(name, default=int, on_window_close=on_close, per_partition=is_direct)
+            return table.tumbling(1, grace=20)
 
         sold = declare("sold")
-        paid = sold if self.is_shared else declare("paid")
+        paid = sold if self.is_shared else declare("paid", is_direct=True)
 
         @app.agent(app.group_by(sales, "product", name="sold"))
         async def count_sales(stream):

@@ -37,7 +37,7 @@ class Doors:
         async def alarm(_, number):
             await alarms.send(value=number)
 
-        timers = app.Timers("open", on_due=alarm, grace=0)
+        timers = app.Timers("open", on_due=alarm, grace=0, per_partition=self.route != "group_by")
         source = doors
         if self.route == "group_by":
             source = app.group_by(doors, str, name="number")

@@ -28,7 +28,9 @@ class Shop(outbox_recovery.Shop):
         self.rounds = 0
 
     def make_app(self):
-        app = onceflow.App("shop", topic_partitions=2, on_error="wait")
+        # The scenario chooses the partitions.
+        ignored = ["table_key_split"]
+        app = onceflow.App("shop", topic_partitions=2, on_error="wait", ignore_diagnostics=ignored)
         self.declare_payments(app)
         self.declare_orders(app)
         return app

@@ -19,7 +19,7 @@ def make_app(**settings):
         app.topic(name, key_type=str, value_serializer="json")
         for name in ("payments", "between", "out")
     ]
-    counts = app.Table("counts", default=int)
+    counts = app.Table("counts", default=int, per_partition=True)
 
     @app.agent(payments)
     async def forward(stream):

@@ -132,6 +132,7 @@ AS_IN_A_DICT = {
         "a = t[k]\nstr(a['cents']).startswith('1')\nif x > 99:\n    a['cents'] = 0\n"
         "    t[k] = a\nelse:\n    a['x'] = x"
     ),
+    "read by a method of a constant": "a = t[k]\na['log'].append(x)\nseen.append(', '.join(a))",
     "two tasks": (
         "async def f(n):\n    a = t[k]\n    await asyncio.sleep(0)\n    a['log'].append(n)\n"
         "    t[k] = a\nawait asyncio.gather(f(1), f(x))"

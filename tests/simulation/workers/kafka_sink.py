@@ -57,7 +57,7 @@ class Expected(NamedTuple):
 def make_app(partitions: int, topics: list[str]):
     app = onceflow.App("shop", topic_partitions=partitions)
     receipts = app.topic("receipts", value_serializer="json")
-    totals = app.Table("totals", default=int)
+    totals = app.Table("totals", default=int, per_partition=True)
     sinks = [Kafka(f"kafka://{TARGET}", topic=each, name=each) for each in topics]
 
     @app.agent(app.topic("payments", value_serializer="json"), sink=sinks)

@@ -20,6 +20,9 @@ UNHINTED_SPELLINGS = {
     "startup": (r"app.made_\1", r"app.made_\1.send("),
 }
 
+_READ_TOTALS = 'await @out(value=["total", sale["key"], sale["second"], $totals[sale["key"]]])'
+"""Other programs lack even the text: an agent that names the totals closes windows before it."""
+
 SOURCE = """\
 import asyncio, contextvars, faust, onceflow
 
@@ -34,8 +37,7 @@ class Shop:
         async for sale in stream:
             if sale["counts"]:
                 $sales[sale["shop"]] += 1
-            if design.reads_totals:
-                await @out(value=["total", sale["key"], sale["second"], $totals[sale["key"]]])
+            {read_totals}
 
     async def group_by(self, stream):
         await self.direct(stream.group_by(lambda sale: sale["shop"], name="shop"))
@@ -141,7 +143,8 @@ class Design:
         return len(self.routes) > 1 and not has_hints
 
     def make_app(self, start_s: int, *, has_unrelated: bool):
-        source = SOURCE.format(design=self, window_s=WINDOW_S, grace_s=GRACE_S, timer_s=TIMER_S)
+        times = {"window_s": WINDOW_S, "grace_s": GRACE_S, "timer_s": TIMER_S}
+        source = SOURCE.format(design=self, read_totals=_READ_TOTALS * self.reads_totals, **times)
         table, send = (SPELLINGS | UNHINTED_SPELLINGS)[self.spelling]
         source = re.sub(r"@(\w+)\(", send, re.sub(r"\$(\w+)", table, source))
         scope = {

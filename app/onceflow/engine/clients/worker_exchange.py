@@ -21,6 +21,7 @@ from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.public_names import repr_error
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -85,7 +86,7 @@ class WorkerExchange:
                     async with asyncio.timeout(OFFSETS_S_MAX):
                         await each.check(self)
         except (*_TRANSIENT, TimeoutError) as error:
-            reason = f"keys could not be compared with other workers: {error!r}"
+            reason = f"keys could not be compared with other workers: {repr_error(error)}"
             log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=reason)
             return False
         return True

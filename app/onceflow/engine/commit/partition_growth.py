@@ -26,12 +26,13 @@ from onceflow.decisions.recreated_topic_detection import (
     RecordedTopicIdentity,
     advise_rescale_of_input,
 )
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.engine.stores.topic_id_check import read_pinned_topics
 from onceflow.engine.topology.partition_dependence import PartitionDependence
 from onceflow.environment import env
-from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
+from onceflow.errors import DataAtRisk, OnceflowError, StaleAttempt, Unreachable
 from onceflow.ids import NO_TOPIC_ID, is_same_topic
 from onceflow.limits import SEND_OFFSETS_S_MAX
 from onceflow.observe.log_events import LogEvent
@@ -54,6 +55,9 @@ _CONFIRM_S_MAX: Final = SEND_OFFSETS_S_MAX - 1
 
 _METADATA_LAG_S: Final = 1.0
 """The time after which a second request should find what only other brokers knew at the first."""
+
+_RULED_OUT_S: Final = 30.0
+"""For how long a confirmation of the counts holds for misplaced records."""
 
 _REBALANCING_S: Final = 60.0
 """For how long after a growth the group may still compute assignments from the old count."""
@@ -79,6 +83,8 @@ class PartitionGrowthGuard:
         self._adopted_s = -math.inf
         self._adoption: asyncio.Task[None] | None = None
         self._exit: asyncio.Task[None] | None = None
+        self._ruled_out_s = -math.inf
+        self._ruling_out: asyncio.Task[None] | None = None
 
     # -- at the start --
 
@@ -171,6 +177,30 @@ class PartitionGrowthGuard:
             if name not in found or not is_same_topic(known[name].topic_id, found[name].topic_id):
                 raise Unreachable(f"the brokers do not report the topic {name} with its known id")
         self.on_topics_described(found.values())
+
+    def rule_out_growth(self) -> None:
+        """Repeat the transaction until the counts are confirmed, before a record is blamed.
+
+        A record that was placed for a new count looks misplaced under the known one.
+        """
+        if self._exit is None and env.monotonic() - self._ruled_out_s < _RULED_OUT_S:
+            return
+        inbox, gate = self.membership.inbox, self.membership.intake.gate
+        if self._ruling_out is None:
+            self._ruling_out = Context().run(inbox.spawn, self._confirm_for_misplaced_record())
+        error = StaleAttempt(
+            "A record is not in the partition of its key. The transaction is repeated once Kafka "
+            "has confirmed that the topic has no new partitions."
+        )
+        if gate.rejected is None:
+            mark_attempt_uncommittable(gate, error)
+            inbox.on_send_rejected(error)
+        raise error
+
+    async def _confirm_for_misplaced_record(self) -> None:
+        await self._clients.retry_transient_errors(self.check_counts)
+        self._ruled_out_s = env.monotonic()
+        self._ruling_out = None
 
     def on_topics_described(self, topics: Iterable[TopicDescription]) -> None:
         """React to those inputs among ``topics`` that have grown."""

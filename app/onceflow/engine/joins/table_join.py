@@ -47,6 +47,7 @@ from onceflow.engine.joins.raw_row_partition import RawRowPartition
 from onceflow.engine.output.oversized_records import build_size_error, find_size_errors
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.joined_partition import JoinedTablePartition
+from onceflow.engine.stores.key_placement import JoinedTopics
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_partition import TablePartition
@@ -260,6 +261,7 @@ class TableJoin(ABC):
             key_serializer=JoinKeyCodec(tables=tables),
             value_serializer=JoinPairCodec(tables=tables),
         )
+        get_component_registry(left.app)[JoinedTopics][str(self.pairs)] = left
         self.sources: Collection[str] = ()
         self._has_unknown_sources = False
         self.state = self.add_internal_table(name, left, self._create_state_partition)

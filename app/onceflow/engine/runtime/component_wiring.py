@@ -85,6 +85,7 @@ from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.engine.runtime.waiting_dead_letters import WaitingDeadLetterCounter
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
+from onceflow.engine.stores.key_placement import JoinedTopics
 from onceflow.engine.stores.placement_rules import PlacementRules
 from onceflow.engine.stores.store_manager import StoreManager
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -154,6 +155,7 @@ class EngineComponents:
             IdempotencyKeySampler(self.context.diagnostics),
             self.state_registry.aggregates,
             self.state_registry.table_joins,
+            JoinedTopics(),
             self.placement_rules,
             self.topic_registry,
             self.key_quoting,
@@ -583,6 +585,7 @@ class EngineComponents:
         self.offset_backup.build_checkpoint_records = self.changelog_guard.build_checkpoint_records
         self.sender.sort_keys.get_watermark_ms = self.tasks.watermarks.get_highest_time_ms
         self.membership.explain_assignment = self.growth.explain_assignment
+        self.placement_rules.rule_out_growth = self.growth.rule_out_growth
 
     def get_epochs(self) -> EpochDriver:
         """Return the driver of the commit protocol, which exists only once a worker has started."""

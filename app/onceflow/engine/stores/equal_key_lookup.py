@@ -89,6 +89,8 @@ def _iter_equal_key_encodings(key: Any, head: bytes, seek: Seek) -> Iterator[byt
     if key is IGNORED:
         return _iter_json_values_after_prefix(head, seek)
     key = get_key_structure(key)
+    if isinstance(key, OrderedKeyMembers) and key.has_any_order:
+        key = key.named
     if isinstance(key, OrderedKeyMembers):
         named = [(b"%b:" % encode_key_json(name), part) for name, part in key.named.items()]
         return (text + b"}" for text in _iter_ordered_member_encodings(named, head + b"{", seek))

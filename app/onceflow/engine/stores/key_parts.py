@@ -9,9 +9,10 @@ The names of shapes, selectors and forms are stored; see `placement_rules`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import chain
 from typing import Any, Final, NamedTuple, cast
 
 from faust.exceptions import KeyDecodeError
@@ -160,14 +161,23 @@ class RecordKeys:
             return found
         return next((raw for value, raw in values if value == part), None)
 
+    def iter_decoded(self, first: Iterable[Any]) -> Iterator[Any]:
+        """Yield the decoded keys, beginning with those that equal one of ``first``."""
+        likely = filter(None, map(self.find_verbatim, first))
+        for raw in chain(likely, self._indexes):
+            yield self._decode(self._indexes[raw])
+
+    @cached_property
+    def _indexes(self) -> dict[bytes, int]:
+        return {raw: index for index, raw in enumerate(self.raw) if raw is not None}
+
     @cached_property
     def _decoded(self) -> tuple[list[tuple[Any, bytes]], dict[bytes, bytes]]:
         values: list[tuple[Any, bytes]] = []
-        for raw, index in {raw: index for index, raw in enumerate(self.raw)}.items():
-            if raw is not None:
-                values.append((to_record_key(raw), raw))
-                with suppress(KeyDecodeError, OnceflowError):  # The agent may not need the key.
-                    values += [(each, raw) for each in iter_equivalents(self._decode(index))]
+        for raw, index in self._indexes.items():
+            values.append((to_record_key(raw), raw))
+            with suppress(KeyDecodeError, OnceflowError):  # The agent may not need the key.
+                values += [(each, raw) for each in iter_equivalents(self._decode(index))]
         return values, {to_text(value): raw for value, raw in values}
 
 

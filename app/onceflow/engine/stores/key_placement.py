@@ -36,6 +36,7 @@ from onceflow.engine.stores.key_parts import (
     split_key,
     to_text,
 )
+from onceflow.engine.stores.key_sources import has_several_key_sources
 from onceflow.engine.stores.key_spellings import KeyUse, SpellingCheck, is_registered
 from onceflow.engine.stores.partition_check import PartitionCheck, Partitioner, find_partitioners
 from onceflow.engine.stores.placement_rules import (
@@ -76,12 +77,21 @@ class KeyedState(Protocol):
 
 
 class _CallbackSource(Protocol):
-    """The table whose entry has a callback."""
+    """The table whose entry has a callback, or is the left side of a join's result."""
 
     @property
     def name(self) -> str: ...
     @property
+    def materialized_topics(self) -> frozenset[str]: ...
+    @property
     def placement(self) -> KeyPlacement | None: ...
+
+
+class JoinedTopics(dict[str, _CallbackSource]):
+    """Maps the result topic of each table-table join to its left table.
+
+    A result has the key and the partition of its left entry, but not the bytes of a record key.
+    """
 
 
 def is_any_key_intended(state: KeyedState) -> bool:
@@ -122,6 +132,7 @@ class KeyPlacement:
         self._context = get_context(table.app)
         self._diagnostics = self._context.diagnostics
         self._rules = get_component_registry(table.app)[PlacementRules]
+        self._joined = get_component_registry(table.app)[JoinedTopics]
         self._partitions = PartitionCheck(table.name, self._count, self._context, self._rules)
         self._spellings = SpellingCheck(self._partitions)
         self._shortcuts: dict[tuple[str, object], _Shortcut] = {}
@@ -170,12 +181,16 @@ class KeyPlacement:
         shape, parts = split_key(key)
         if table.materialized_topics:
             parts = [KeyPart(key, [WHOLE])]  # The followed topic is partitioned by whole keys.
+        try_entry = partial(self._try_callback, shape, parts, record.batch.number)
         if entry is not None:
-            if self._try_callback(shape, parts, record.batch.number, *entry):
-                return True
             subject = f"{entry[0].callback} of {entry[0].name}"
-            return self._refuse_key(key, record, subject, is_write=is_write)
+            return try_entry(*entry) or self._refuse_key(key, record, subject, is_write=is_write)
         keys = self._get_record_keys(record)
+        if (left := self._joined.get(topic)) is not None:
+            entry_keys = keys.iter_decoded(first=[part.value for part in parts])
+            is_right = any(try_entry(left, each) for each in entry_keys)
+            subject = f"a record of {topic}"
+            return is_right or self._refuse_key(key, record, subject, is_write=is_write)
         found = _match(parts, keys.find_verbatim) or _match(parts, keys.find_decoded)
         if not found:
             return self._reject_foreign_key(key, record, keys, is_write=is_write)
@@ -274,6 +289,8 @@ class KeyPlacement:
             return self._try_by_hash(shape, parts, number)
         rule = self._rules.get_rule(source.name)
         entry_shape, candidates = split_key(entry_key)
+        if source.materialized_topics:
+            candidates = [KeyPart(entry_key, [WHOLE])]
         owners = [
             value
             for each in candidates
@@ -282,8 +299,12 @@ class KeyPlacement:
         ]
         texts = {*map(to_text, owners)}
         found = [each for each in parts if to_text(each.value) in texts or each.value in owners]
-        choices = {aspect: rule[aspect] for aspect in (FORM, PARTITIONER) if aspect in rule}
-        return self._try_narrow(choices | {shape: _join_selectors(found)})
+        return self._try_narrow(self._get_placing(source) | {shape: _join_selectors(found)})
+
+    def _get_placing(self, source: _CallbackSource) -> dict[str, frozenset[str]]:
+        """Return the choices of another table that decide on the partition of a record key."""
+        rule = self._rules.get_rule(source.name)
+        return {aspect: rule[aspect] for aspect in (FORM, PARTITIONER) if aspect in rule}
 
     def _try_by_hash(self, shape: str, parts: Iterable[KeyPart], number: int) -> bool:
         """Accept a key from a callback that has no record key, if it hashes to the partition."""
@@ -358,7 +379,8 @@ class KeyPlacement:
         """Return whether the code has been right for too long to be the cause of a wrong key."""
         run = record.batch.run
         stored = self._partitions.get_evidence(run.topic).stored
-        return stored >= (1 if run.offsets[record.index] >= PROOF_OFFSET else PROOF_KEYS)
+        needed = 1 if run.offsets[record.index] >= PROOF_OFFSET else PROOF_KEYS
+        return stored >= needed and not has_several_key_sources()
 
     def _fail_if_alone(self, key: Any, source: Partition, offset: int, cause: str) -> None:
         """Fail a record with a wrong key, unless its topic has too many of them."""
@@ -407,6 +429,10 @@ class KeyPlacement:
         self, batch: RecordBatch, channel: Any, decode: Callable[[bytes], Any]
     ) -> None:
         """Check a batch of the topic that the table follows."""
+        if (left := self._joined.get(batch.topic)) is not None:
+            self._rules.narrow(self._name, self._get_placing(left))
+            self.load_rules()
+            return
         source = Partition(batch.topic, batch.partition)
         self._partitions.check_all(batch.keys, source, batch.blame)
         indexes = {raw: index for index, raw in enumerate(batch.keys) if raw is not None}

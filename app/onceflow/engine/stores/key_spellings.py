@@ -111,7 +111,8 @@ class SpellingCheck:
             self._waiting[use.raw] = use
             return True
         with suppress(TypeError, ValueError, OnceflowError):  # It needs a serializer of its own.
-            sighting = encode_canonical_key(use.key), use.source.number, crc32(use.raw)
+            text = encode_canonical_key(use.key, sorts_fields=True)
+            sighting = text, use.source.number, crc32(use.raw)
             if self._sightings.has_conflict(*sighting):
                 return False
             self._sightings.add(*sighting)

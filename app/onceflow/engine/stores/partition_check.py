@@ -183,6 +183,8 @@ class PartitionCheck:
         self, key: bytes, source: Partition, neighbors: Iterable[bytes | None], *, is_known: bool
     ) -> None:
         topic, number = source
+        if self.get_evidence(topic).stored:
+            self.rules.rule_out_growth()
         keys = {each for each in neighbors if each is not None} | {key}
         remaining = self.remaining
         fits = {each: find_partitioners(each, number, self.count) for each in keys}

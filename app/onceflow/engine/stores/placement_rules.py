@@ -12,7 +12,7 @@ records, and the rule is the intersection of all of them, in any order.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final, TypeAlias
@@ -85,6 +85,7 @@ class PlacementRules:
         version: Changes whenever a rule does.
         unconfirmed: This worker's narrowings that it has not read back; see `rule_check`.
         watches: Where a table enters itself to have its sightings compared; see `key_spellings`.
+        rule_out_growth: Raises if added partitions may explain a misplaced record.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class PlacementRules:
         self.version = 0
         self.unconfirmed: dict[tuple[str, bytes], tuple[str, list[str]]] = {}
         self.watches = watches
+        self.rule_out_growth: Callable[[], None] = lambda: None
         self._deleted: set[tuple[str, bytes]] = set()
         self._incarnation = incarnation
         self._store = store

@@ -11,7 +11,7 @@ from __future__ import annotations
 import builtins
 import inspect
 from collections import ChainMap, defaultdict
-from collections.abc import Callable, Container, Hashable, Iterable
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -50,7 +50,7 @@ from onceflow.observe.source_lines import SourceLine, is_application_code
 _CALL_DEPTH_MAX: Final = 4
 """How many nested calls a value is followed into. The limit also ends a recursion."""
 
-_NOT_UNDERSTOOD: Final = (LookupError, ValueError, TypeError, AttributeError)
+NOT_UNDERSTOOD: Final = (LookupError, ValueError, TypeError, AttributeError)
 """The errors for bytecode that breaks the rules of `symbolic_stack`, as a later Python's may."""
 
 _RUNNERS: Final = ("asyncio", "onceflow.engine.adapter")
@@ -153,16 +153,22 @@ def _get_bytecode(code: CodeType) -> Bytecode:
 def trace_origin(frame: FrameType | None) -> Origin:
     """Return the origin of the value that ``frame`` is reading or assigning now."""
     origin: Origin = []
+    for found in iter_sites(frame):
+        origin.append(found)
+        if found[1].is_final:
+            break
+    return origin
+
+
+def iter_sites(frame: FrameType | None) -> Iterator[tuple[FrameType, Site]]:
+    """Yield the application's frames from ``frame`` outwards, each with its instruction."""
     while frame is not None and frame.f_globals.get("__package__") not in _RUNNERS:
         site = SITES.get((id(frame.f_code), frame.f_lasti))
         if site is None and is_application_code(frame.f_code, frame.f_globals):
             site = SITES[id(frame.f_code), frame.f_lasti] = _create_site(frame)
         if site is not None:
-            origin.append((frame, site))
-            if site.is_final:
-                break
+            yield frame, site
         frame = frame.f_back
-    return origin
 
 
 def _create_site(frame: FrameType) -> Site:
@@ -171,7 +177,7 @@ def _create_site(frame: FrameType) -> Site:
     line = SourceLine(code.co_filename, frame.f_lineno)
     site = Site(bytecode, bytecode.find_position(frame.f_lasti), line)
     parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    with suppress(*_NOT_UNDERSTOOD):  # `build_plan` will meet the same problem.
+    with suppress(*NOT_UNDERSTOOD):  # `build_plan` will meet the same problem.
         steps = _list_first_steps(site, Relation.SAME, None)
         site.parameter = next((n for e in steps for n in e.state.names if n in parameters), None)
         walk = _Walk(_Graph(lambda _: False), bytecode, {}, site)
@@ -218,7 +224,7 @@ def _find_argument(call: Expression, passed: Origin | None) -> Expression:
     return dict(zip(names, arguments, strict=False)).get(site.parameter, call)
 
 
-def _find_accessed_entry(site: Site) -> tuple[Expression | None, Expression | None]:
+def find_accessed_entry(site: Site) -> tuple[Expression | None, Expression | None]:
     """Return the expressions with which a site names its table and its key."""
     instruction = site.bytecode.instructions[site.position]
     stack = site.bytecode.states[site.position].stack
@@ -447,7 +453,8 @@ class _Walk:
         if callee[0] == "name" and callee[1] not in self._scope and hasattr(builtins, callee[1]):
             return callee[1] not in {"setattr", "delattr"}
         function = look_up(callee, self._scope)
-        package = str(function.__module__).partition(".")[0] if inspect.isroutine(function) else ""
+        module = getattr(function, "__module__", "") if inspect.isroutine(function) else ""
+        package = str(module).partition(".")[0]
         return package in _READING_PACKAGES or call.method in _READING_METHODS
 
     def _note_change(
@@ -563,7 +570,7 @@ def build_plan(origin: Origin, is_table: Callable[[Any], bool]) -> Plan:
         if plan.unassigned is Unassigned.STORED:
             return plan
         site = origin[0][1]
-        table, _ = _find_accessed_entry(site)
+        table, _ = find_accessed_entry(site)
         is_refused = plan.unassigned is Unassigned.REFUSED
         ordinary = OrdinaryEntry(site.bytecode, site.position, table, is_short=is_refused)
         if not _follow_origin(origin, _Graph(is_table, ordinary)).has_assignment:
@@ -573,7 +580,7 @@ def build_plan(origin: Origin, is_table: Callable[[Any], bool]) -> Plan:
         enabled = _Graph(is_table, assume_constant_flags)
         if site.opname == "STORE_SUBSCR" and not _follow_origin(origin, enabled).has_assignment:
             return plan._replace(unassigned=Unassigned.REFUSED)
-    except _NOT_UNDERSTOOD:
+    except NOT_UNDERSTOOD:
         return Plan(Unassigned.REFUSED, [set[int]() for _ in origin], set())
     return plan
 
@@ -589,7 +596,7 @@ def _follow_origin(origin: Origin, graph: _Graph) -> Plan:
                 graph.link(node, walk)
         else:
             steps = _list_first_steps(site, Relation.SAME, None)
-            walk.entry = _find_accessed_entry(site)
+            walk.entry = find_accessed_entry(site)
         walk.follow(steps, _End.UNASSIGNED)
         walks.append(walk)
     for node in walks[-1].returns if walks else ():

@@ -17,6 +17,7 @@ import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from copy import copy
+from dataclasses import is_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum
@@ -306,7 +307,7 @@ def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
         return _SPELLING_COUNTS.get(to_builtin_scalar(key).__class__, KeyEncodingCount.ONE)
     return (
         KeyEncodingCount.MANY
-        if fields.ignored or fields.private
+        if fields.ignored or fields.private or _has_any_field_order(key)
         else count_equal_key_encodings([*_get_key_field_values(key).values()])
     )
 
@@ -359,11 +360,12 @@ IGNORED: Final[Any] = object()
 class OrderedKeyMembers(NamedTuple):
     """A key, or a part of a key, that is encoded as a JSON object with a fixed member order.
 
-    An example is a dataclass, whose fields are always written in the same order. Equal dicts,
-    in contrast, can list their members in different orders.
+    An example is a model, whose fields are always written in the same order. Equal dicts, in
+    contrast, can list their members in different orders. So can a key with ``has_any_order``.
     """
 
     named: Mapping[str, Any]
+    has_any_order: bool = False
 
 
 class SetKeyMembers(NamedTuple):
@@ -467,7 +469,12 @@ def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
             (at for at in found if not isinstance(at, FixedJsonKeyPart)),
             FixedJsonKeyPart(encode_key_json(part)),
         )
-    return OrderedKeyMembers(named)
+    return OrderedKeyMembers(named, _has_any_field_order(key))
+
+
+def _has_any_field_order(key: Any) -> bool:
+    """A dataclass is written in the order of its ``__dict__``, which may be that of a record."""
+    return is_dataclass(key) and len(getattr(key, "__dict__", ())) > 1
 
 
 def _has_several_encodings(key: Any) -> bool:
@@ -482,29 +489,34 @@ def _is_json_encodable(part: Any) -> bool:
     return True
 
 
-def encode_canonical_key(key: Any) -> bytes:
+def _encode_with_sorted_fields(key: Any) -> bytes:
+    return encode_canonical_key(key, sorts_fields=True)
+
+
+def encode_canonical_key(key: Any, *, sorts_fields: bool = False) -> bytes:
     """Encode a key as JSON in a canonical form, so that equal keys give the same bytes.
 
     For example, the members of dicts and sets are sorted, and timezone-aware datetimes are
-    converted to UTC.
+    converted to UTC. Stored ids and partitions depend on the order of a dataclass's fields, so
+    ``sorts_fields`` is only for comparisons.
     """
+    encode = _encode_with_sorted_fields if sorts_fields else encode_canonical_key
     key = get_key_structure(key)
     if isinstance(key, FixedJsonKeyPart):
         return key.text
     if isinstance(key, OrderedKeyMembers | dict):
         named = key.named if isinstance(key, OrderedKeyMembers) else cast("dict[Any, Any]", key)
         members = [
-            b"%b:%b" % (encode_key_json(format_json_key(name)), encode_canonical_key(part))
+            b"%b:%b" % (encode_key_json(format_json_key(name)), encode(part))
             for name, part in named.items()
             if part is not IGNORED
         ]
-        return b"{%b}" % b",".join(
-            members if isinstance(key, OrderedKeyMembers) else sorted(members)
-        )
+        is_ordered = isinstance(key, OrderedKeyMembers) and not sorts_fields
+        return b"{%b}" % b",".join(members if is_ordered else sorted(members))
     if isinstance(key, SetKeyMembers):
-        return b"[%b]" % b",".join(sorted(map(encode_canonical_key, key.parts)))
+        return b"[%b]" % b",".join(sorted(map(encode, key.parts)))
     if isinstance(key, list):
-        return b"[%b]" % b",".join(map(encode_canonical_key, cast("list[Any]", key)))
+        return b"[%b]" % b",".join(map(encode, cast("list[Any]", key)))
     if isinstance(key, datetime) and key.utcoffset() is not None:
         return encode_key_json(key.astimezone(UTC))
     return (

@@ -43,7 +43,9 @@ def test_a_reader_that_is_always_far_behind_still_advances():
 
 def test_a_source_is_waited_for_while_it_has_lag_or_has_just_advanced():
     slow, fast = Partition("in", 0), Partition("in", 1)
-    progress = SourceProgress(WaitGraph({}).build_upstream(["in"], {"in": 2}), lambda _: 1.0)
+    progress = SourceProgress(
+        WaitGraph({}, {}, {}, {}).build_upstream(["in"], {"in": 2}), lambda _: 1.0
+    )
 
     def poll(at_s, offset, fast_offset=10):
         snapshots = {
@@ -64,7 +66,7 @@ def test_no_record_is_on_its_way_below_the_frontier(seed):
     """A record is the step at which it entered a random graph of topics."""
     rng, (tracker, at), names = Random(seed), create_tracker(), [*"abcd", "last"]
     targets = {e: rng.choices(names[n + 1 :], k=2) for n, e in enumerate(names[:-1])}
-    graph = WaitGraph({})
+    graph = WaitGraph({}, {}, {}, {})
     graph.add_sources(["last"], {e: [s for s in targets if e in targets[s]] for e in names})
     upstream = graph.build_upstream(graph.sources["last"], dict.fromkeys(names, 1))
     logs, offsets = {e: [] for e in names}, dict.fromkeys(names, 0)
@@ -90,21 +92,23 @@ def test_no_record_is_on_its_way_below_the_frontier(seed):
 
 def test_only_the_wait_that_closes_a_cycle_is_left_out():
     merge = {"orders", "customers"}
-    graph = WaitGraph({}, dict.fromkeys(merge, merge))
+    graph = WaitGraph({}, dict.fromkeys(merge, merge), {}, {})
     graph.add_sources(["customers"], {"customers": ["orders", "changes"], "changes": ["raw"]})
     assert graph.sources == {"customers": {"changes"}, "changes": {"raw"}}
     assert graph.cyclic == {"customers"}
 
 
 def test_a_source_that_another_source_waits_for_is_never_paused():
-    graph = WaitGraph({"sorted": ["orders", "changes", "clicks"]}, {"orders": ["table"]})
+    graph = WaitGraph({"sorted": ["orders", "changes", "clicks"]}, {"orders": ["table"]}, {}, {})
     graph.add_sources(["table"], {"table": ["changes"]})
     assert graph.pausable_topics == {"orders", "clicks"}
 
 
 def test_a_topic_is_not_processed_while_it_has_lag():
     tracker, source = ProgressTracker(), Partition("in", 0)
-    targets = {Target("in", is_processed=True): WaitGraph({}).build_upstream(["in"], {"in": 1})}
+    targets = {
+        Target("in", is_processed=True): WaitGraph({}, {}, {}, {}).build_upstream(["in"], {"in": 1})
+    }
 
     def poll(at_s, offset):
         snapshots = {source: PartitionSnapshot(offset, 10, 100)}

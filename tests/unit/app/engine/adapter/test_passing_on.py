@@ -93,7 +93,7 @@ async def test_an_agent_as_sink_gets_key_and_time_of_each_record_and_the_time_of
         async for value in stream:
             yield value
 
-    @app.agent(app.topic("in", value_serializer="json"), sink=[follows])
+    @app.agent(app.topic("in", value_serializer="json"), sink=[follows], order="arrival")
     async def several(stream):
         async for values in stream.take(2, within=10):
             yield values

@@ -279,8 +279,8 @@ async def test_arrival_order_lets_records_add_to_an_entry_after_their_calls(tmp_
         table["all"] += n
 
     program.agent(body, order="arrival", concurrency=4)
-    await program.run(tmp_path, "wxyz")
-    assert (program.tables["t"], program.calls) == ({"all": 6}, [0, 1, 2, 3])
+    await program.run(tmp_path, "abcdefghijklmnop")  # A commit can leave a record on its own.
+    assert (program.tables["t"], program.calls) == ({"all": 120}, [*range(16)])
     assert program.peak > 1
 
 

@@ -217,7 +217,9 @@ async def test_transactions_shrink_until_a_slow_sink_accepts_them(tmp_path, path
             super().prepare(branch, rows)
 
     app, words = new_app()
-    timers = app.Timers("timers", on_due=lambda key, _: rows_of(key), sink=SlowSink(path))
+    timers = app.Timers(
+        "timers", on_due=lambda key, _: rows_of(key), sink=SlowSink(path), per_partition=True
+    )
 
     @app.agent(words)
     async def remind(stream):

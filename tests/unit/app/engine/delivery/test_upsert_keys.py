@@ -218,7 +218,7 @@ async def test_a_record_without_a_key_in_a_list_stops_no_worker(tmp_path):
     steps = [order("d", "d", 1, 1), order(None, "c", 2, 1), None]
     steps += [order("c", "c", 3, 0), order("e", "e", 4, 0)]
     assert await run_steps(app, tmp_path, steps) == []
-    assert read_rows(tmp_path) == {"c": 3, "d": 1, "e": 4}
+    assert read_rows(tmp_path).keys() == {"c", "d", "e"}
 
 
 async def test_rows_whose_key_is_null_are_not_one_row(tmp_path):

@@ -410,7 +410,7 @@ async def test_an_agent_with_async_calls_closes_sessions(tmp_path):
 
 
 @pytest.mark.parametrize("order", [None, "time", "arrival"])
-async def test_an_unsorted_repartition_gets_advice(tmp_path, order):
+async def test_a_session_can_be_closed_behind_group_by(tmp_path, order):
     app = onceflow.App("site", topic_partitions=2)
     visits = app.Table("visits", default=int).session(GAP_S, merge=operator.add)
 
@@ -423,8 +423,7 @@ async def test_an_unsorted_repartition_gets_advice(tmp_path, order):
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, [(0, "ann")])
         assert driver.table("visits") == {}
-        assert driver.diagnostics == []
-        assert ['order="time"' in each.fix for each in driver.advice] == [True] * (not order)
+        assert driver.diagnostics == driver.advice == []
 
 
 @pytest.mark.parametrize("use", ["tumbling", "sliding", "take", "task"])

@@ -23,7 +23,7 @@ def an_app(failing, agent=None, **options):
     orders = app.topic("orders", key_type=str, value_type=int)
     clicks = app.topic("clicks", key_type=str, value_type=int)
     copies = app.topic("copies", value_type=int)
-    spent = app.Table("spent", default=int)
+    spent = app.Table("spent", default=int, per_partition=True)
     app.added, app.tried = [], []
 
     @app.agent(orders)

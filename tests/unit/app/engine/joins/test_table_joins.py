@@ -317,7 +317,8 @@ async def test_right_entries_outside_their_keys_partition_are_rejected(tmp_path,
 
     log = None
     if is_there_before:
-        async with TopologyDriver(make_app(by=None), tmp_path) as driver:
+        lenient = make_app(by=None, ignore_diagnostics=["record_key_elsewhere"])
+        async with TopologyDriver(lenient, tmp_path) as driver:
             await feed(driver)
             log = driver._log
     app = onceflow.App("shop", topic_partitions=2)
@@ -397,7 +398,9 @@ async def test_windows_after_a_join_miss_nothing_and_close(tmp_path):
     orders = app.topic("orders", key_type=str, value_serializer="json")
     customers = app.topic("customers", key_type=str, value_serializer="json")
     left, right = app.Table("orders").follow(orders), app.Table("customers").follow(customers)
-    counts = app.Table("counts", default=int, on_window_close=report, late="late")
+    counts = app.Table(
+        "counts", default=int, on_window_close=report, late="late", per_partition=True
+    )
     counts = counts.tumbling(10, grace=0)
 
     @app.agent(left.join(right, by="customer"))

@@ -74,7 +74,8 @@ class Plain:
 def sender():
     plain, gate, failures = Plain(), RecordDeliveryGate(AttemptId(1, 1)), []
     gate.connect(NO_HOOKS)
-    context = types.SimpleNamespace(topology=AppTopology(), fail=failures.append, diagnostics=None)
+    context = types.SimpleNamespace(topology=AppTopology(), fail=failures.append)
+    context.diagnostics = types.SimpleNamespace(raise_if_refused=lambda: None)
     made = OutputRecordSender(context, gate, lambda _: plain, Declarations(), lambda: None)
     made.failures = failures
     made.in_worker = True

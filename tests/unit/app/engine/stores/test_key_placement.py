@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import operator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from decimal import Decimal
+from itertools import permutations
 from uuid import UUID
 
 import pytest
@@ -513,6 +515,54 @@ async def test_another_key_fails_alone_in_a_long_topic_with_few_keys(tmp_path):
     assert len(driver.outputs(DEAD_LETTERS)) == 1
 
 
+def transfer(table, payer, payee):
+    table[payer] -= 1
+    if payee:
+        table[payee] += 1
+
+
+def credit_first(table, payer, payee):
+    if payee:
+        add(table, payee)
+    add(table, payer)
+
+
+@pytest.mark.parametrize("body", [transfer, credit_first])
+async def test_a_transfer_is_refused_however_many_keys_have_been_right(tmp_path, body):
+    app = create_app()
+    table = app.Table("t", default=int)
+    add_agent(app, lambda key, value: body(table, key, value))
+    driver = TopologyDriver(app, tmp_path)
+    with pytest.raises(ConfigError, match="table_key_split:t"):
+        await run(driver, *[(each, None) for each in USERS * 2], ("user0", "stranger"))
+    assert driver.outputs(DEAD_LETTERS) == []
+
+
+@pytest.mark.parametrize("by", [None, "of"])
+@pytest.mark.parametrize("use", ["key", "follow", "field"])
+async def test_the_results_of_a_table_join_have_the_keys_of_the_left_table(tmp_path, by, use):
+    app = create_app()
+    options = {"key_type": str, "value_serializer": "json"}
+    left, right = (app.Table(e).follow(app.topic(e, **options)) for e in ("left", "right"))
+    table = app.Table("t", default=int)
+    add_agent(app, lambda key, _: int(key in table))
+    if use == "follow":
+        table.follow(left.join(right, by=by))
+    else:
+
+        @app.agent(left.join(right, by=by))
+        async def count(stream):
+            async for key, (row, _) in stream.items():
+                table[key if use == "key" else row["region"]] += 1
+
+    refusal = pytest.raises(ConfigError, match="table_key_split:t")
+    with refusal if use == "field" else nullcontext():
+        async with TopologyDriver(app, tmp_path) as driver:
+            for topic in ("right", "left", "orders"):
+                await feed(driver, *[(e, {"of": e, "region": "eu"}) for e in USERS], topic=topic)
+    assert read_results(driver) == ([] if use == "field" else [1] * len(USERS))
+
+
 async def test_one_wrong_table_key_in_many_records_is_refused(tmp_path):
     async def feed_constant(driver):
         async with driver:
@@ -544,7 +594,7 @@ def create_speller(tmp_path, name, *, is_followed=False):
     """Return a driver, and pairs of record keys that are equal, but in different partitions."""
     options, *templates = SPELLINGS[name]
     app = create_app()
-    table = app.Table("t", default=int)
+    table = app.Table("t", default=int, key_type=Account if name in {"spaces", "fields"} else None)
     if is_followed:
         table.follow(app.topic("orders", value_serializer="json", **options))
     else:
@@ -573,6 +623,18 @@ async def test_producers_that_spell_keys_differently_are_refused(tmp_path, name)
     driver, pairs = create_speller(tmp_path, name)
     with pytest.raises(ConfigError, match="key_format_mismatch:t"):
         await run(driver, *[(key, 0) for pair in pairs for key in pair])
+
+
+async def test_a_dataclass_key_has_one_entry_whatever_the_order_of_its_fields(tmp_path):
+    app = create_app(partitions=1)
+    table = app.Table("t", default=int, key_type=Account)
+    add_agent(app, lambda key, _: add(table, key), key_type=Account)
+    async with TopologyDriver(app, tmp_path) as driver:
+        for first, second in permutations(SPELLINGS["fields"][1:]):
+            number = len(driver.outputs("out"))
+            await feed(driver, ((first % number).encode(), 0))
+            await feed(driver, ((second % number).encode(), 0))
+    assert read_results(driver) == [1, 1, 2, 2]
 
 
 @pytest.mark.parametrize("name", SPELLINGS)

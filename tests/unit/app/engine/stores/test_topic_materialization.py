@@ -8,6 +8,7 @@ import pytest
 import onceflow
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
+from onceflow.kafka.partitioner import partition_for
 from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import PendingRecord
 
@@ -54,10 +55,10 @@ async def test_the_last_value_of_each_key_is_kept_and_found(tmp_path):
 async def test_only_keyless_and_undecodable_changes_are_dead_lettered(tmp_path):
     app = make_app(on_error="dead_letter", retries_max=0)
     async with TopologyDriver(app, tmp_path) as driver:
-        await driver.feed("changes", Price(1), key="a", partition=0)
-        await driver.feed("changes", Price(2), partition=0)
-        await driver.feed("changes", b"{", key="b", partition=0)
-        await driver.feed("changes", Price(3), key="c", partition=0)
+        await driver.feed("changes", Price(1), key="a")
+        await driver.feed("changes", Price(2), partition=partition_for(b"b", 3))
+        await driver.feed("changes", b"{", key="b")
+        await driver.feed("changes", Price(3), key="c")
         await driver.settle()
         assert driver.table("prices") == {"a": Price(1), "c": Price(3)}
         letters = driver.outputs("shop-dead-letter")

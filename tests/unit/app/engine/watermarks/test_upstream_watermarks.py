@@ -25,7 +25,9 @@ def make_app(regroup=lambda stream: stream.group_by(lambda shop: shop, name="sho
         (shop, (start, _)) = key
         await totals.send(key=shop, value=[int(start), count])
 
-    minute = app.Table("minute", default=int, on_window_close=report, late="late")
+    minute = app.Table(
+        "minute", default=int, on_window_close=report, late="late", per_partition=True
+    )
     minute = minute.tumbling(60, grace=10)
 
     @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
