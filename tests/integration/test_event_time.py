@@ -175,7 +175,7 @@ BY_SHOP = """
             raise ValueError("not yet")
         return order["shop"]
 
-    @app.agent(topic("orders"))
+    @app.agent(topic("orders"), order="arrival")
     async def count(stream):
         by_shop = stream.group_by(shop_of, name="shop", topic=topic("by-shop"))
         async for shop, order in by_shop.group_by(shop_of, name="again").items():

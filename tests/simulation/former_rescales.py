@@ -35,17 +35,17 @@ def before_and_after_finish(function):
     return function
 
 
-def upgrade(shop, *, is_finished, pay=Shop.pay):
+def upgrade(shop, *, is_finished, pay=Shop.pay, **settings):
     old = shop.start()
     pay(shop)
-    shop.deploy(balances, 2, upgrade_from="shop")
+    shop.deploy(balances, 2, upgrade_from="shop", **settings)
     shop.start(shop.add_machine(2))
     shop.run(CUTOVER)
     shop.stop(old)
     if is_finished:
         shop.run(FINISH)
     shop.stop()
-    shop.deploy(balances, 2)
+    shop.deploy(balances, 2, **settings)
 
 
 def check(shop, version, code=0):
@@ -211,8 +211,9 @@ def regrouped(app, *, groupings, partitions=None):
             await totals.send(key=card, value=balance[card])
 
 
-def rebuild(shop, **options):
-    shop.deploy(partial(regrouped, **options), 3, upgrade_from="shop-v2", rebuild=["balance"])
+def rebuild(shop, ignored=(), **options):
+    settings = {"upgrade_from": "shop-v2", "rebuild": ["balance"], "ignore_diagnostics": ignored}
+    shop.deploy(partial(regrouped, **options), 3, **settings)
     return shop.start(shop.add_machine(3))
 
 
@@ -221,10 +222,10 @@ def reject_two_rebuilds(shop):
     shop.start()
     shop.deploy(balances, 3, upgrade_from="shop-v2", rebuild=["balance"])
     expect_rejection(shop, 3)
-    worker = rebuild(shop, groupings=[("a", 3)])
+    worker = rebuild(shop, ["partition_counts_differ"], groupings=[("a", 3)])
     shop.sleep(15)
     [ended] = worker.exits
-    assert "after the present one" in str(ended.error)
+    assert "after the present one" in str(ended.error), ended.error
 
 
 def cut_over(shop):
@@ -311,7 +312,9 @@ def another_partitioner_is_no_rescale(shop):
             where = {"partition": 0} if card < "card5" else {}
             shop.kafka.append("payments", card.encode(), b"1", **where)
 
-    upgrade(shop, is_finished=True, pay=pay)
+    settings = {"ignore_diagnostics": ["record_key_elsewhere"]}
+    shop.deploy(balances, **settings)
+    upgrade(shop, is_finished=True, pay=pay, **settings)
     assert Partition("payments", 1) in shop.find_ends()
     with into(shop, "_b", 2):
         shop.start(shop.add_machine(2))

@@ -78,7 +78,7 @@ class Script:
             group_protocol=self.group_protocol,
         )
         out = app.topic("out", value_serializer="json")
-        counts = app.Table("counts", default=int)
+        counts = app.Table("counts", default=int, per_partition=True)
         self._sinks.append(self.database.sink("two_phase"))
 
         @app.agent(app.topic("a", value_serializer="json"), sink=self._sinks[-1:])

@@ -200,7 +200,8 @@ def table_in_key_order(app, source, _) -> None:
 
 
 def table_behind_hop(app, source, _) -> None:
-    _add_counter(app, hop := app.topic("hop"))
+    counts = app.Table("counts", default=int, per_partition=True)
+    _add_counter(app, hop := app.topic("hop"), counts)
 
     @app.agent(source)
     async def forward(stream):

@@ -39,7 +39,10 @@ class _Counting(Script):
         app = onceflow.App(
             APP_ID, topic_partitions=self._partitions, session_timeout_ms=SESSION_S * 1000
         )
-        out, counts = app.topic("out", value_serializer="json"), app.Table("counts", default=int)
+        out, counts = (
+            app.topic("out", value_serializer="json"),
+            app.Table("counts", default=int, per_partition=True),
+        )
 
         @app.agent(app.topic("a", "b", value_serializer="json"))
         async def count(stream):

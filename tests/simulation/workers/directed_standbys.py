@@ -50,7 +50,7 @@ class Shop:
     def _make_app(self, name: str) -> onceflow.App:
         settings = self.settings | {"worker_id": name, "failure_domain": name[-1]}
         app = onceflow.App("shop", topic_partitions=PARTITIONS, **settings)
-        results, state = app.topic("results"), app.Table("state", default=int)
+        results, state = app.topic("results"), app.Table("state", default=int, per_partition=True)
 
         @app.agent(app.topic("commands"))
         async def obey(stream):

@@ -217,7 +217,11 @@ def _make_late_grouping(set_up_s: float, protocol: str, name: str = "late") -> A
     """Return an application whose second topic joins the task of a table after an await."""
     settings = {"group_protocol": protocol, "state_history": "1h", "retries_max": 1}
     app = onceflow.App(APP_ID, topic_partitions=2, **settings)
-    source, out, counts = app.topic("a"), app.topic("out"), app.Table("counts", default=int)
+    source, out, counts = (
+        app.topic("a"),
+        app.topic("out"),
+        app.Table("counts", default=int, per_partition=True),
+    )
 
     @app.agent(app.topic("b"))
     async def group(stream):

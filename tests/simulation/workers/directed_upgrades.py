@@ -236,9 +236,9 @@ def _reminding_app(version: int) -> Any:
     async def remind(key: str, _: None) -> None:
         await out.send(value=key)
 
-    counts = app.Table("counts", default=int, on_window_close=forward)
+    counts = app.Table("counts", default=int, on_window_close=forward, per_partition=True)
     counts = counts.tumbling(10, grace=0 if version == 1 else 1000)
-    timers = app.Timers("timers", on_due=remind, grace=0)
+    timers = app.Timers("timers", on_due=remind, grace=0, per_partition=True)
 
     @app.agent(app.topic("a", key_type=str))
     async def count(stream):

@@ -26,7 +26,8 @@ PATIENCE_S = 20
 HEADER = f"""
 import onceflow
 
-app = onceflow.App("{APP_ID}", topic_partitions={PARTITIONS}, **settings)
+accepted = dict(ignore_diagnostics=["order_not_kept"])  # A cycle must still not stall.
+app = onceflow.App("{APP_ID}", topic_partitions={PARTITIONS}, **accepted, **settings)
 a, b, x, y, out = [app.topic(name, key_type=str) for name in {(*INPUTS, "out")}]
 
 def group_of(value):
@@ -104,6 +105,8 @@ def _make_app(source: str, settings: dict) -> Any:
 
 
 def _describe_waits(worker: SimulatedWorker) -> str:
+    if worker.runtime is None:
+        return "The worker has exited."
     intake, lines = worker.runtime.intake, []
     for partition, at in sorted(intake.inputs.items()):
         if (wait := find_order_wait(intake, at)) or at.held_by:

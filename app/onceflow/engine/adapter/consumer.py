@@ -523,7 +523,7 @@ class Conductor(FaustConductor):
         is_late = topic not in self._topics
         super().add(topic)
         if (opened := opened_subscriptions.get(None)) is not None:
-            opened.add(cast("Topic", topic))
+            opened.add(cast("Topic", topic), has_existed=not is_late)
         if (agent := current_agent()) is not None:
             get_runtime(self.app).set_up.on_topics_opened(agent.name, topic.topics)
         if is_late and topic.active_partitions is None:

@@ -22,7 +22,8 @@ class OpenedSubscriptions:
     """The subscriptions of one agent instance and its successors.
 
     Only topics that are opened before the first record count, because the next instance can be
-    expected to open those again. If it does not, the subscription ends after `SET_UP_S_MAX`.
+    expected to open those again. If it does not, the subscription ends after `SET_UP_S_MAX`,
+    unless its stream was created outside the agent.
     """
 
     def __init__(self, conductor: Any) -> None:
@@ -30,8 +31,9 @@ class OpenedSubscriptions:
         self._set_up_topics: set[str] = set()
         self._open: list[SubscribedTopic] = []
         self._kept: dict[SubscribedTopic, asyncio.TimerHandle] = {}
+        self._from_outside: set[SubscribedTopic] = set()
 
-    def add(self, channel: SubscribedTopic) -> None:
+    def add(self, channel: SubscribedTopic, *, has_existed: bool = False) -> None:
         """Note that the running instance has opened, or begun to read, a subscription."""
         if (timeout := self._kept.pop(channel, None)) is not None:
             timeout.cancel()
@@ -39,6 +41,8 @@ class OpenedSubscriptions:
             self._set_up_topics.update(channel.topics)
         if self._set_up_topics.issuperset(channel.topics) and channel not in self._open:
             self._open = [*filter(self._conductor.__contains__, self._open), channel]
+            if has_existed:
+                self._from_outside.add(channel)
 
     def keep_all(self, excluded: Container[SubscribedTopic]) -> None:
         for channel in [each for each in self._open if each not in excluded]:
@@ -57,6 +61,8 @@ class OpenedSubscriptions:
         return next((e for e in self._open if e in self._kept and e.topics == topic.topics), None)
 
     def _on_timeout(self, channel: SubscribedTopic) -> None:
+        if channel in self._from_outside:
+            return
         del self._kept[channel]
         channel.handovers -= 1  # A task of the previous instance may still be reading it.
         if not channel.cursor.readers:

@@ -86,6 +86,7 @@ def check_partition_counts(components: EngineComponents) -> None:
     left to `StoredTable.on_first_read`.
     """
     graph = components.graph
+    earlier = components.context.topology.earlier_counts
     stored = components.state_registry.list_tables()
     tables = {e.name: e for e in stored if not (e.is_replicated or e.is_internal)}
     agents: Mapping[str, Any] = components.app.agents
@@ -99,7 +100,9 @@ def check_partition_counts(components: EngineComponents) -> None:
         counts = _predict_input_counts(components, agent) if used else {}
         for table in [tables[each] for each in sorted(used) if counts]:
             own = table.partition_count
-            if own not in counts.values() and not find_names(agent.fun) & {"lookup", "stream"}:
+            # A growth is left to `partition_growth`.
+            known = {*counts.values(), *(n for each in counts for n in earlier.get(each, ()))}
+            if own not in known and not find_names(agent.fun) & {"lookup", "stream"}:
                 report_partition_counts(
                     components.context.diagnostics, table.name, own, *min(counts.items())
                 )

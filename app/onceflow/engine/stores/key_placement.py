@@ -360,7 +360,8 @@ class KeyPlacement:
             "position than the table's other keys, so records with different keys can use one "
             "entry in different partitions",
             action="keep the record key at one position, as in a tuple that begins with it, or use "
-            "a separate table for each kind of key. After a change of the keys, rename the table",
+            "a separate table for each kind of key. After a change of the keys, compute the "
+            "state again; see 'onceflow docs repartitioning#deploy-a-correction'",
         )
         return False
 

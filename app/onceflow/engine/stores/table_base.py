@@ -586,8 +586,10 @@ class StoredTable(TableMapping[K, V]):
         """Note that the agent or callback of ``record`` reads this table."""
         self.gate.hooks.on_first_access(record, Access.USES, self.name)
         topic, own = record.batch.partition.topic, self.partition_count
-        count = self.context.topology.partition_counts.get(topic, own)
-        if count != own and not (self.is_replicated or self.is_internal):
+        topology = self.context.topology
+        count = topology.partition_counts.get(topic, own)
+        has_grown = own in topology.earlier_counts.get(topic, ())  # See `partition_growth`.
+        if count != own and not (self.is_replicated or self.is_internal or has_grown):
             report_partition_counts(self.context.diagnostics, self.name, own, topic, count)
             self.context.diagnostics.raise_if_refused()
 

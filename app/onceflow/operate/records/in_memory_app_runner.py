@@ -20,6 +20,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
+from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.logs import strip_library_frames
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
@@ -109,6 +110,7 @@ class InMemoryAppRun:
         self._driver = _TryDriver(app, directory, settle_s=_SETTLE_TIMEOUT_S)
         self._exit_stack = AsyncExitStack()
         self._fed: set[str] = set()
+        self._is_key_unknown = not (line_format.fields.has_key or line_format.separator)
         self._seen = 0
         self._unbatched_left = _UNBATCHED_LINES
 
@@ -125,6 +127,14 @@ class InMemoryAppRun:
     ) -> None:
         await self._exit_stack.__aexit__(error_type, error, traceback)
 
+    def _accept_any_table_key(self) -> None:
+        """The input does not say which keys its records have, and is in one partition."""
+        self._is_key_unknown = False
+        context = get_runtime(self._app).context
+        kinds = DiagnosticKind.TABLE_KEY_SPLIT, DiagnosticKind.GLOBAL_TABLE_CONFLICT
+        ignored = *context.settings.ignore_diagnostics, *kinds
+        context.settings = context.settings.model_copy(update={"ignore_diagnostics": ignored})
+
     async def process_lines(self, topic: str, lines: Sequence[InputLine]) -> None:
         """Feed input lines to the application as records of ``topic``, and wait for processing.
 
@@ -137,6 +147,8 @@ class InMemoryAppRun:
         for line in lines:
             key, value, time_s, headers = await encoder.encode_line(line)
             number = 0 if key is None else None  # else keyless input would split the state
+            if key is None and self._is_key_unknown:
+                self._accept_any_table_key()
             await self._driver.feed(
                 topic,
                 value,

@@ -163,6 +163,7 @@ class KeyTimeExtractor:
         self._key = key
         self._time = time
         self._had_key = False
+        self.has_key = key is not None
 
     def extract(self, line: InputLine) -> tuple[Any, float | None]:
         """Return the key and the Unix timestamp from the configured fields of a JSON line.

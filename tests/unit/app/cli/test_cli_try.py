@@ -171,7 +171,7 @@ import onceflow
 app = onceflow.App("site", broker="onceflow://localhost:1")
 hits = app.topic("hits", key_type=str, value_serializer="json")
 seen = app.topic("seen", value_serializer="json")
-hourly = app.Table("hourly", default=int).tumbling(3600, grace=0)
+hourly = app.Table("hourly", default=int, per_partition=True).tumbling(3600, grace=0)
 
 
 @app.agent(hits)

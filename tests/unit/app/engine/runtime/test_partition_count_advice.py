@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 import onceflow
@@ -9,6 +11,7 @@ from harness.hidden_references import hide
 from onceflow.engine.runtime.program_checks import check_partition_counts
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
+from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
 KEYS = [f"item{number}" for number in range(12)]
@@ -65,15 +68,19 @@ def list_advice(app):
         ("direct", "GlobalTable", []),
     ],
 )
-async def test_advice_is_given_exactly_if_lookups_miss(tmp_path, form, kind, at_start):
+async def test_a_program_is_refused_exactly_if_its_lookups_would_miss(
+    tmp_path, form, kind, at_start
+):
     checked, _ = create(form, kind)
     describe_topology(get_runtime(checked))
     check_partition_counts(get_runtime(checked))
     app, seen = create(form, kind)
-    async with TopologyDriver(app, tmp_path) as driver:
-        assert list_advice(app) == list_advice(checked) == at_start
-        for name in "changes", "sales":
-            await driver.feed_many(name, zip(KEYS, KEYS, strict=True))
-            await driver.settle()
-    assert len(seen) == len(KEYS)
-    assert list_advice(app) == ADVICE * (None in seen.values())
+    assert list_advice(checked) == at_start
+    is_refused = kind == "Table" and form in {"direct", "hidden"}
+    with pytest.raises(ConfigError, match=ADVICE[0]) if is_refused else nullcontext():
+        async with TopologyDriver(app, tmp_path) as driver:
+            for name in "changes", "sales":
+                await driver.feed_many(name, zip(KEYS, KEYS, strict=True))
+                await driver.settle()
+    assert len(seen) == (0 if is_refused else len(KEYS))
+    assert None not in seen.values()

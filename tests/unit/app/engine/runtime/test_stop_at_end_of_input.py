@@ -213,7 +213,8 @@ async def test_one_epoch_closes_all_windows_that_send_nothing_to_the_application
         await hours.send(value=clicks)
 
     visits = app.Table("visits", default=int, on_window_close=tell).session(1800, merge=add)
-    hour = app.Table("hour", default=int, on_window_close=tell_hour).tumbling(3600, grace=1800)
+    hour = app.Table("hour", default=int, on_window_close=tell_hour, per_partition=True)
+    hour = hour.tumbling(3600, grace=1800)
 
     @app.agent(app.topic("clicks", key_type=str, value_serializer="json"))
     async def follow(stream):

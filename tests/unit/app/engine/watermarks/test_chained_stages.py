@@ -317,7 +317,7 @@ async def test_results_of_windows_with_expires_get_advice_in_a_chain(tmp_path, l
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])
-async def test_a_callback_that_reads_versions_needs_after_on_its_agent(tmp_path, is_awaited):
+async def test_a_callback_that_reads_versions_needs_no_after_on_its_agent(tmp_path, is_awaited):
     app, a, b, _ = make_app()
     prices = app.Table("prices", history=10, default=int).follow(b)
 
@@ -334,5 +334,4 @@ async def test_a_callback_that_reads_versions_needs_after_on_its_agent(tmp_path,
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, 0, topic="b")
         assert await feed(driver, 10, 70) == [1]
-        found = [each.name for each in driver.advice if "add does not wait" in each.message]
-        assert (found, driver.diagnostics) == (["order_not_guaranteed"] * (not is_awaited), [])
+        assert driver.advice == driver.diagnostics == []
