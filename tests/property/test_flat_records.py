@@ -177,7 +177,7 @@ def test_tables_and_topics_get_the_bytes_of_the_general_encoder(model, seed):
         assert outcome(encode_for_topic, record) == outcome(encode_in_general, record)
         for given in (model, None, Named):
             assert outcome(type_preserving_json.encode_typed_value, record, given) == outcome(
-                type_preserving_json._write_with_round_trip, record, given
+                type_preserving_json._write_with_round_trip, record, given, None
             )
 
 
@@ -205,16 +205,16 @@ def test_a_topic_decodes_the_record_that_faust_decodes(model, seed):
 
 
 @pytest.mark.parametrize("model", FLAT)
-async def test_a_table_keeps_a_record_as_it_was_when_it_was_set(model, tmp_path):
+async def test_a_table_stores_a_record_as_it_is_when_its_input_record_ends(model, tmp_path):
     random, app = Random(0), make_app()
     table = app.Table("table", value_type=model)
     driver = TableDriver(app, tmp_path).open()
     for _ in range(50):
         record = model(random.randrange(9), random.choice([None, True, "__faust", 0.5, (1, 2)]))
-        stored = describe(record)
         with driver.record():
             table["key"] = record
-            record.first = table["key"].first = "changed"
+            record.first = "changed"
+            stored = describe(record)
             assert describe(table["key"]) == stored
         await driver.commit()
         with driver.record():

@@ -68,12 +68,11 @@ class TableModel(RuleBasedStateMachine):
     def put_and_change_the_object(self, number, key, value):
         with self.driver.record(number):
             self.table[key] = value
-            before = list(value)
+            expected = [*value, "later", "read"]
             value.append("later")
-            read = self.table[key]
-            read.append("a copy")
-            assert self.table[key] == before
-        self.epoch[number][key] = before
+            self.table[key].append("read")
+            assert self.table[key] == expected
+        self.epoch[number][key] = expected
 
     @rule(number=st.integers(0, 1), key=KEYS)
     def increment(self, number, key):

@@ -19,7 +19,8 @@ FAULTS = (FaultKind.KILL, FaultKind.PAUSE)
 
 def _make_app(behavior):
     app = onceflow.App("shop", topic_partitions=2, session_timeout_ms=6000)
-    results, counts = app.topic("results", value_type=int), app.Table("counts", default=int)
+    results = app.topic("results", value_type=int)
+    counts = app.Table("counts", default=int, per_partition=True)
 
     @app.agent(app.topic("requests", value_type=int))
     async def double(stream):
@@ -32,7 +33,7 @@ def _make_app(behavior):
     async def ask(number, _):
         await results.send(value=await double.ask(number, delivery="at_least_once"))
 
-    timers = app.Timers("timers", on_due=ask)
+    timers = app.Timers("timers", on_due=ask, per_partition=True)
 
     @app.agent(app.topic("orders", value_type=int))
     async def remind(stream):

@@ -20,9 +20,9 @@ WRITERS = ("agent", "timer", "wall", "expiry", "window")
 
 
 def _make_app(databases, deliveries):
-    app = onceflow.App(
-        "shop", topic_partitions=2, session_timeout_ms=6000, retries_max=1, idle_after_ms=5000
-    )
+    settings = {"session_timeout_ms": 6000, "retries_max": 1, "idle_after_ms": 5000}
+    ignored = ["table_key_split"]  # The records have no keys.
+    app = onceflow.App("shop", topic_partitions=2, ignore_diagnostics=ignored, **settings)
     sinks = [each.sink(how) for each, how in zip(databases, deliveries, strict=True)]
     numbers = app.Table("numbers", default=int)
 

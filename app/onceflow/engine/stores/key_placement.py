@@ -309,13 +309,17 @@ class KeyPlacement:
     def _try_by_hash(self, shape: str, parts: Iterable[KeyPart], number: int) -> bool:
         """Accept a key from a callback that has no record key, if it hashes to the partition."""
         is_quoted = "plain" not in self._rules.get_rule(self._name).get(FORM, {"plain"})
-        for part in parts:
+        selectors = set[str]()
+        partitioners = set[str]()
+        for part in parts:  # Any part may fit by chance, so all of them stay possible.
             raw = to_text(part.value)
             raw = b'"%b"' % raw if is_quoted and "json" not in find_forms(part.value, raw) else raw
             fitting = find_partitioners(raw, number, self._count)
-            if self._try_narrow({shape: frozenset(part.selectors), PARTITIONER: fitting}):
-                return True
-        return False
+            choices = {shape: frozenset(part.selectors), PARTITIONER: fitting}
+            if self._rules.find_conflict(self._name, choices) is None:
+                selectors.update(part.selectors)
+                partitioners.update(fitting)
+        return self._try_narrow({shape: frozenset(selectors), PARTITIONER: frozenset(partitioners)})
 
     def _try_narrow(self, choices: dict[str, frozenset[str]]) -> bool:
         is_possible = self._rules.find_conflict(self._name, choices) is None

@@ -224,7 +224,7 @@ def failing_app(on_error):
     app = new_app(on_error=on_error, retries_max=1, retry_backoff_ms=1)
     words = app.topic("words", key_type=str, value_type=str)
     copies = app.topic("copies", key_type=str, value_type=str)
-    counts = app.Table("counts", default=int)
+    counts = app.Table("counts", default=int, per_partition=True)
 
     @app.agent(words)
     async def copy(stream):
@@ -418,7 +418,7 @@ async def test_objects_declared_before_the_event_loop_exists_start_and_stop(tmp_
     def declare():
         app = new_app()
         names = app.topic("names", value_type=str)
-        seen = app.SetTable("seen")
+        seen = app.SetTable("seen", per_partition=True)
         stream = app.stream(names)
 
         @app.task
