@@ -209,7 +209,10 @@ class _TableModel:
         """Return the time by which entries are expired for a record."""
         agent, own = self._agent, self._get_write_time(delivery, wall_s)
         if self._step in WALL_TTL_STEPS:  # A worker whose clock was ahead may have deleted entries.
-            return Bounds(own.min_ms, own.max_ms + 2 * self._skew_ms)
+            # With `on_expire`, a record sees the table as of its start, or up to 2 s earlier.
+            timeout_s = self._ledger.plan.settings.get("record_timeout_s", 15)
+            earlier_ms = (2 + timeout_s) * 1000 * (self._step in TTL_CALLBACK_STEPS)
+            return Bounds(own.min_ms - earlier_ms, own.max_ms + 2 * self._skew_ms)
         if agent.source in JOIN_SOURCES or not agent.is_ordered:
             return Bounds(own.min_ms, inf)
         stream_ms = max(own.max_ms, self._ledger.stream_time_before_ms(delivery.id))

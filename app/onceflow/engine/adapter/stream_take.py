@@ -222,8 +222,8 @@ class TakeBuffer:
 
     async def _wait_for_records(self) -> None:
         if self.gate.closed:
-            # The commit may need a list whose turn has yet to come.
-            await (self.cursor.waiters if self.cursor.turns else self.gate.opened).wait()
+            # The commit may need records whose turn has yet to come, as in a merge.
+            await self.cursor.waiters.wait()
             return
         timeout_s = None
         due = [each.due_s for each in self.held.values() if not self._is_waiting(each.partition)]

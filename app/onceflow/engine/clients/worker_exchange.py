@@ -8,7 +8,7 @@ other before it commits. What is compared, and when, is up to each `ExchangeChec
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from contextlib import closing
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -94,7 +94,14 @@ class WorkerExchange:
     async def publish(self, records: Iterable[MetadataRecord]) -> None:
         topic = self._backup.topic
         producer = self._clients.get_plain_producer(topic)
-        await asyncio.gather(*[producer.send(topic, each.value, each.key, 0) for each in records])
+        sent: list[Awaitable[object]] = []
+        for each in records:
+            try:
+                sent.append(producer.send(topic, each.value, each.key, 0))
+            except ProducerFull:
+                await asyncio.gather(*sent)
+                sent = [producer.send(topic, each.value, each.key, 0)]
+        await asyncio.gather(*sent)
 
     async def read(self) -> MetadataRecords:
         """Return all that has been published, also behind the open transaction of a dead worker.
