@@ -250,7 +250,8 @@ class FailureHandler(EpochListener):
         elif not self.is_caused_by_record(error):
             self._handle_engine_error(reader, find_engine_error(error) or error)
         elif aborts in {None, self.aborts}:
-            self._attribute_error_to_record(reader, error)
+            with self.stores.abandon_if_damaged():  # The search for missed entries reads it.
+                self._attribute_error_to_record(reader, error)
 
     def _handle_engine_error(self, reader: StreamReader, error: BaseException) -> None:
         """Abort the transaction or stop the worker after an error that no record has caused."""
