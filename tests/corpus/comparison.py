@@ -130,11 +130,11 @@ def _split_notes(row):
 
 
 def stable_headers(headers):
-    """Leave out the stack trace of a dead letter, and keep only the class of its error."""
+    """Leave out sort keys and a dead letter's stack trace, and keep only the class of its error."""
     return tuple(
         (name, re.match(rb"(?:\w+\.)*(\w*)", value)[1] if name == "onceflow-error" else value)
         for name, value in headers
-        if name != "onceflow-stack"
+        if name not in {"onceflow-stack", "onceflow-order"}
     )
 
 

@@ -115,9 +115,8 @@ def test_calendar_windows_sessions_and_join_times_continue(archive):
 
 def test_a_restore_continues_with_its_idempotency_keys(archive):
     held = range(40, 100, KEYS)
-    pending = "keep-restore-note-pending-repartition"  # Its key order was ignored until now.
     expected = {
-        "noted": [[to_key(n), n // KEYS + 1, pending] for n in range(60, 120)],
+        "noted": [[to_key(n), n // KEYS + 1, "notes"] for n in range(60, 120)],
         "answers": [[n, sum_of_key(n)] for n in (*held, *range(100, 200))],
         "booked": [[n, sum_of_key(n)] for n in range(60, 200)],
     }
