@@ -20,9 +20,10 @@ BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 DEVELOPING := $(VENV)/.developing
 MODEL_RUNTIME := $(VENV)/model-runtime/.installed
-CHECK := import sys; sys.exit(sys.version_info < (3, 11))
+PYTHON_VERSION := $(shell cat .python-version)
+CHECK := import sys; sys.exit(not sys.version.startswith("$(PYTHON_VERSION)."))
 # Recursive on purpose: looked up only where an environment has to be made.
-FIND_PYTHON = for candidate in $${PYTHON:-python3 python3.11 python3.12 python3.13 python3.14 python}; do \
+FIND_PYTHON = for candidate in $${PYTHON:-python$(PYTHON_VERSION) python3 python}; do \
 	if $$candidate -c '$(CHECK)' 2>/dev/null; then echo $$candidate; break; fi; done
 
 # Parameters of the targets below, as in `make faults RUNS=100 SEED=7`.
@@ -79,11 +80,11 @@ $(MODEL_RUNTIME): | $(BIN)/python
 
 define MAKE_ENVIRONMENT
 if test -z "$${PYTHON:-}" && command -v uv >/dev/null 2>&1; then \
-	uv venv --quiet --python '>=3.11' $(VENV); exit; fi; \
+	uv venv --quiet --python $(PYTHON_VERSION) $(VENV); exit; fi; \
 python=$$($(FIND_PYTHON)); \
 if ! $${python:-false} -c 'import ensurepip, venv' 2>/dev/null; then \
-	echo "setup: Python 3.11 or later with the venv module is required. Install it (Debian: apt-get install" \
-		"python3 python3-venv), or specify its path: make setup PYTHON=/path/to/python3" >&2; exit 2; fi; \
+	echo "setup: Python $(PYTHON_VERSION) with the venv module is required. Install it or uv, which downloads it," \
+		"or specify its path: make setup PYTHON=/path/to/python3" >&2; exit 2; fi; \
 $$python -m venv $(VENV)
 endef
 

@@ -12,7 +12,7 @@
 # The target `demo` adds the demo's data. For a private package index and custom certificates, see
 # app/docs/containers.md.
 
-FROM python:3.11.14-slim-bookworm AS build
+FROM python:3.14.8-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 # Include pip, so that `pip install` in an application's image uses this Python.
 RUN ["python", "-m", "venv", "/opt/onceflow"]
@@ -22,7 +22,6 @@ COPY docker/requirements.lock docker/build.lock /src/docker/
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates \
     pip --python /opt/onceflow/bin/python install --no-deps --require-hashes --only-binary :all: \
         --requirement /src/docker/requirements.lock \
-    && pip --python /opt/onceflow/bin/python uninstall --yes setuptools \
     && pip install --no-deps --require-hashes --only-binary :all: \
         --requirement /src/docker/build.lock
 COPY pyproject.toml LICENSE /src/
@@ -33,7 +32,7 @@ RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheels /src \
     && pip --python /opt/onceflow/bin/python install --no-deps --no-index /wheels/*.whl \
     && chmod --recursive g=u /opt/onceflow
 
-FROM python:3.11.14-slim-bookworm AS worker
+FROM python:3.14.8-slim-bookworm AS worker
 # An unprivileged user with a numeric id for Kubernetes' runAsUser. It also owns the volumes that
 # are mounted on these directories.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/onceflow \

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import ast
 import gc
 import importlib
 import logging
 import math
 import os
-import sys
 from unittest import mock
 
 import pytest
@@ -42,24 +40,6 @@ settings.load_profile("onceflow")
 os.environ["PATH"] = search_path()
 for _name in ENDPOINT_VARIABLES:  # CI may itself run in Amazon ECS.
     os.environ.pop(_name, None)
-
-
-def _parse_without_gc(*arguments, parse=ast.parse, **options):
-    """Work around CPython issue 106905, which makes `ast.parse` fail if it is re-entered.
-
-    That happens when the garbage collector finalizes a failed future, which logs a traceback.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return parse(*arguments, **options)
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-if sys.version_info < (3, 12, 2):
-    ast.parse = _parse_without_gc
 
 pytest_plugins = [
     "harness.kafka.cluster",

@@ -20,14 +20,10 @@ concurrency:
 jobs:
   test:
     if: github.event_name != 'schedule'
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"] # the oldest and the newest supported version
     runs-on: ubuntu-24.04
     container:
       # The tests take their databases and their browser from Debian's packages.
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.14-bookworm
       options: --init --shm-size=1g
     timeout-minutes: 90
     steps:
@@ -36,13 +32,13 @@ jobs:
           fetch-depth: 0 # tests read the earlier releases from the history
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run test ${{ matrix.python }}
+      - run: .ci/run
 
   long:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # A test starts its own Docker engine, whose data cannot be on the container's overlay.
       options: --init --shm-size=1g --privileged --volume /tmp
     timeout-minutes: 360

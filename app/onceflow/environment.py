@@ -29,13 +29,11 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 from uuid import UUID
 
 from onceflow.cgroups import read_memory_limit
 from onceflow.ecs_task import TaskMemory, fetch_task_memory
-
-Client = TypeVar("Client")
 
 _LOCK_RETRY_S = 0.01
 _LOCK_RETRIES_MAX = 100
@@ -146,7 +144,7 @@ class Environment:
         """Block until one of the futures is done, or the timeout has passed."""
         concurrent.futures.wait(futures, timeout_s, concurrent.futures.FIRST_COMPLETED)
 
-    def kafka_client(
+    def kafka_client[Client](
         self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]
     ) -> Client:
         """Create a `Producer`, `Consumer` or `AdminClient` of confluent_kafka."""

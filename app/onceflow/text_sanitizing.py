@@ -90,7 +90,7 @@ def format_timestamp(unix_s: float) -> str:
     """
     try:
         return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%d %H:%M:%S")
-    except (OSError, OverflowError, ValueError):
+    except OSError, OverflowError, ValueError:
         return f"{unix_s:g} s"
 
 
@@ -161,7 +161,7 @@ def _format_json_fallback(value: object) -> str:
         plain = json.loads(json.dumps(plain), parse_constant=lambda _: None)
         written = json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
         return _SURROGATES.sub(lambda found: f"\\\\u{ord(found[0]):04x}", written)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return '"<unprintable value>"'
 
 

@@ -151,5 +151,5 @@ def fetch(url):
     try:
         with urllib.request.urlopen(url, timeout=5) as answer:
             return answer.read().decode()
-    except (urllib.error.URLError, ConnectionError, TimeoutError):
+    except urllib.error.URLError, ConnectionError, TimeoutError:
         return None

@@ -107,7 +107,7 @@ def parameters(call: Any) -> list[str]:
         return []  # Python 3.14 knows its parameter
     try:
         found = inspect.signature(call).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     parts = []
     for each in found:
@@ -121,6 +121,7 @@ def parameters(call: Any) -> list[str]:
 
 def choices(kind: object) -> list[object]:
     """The values of an enum or of literals; [] for another type."""
+    kind = getattr(kind, "__value__", kind)
     if get_origin(kind) is Literal:
         return [*get_args(kind)]
     is_enum = isinstance(kind, type) and issubclass(kind, Enum)

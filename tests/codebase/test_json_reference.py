@@ -167,6 +167,7 @@ class Found(typing.NamedTuple):
 
 def collect(source: object, found: Found) -> None:
     """Add what a type, including the types of its fields, or a function puts into a document."""
+    source = getattr(source, "__value__", source)
     for argument in typing.get_args(source):
         collect(argument, found)
     source = typing.get_origin(source) or source

@@ -249,7 +249,7 @@ def by_arrow(row):
     try:
         table = pa.Table.from_pylist([row])
         return table if repr(table_to_rows(table)) == repr([row]) else None
-    except (pa.ArrowException, SerializationError, OverflowError, UnicodeError, TypeError):
+    except pa.ArrowException, SerializationError, OverflowError, UnicodeError, TypeError:
         return None
 
 

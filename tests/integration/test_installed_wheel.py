@@ -82,7 +82,6 @@ def test_an_installed_wheel_prints_the_manual(run):
 
 def test_a_wheel_from_the_sdist_has_the_same_files(wheel, tmp_path):
     with tarfile.open(build("sdist", _REPOSITORY, tmp_path / "sdist")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(tmp_path / "source")
     (source,) = (tmp_path / "source").iterdir()
     rebuilt = build("wheel", source, tmp_path / "rebuilt")

@@ -1,7 +1,4 @@
-"""The package with exactly the lower bounds of ``pyproject.toml``, which an installer would keep.
-
-The oldest versions have wheels only for the oldest supported Python, so the tests use that.
-"""
+"""The package with exactly the lower bounds of ``pyproject.toml``, which an installer keeps."""
 
 from __future__ import annotations
 
@@ -21,7 +18,6 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.commands.command_line import walk_commands
 from harness.kafka.topics import committed_values, produce
-from harness.programs.prerequisites import skip_or_fail
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -47,17 +43,10 @@ def pin_lower_bounds(requirements):
     return [*{name: f"{name}{extras}=={bound}" for name, extras, bound in bounds}.values()]
 
 
-def find_oldest_python():
-    version = PROJECT["requires-python"].removeprefix(">=")
-    if sys.version.startswith(f"{version}."):
-        return sys.executable
-    return shutil.which(f"python{version}") or skip_or_fail(f"python{version} is missing")
-
-
 def install(directory, extras=(), tools=()):
     """Create an environment, and return a function that runs one of its programs."""
     python = directory / "bin" / "python"
-    subprocess.run([find_oldest_python(), "-m", "venv", directory], check=True)
+    subprocess.run([sys.executable, "-m", "venv", directory], check=True)
     pip = [python, "-m", "pip", "install"]
     if shutil.which("uv"):
         pip = ["uv", "pip", "install", "--python", python]

@@ -150,7 +150,7 @@ def test_a_corrupt_log_is_recovered_fully_or_without_its_tail_or_is_rejected(blo
         disk = MemoryDisk({**files, name: bytes(data)})
         try:
             log = DurableLog(disk, SEGMENT_BYTES)
-        except (StorageCorrupt, StorageUnknown):
+        except StorageCorrupt, StorageUnknown:
             outcomes["refused"] += 1
             continue
         assert log.newest_snapshot in snapshots, seed
@@ -237,7 +237,7 @@ def test_random_bytes_are_not_a_request_response_greeting_or_address_book():
         for decode in readers:
             try:
                 decode(body)
-            except (FrameRefused, InvalidOptions):
+            except FrameRefused, InvalidOptions:
                 continue
 
 

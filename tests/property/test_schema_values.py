@@ -186,7 +186,7 @@ def test_the_types_of_unions_are_those_that_fastavro_chooses(draw):
 
     try:
         expected = written(value)
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         expected = None
     choose = create_union_resolver(parsed, named) or (lambda given: given)
     with pytest.raises(ValueError) if expected is None else nullcontext():  # noqa: PT011

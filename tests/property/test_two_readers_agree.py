@@ -176,7 +176,7 @@ def fits(topic, raw):
             [held] = pa.array([value], field.type).to_pylist()
             if held != value or (value is None and not field.nullable):
                 return False
-    except (ValueError, TypeError, OverflowError, AttributeError, pa.ArrowException):
+    except ValueError, TypeError, OverflowError, AttributeError, pa.ArrowException:
         return False
     except faust.exceptions.ValueDecodeError:
         return False

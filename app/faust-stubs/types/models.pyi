@@ -4,11 +4,10 @@
 import builtins
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from datetime import datetime
-from typing import Any, ClassVar, Generic, TypeAlias
+from typing import Any, ClassVar, Generic, TypeVar
 
 from faust.exceptions import ValidationError
 from faust.types.codecs import CodecArg
-from typing_extensions import TypeVar
 
 __all__ = [
     "CoercionHandler",
@@ -22,11 +21,11 @@ __all__ = [
 
 T = TypeVar("T", default=Any)  # noqa: PYI001 - Faust imports it
 
-FieldMap: TypeAlias = Mapping[str, FieldDescriptorT]
-ModelArg: TypeAlias = type[Any]  # Faust also decodes into types such as int
-IsInstanceArgT: TypeAlias = type[Any] | tuple[type[Any], ...]
-CoercionHandler: TypeAlias = Callable[[Any], Any]
-CoercionMapping: TypeAlias = MutableMapping[IsInstanceArgT, CoercionHandler]
+type FieldMap = Mapping[str, FieldDescriptorT]
+type ModelArg = type[Any]  # Faust also decodes into types such as int
+type IsInstanceArgT = type[Any] | tuple[type[Any], ...]
+type CoercionHandler = Callable[[Any], Any]
+type CoercionMapping = MutableMapping[IsInstanceArgT, CoercionHandler]
 
 class ModelOptions:
     serializer: CodecArg

@@ -191,7 +191,9 @@ def onceflow(
     *,
     _version: Annotated[
         bool,
-        typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version."),
+        typer.Option(
+            "--version", callback=_show_version, is_eager=True, description="Show the version."
+        ),
     ] = False,
 ) -> None:
     """A Python stream processor for Apache Kafka with exactly-once processing."""

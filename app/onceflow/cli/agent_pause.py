@@ -12,14 +12,17 @@ from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connecte
 from onceflow.limits import TOPICS_CHECK_INTERVAL_S
 
 app = typer.Typer(
-    help="Pause or resume one agent while the workers keep running. Running workers apply the "
-    "change within seconds, and starting workers immediately.",
+    description="Pause or resume one agent while the workers keep running. Running workers apply "
+    "the change within seconds, and starting workers immediately.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
 )
 
 AgentArgument = Annotated[
-    str, typer.Argument(metavar="AGENT", help="The agent's name, as shown by 'onceflow topology'.")
+    str,
+    typer.Argument(
+        metavar="AGENT", description="The agent's name, as shown by 'onceflow topology'."
+    ),
 ]
 
 

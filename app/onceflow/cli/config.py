@@ -26,7 +26,9 @@ def config(
     *,
     explain: Annotated[
         bool,
-        typer.Option("--explain", help="Also show the source and a description of each setting."),
+        typer.Option(
+            "--explain", description="Also show the source and a description of each setting."
+        ),
     ] = False,
     output: OutputOption = "table",
 ) -> None:

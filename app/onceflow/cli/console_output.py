@@ -128,7 +128,7 @@ def format_utc_time(unix_ms: int) -> str:
     """
     try:
         utc_time = datetime.fromtimestamp(unix_ms // 1000, UTC)
-    except (OSError, OverflowError, ValueError):
+    except OSError, OverflowError, ValueError:
         return f"{unix_ms} ms"
     text = utc_time.strftime("%Y-%m-%dT%H:%M:%S")
     part_ms = unix_ms % 1000

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from onceflow_consensus.transport.codec import ChangeMemberRequest
 
 app = typer.Typer(
-    help="Run and manage the coordinator cluster (Raft or Multi-Paxos). The coordinator stores a "
-    "log of the transactions of two-phase-commit sinks, and a small key-value store. Its nodes "
-    "are called members. See 'onceflow docs in-doubt'.",
+    description="Run and manage the coordinator cluster (Raft or Multi-Paxos). The coordinator "
+    "stores a log of the transactions of two-phase-commit sinks, and a small key-value store. Its "
+    "nodes are called members. See 'onceflow docs in-doubt'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 success; 1 failure; 2 usage or configuration error; 3 the coordinator "
     "cluster is unreachable; 4 data at risk (find the cause before you restart).",
@@ -77,7 +77,9 @@ def status(connection: CoordinatorConnectionOptions, output: OutputOption = "tab
 @with_dataclass_options(CoordinatorConnectionOptions)
 def transfer(
     connection: CoordinatorConnectionOptions,
-    peer_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="Node id of the new leader.")],
+    peer_id: Annotated[
+        int, typer.Argument(metavar="ID", ge=1, description="Node id of the new leader.")
+    ],
     output: OutputOption = "table",
 ) -> None:
     """Transfer leadership to another node. This takes milliseconds and loses no data.
@@ -98,14 +100,14 @@ def transfer(
 @with_dataclass_options(CoordinatorConnectionOptions)
 def backup(
     connection: CoordinatorConnectionOptions,
-    file: Annotated[Path, typer.Argument(help="File to write. It must not exist.")],
+    file: Annotated[Path, typer.Argument(description="File to write. It must not exist.")],
     *,
     stale: Annotated[
         bool,
         typer.Option(
             "--stale",
-            help="Back up the first node that responds, even if the cluster has no leader. The "
-            "latest changes may be missing.",
+            description="Back up the first node that responds, even if the cluster has no leader. "
+            "The latest changes may be missing.",
         ),
     ] = False,
     output: OutputOption = "table",
@@ -125,7 +127,7 @@ def backup(
 @with_dataclass_options(CoordinatorNodeOptions)
 def restore(
     serving: CoordinatorNodeOptions,
-    file: Annotated[Path, typer.Argument(help="A file written by 'meta backup'.")],
+    file: Annotated[Path, typer.Argument(description="A file written by 'meta backup'.")],
 ) -> None:
     """Restore a backup into the empty data directory of one node of a new cluster.
 
@@ -147,14 +149,14 @@ def restore(
 _COLUMNS = ("id", "role", "is_leader", "is_connected", "peer_address", "client_address")
 
 members = typer.Typer(
-    help="""List, add, promote or remove the nodes of the cluster.
+    description="""List, add, promote or remove the nodes of the cluster.
 
     Example: onceflow meta members -o json
     """,
     invoke_without_command=True,
 )
 
-MemberId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The node id.")]
+MemberId = Annotated[int, typer.Argument(metavar="ID", ge=1, description="The node id.")]
 
 
 @members.callback()
@@ -175,7 +177,7 @@ def add(
         str,
         typer.Argument(
             metavar="ID=PEER,CLIENT",
-            help="The node's id, its peer address (for other nodes) and its client address.",
+            description="The node's id, its peer address (for other nodes) and its client address.",
         ),
     ],
 ) -> None:

@@ -7,7 +7,7 @@ Bytes that are not valid UTF-8 are shown as backslash escapes.
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -20,25 +20,25 @@ if TYPE_CHECKING:
     from onceflow_consensus.client import GroupClient
     from onceflow_consensus.kv import Command, Query
 
-Answer = TypeVar("Answer")
 
 app = typer.Typer(
-    help="Use the coordinator cluster's small key-value store, for administration and tests.",
+    description="Use the coordinator cluster's small key-value store, for administration and "
+    "tests.",
     no_args_is_help=True,
     epilog="Exit codes: 0 success; 1 the key does not exist or the comparison failed; 2 usage "
     "error; 3 the coordinator cluster is unreachable.",
 )
 
-Key = Annotated[str, typer.Argument(help="The key.")]
+Key = Annotated[str, typer.Argument(description="The key.")]
 
 
 _Consistency = Annotated[
     Literal["linearizable", "session", "stale"],
     typer.Option(
         "--consistency",
-        help="linearizable: the result includes every write that was acknowledged before the "
-        "read. session: the result includes all writes up to --min-index. stale: the result is "
-        "the local state of the node that responds, no older than --max-age-ms if that is set.",
+        description="linearizable: the result includes every write that was acknowledged before "
+        "the read. session: the result includes all writes up to --min-index. stale: the result "
+        "is the local state of the node that responds, no older than --max-age-ms if that is set.",
     ),
 ]
 
@@ -48,7 +48,7 @@ _Consistency = Annotated[
 def put(
     connection: CoordinatorConnectionOptions,
     key: Key,
-    value: Annotated[str, typer.Argument(help="The value.")],
+    value: Annotated[str, typer.Argument(description="The value.")],
     output: OutputOption = "table",
 ) -> None:
     """Set a key. The command retries until --timeout; the write is applied at most once.
@@ -68,15 +68,16 @@ def cas(
     expected: Annotated[
         str,
         typer.Argument(
-            help="The expected current value, or the expected version with --by version."
+            description="The expected current value, or the expected version with --by version."
         ),
     ],
-    value: Annotated[str, typer.Argument(help="The value to set.")],
+    value: Annotated[str, typer.Argument(description="The value to set.")],
     by: Annotated[
         Literal["value", "version"],
         typer.Option(
             "--by",
-            help="Compare the value or the version. Version 0 means that the key must not exist.",
+            description="Compare the value or the version. Version 0 means that the key must not "
+            "exist.",
         ),
     ] = "value",
     output: OutputOption = "table",
@@ -122,16 +123,17 @@ def get(
         int,
         typer.Option(
             "--min-index",
-            min=0,
-            help="With --consistency session: the 'index' of an earlier response (see -o json).",
+            ge=0,
+            description="With --consistency session: the 'index' of an earlier response (see -o "
+            "json).",
         ),
     ] = 0,
     max_age_ms: Annotated[
         int,
         typer.Option(
             "--max-age-ms",
-            min=0,
-            help="With --consistency stale: the maximum age in ms. 0 means no limit.",
+            ge=0,
+            description="With --consistency stale: the maximum age in ms. 0 means no limit.",
         ),
     ] = 0,
     output: OutputOption = "table",
@@ -162,11 +164,13 @@ def get(
 def scan(
     connection: CoordinatorConnectionOptions,
     prefix: Annotated[
-        str, typer.Argument(help="List only keys with this prefix. Default: all keys.")
+        str, typer.Argument(description="List only keys with this prefix. Default: all keys.")
     ] = "",
-    after: Annotated[str, typer.Option(help="Start after this key, to get the next page.")] = "",
+    after: Annotated[
+        str, typer.Option(description="Start after this key, to get the next page.")
+    ] = "",
     limit: Annotated[
-        int, typer.Option(min=1, max=1_000, help="Maximum number of keys per page.")
+        int, typer.Option(ge=1, le=1_000, description="Maximum number of keys per page.")
     ] = 1_000,
     consistency: _Consistency = "linearizable",
     output: OutputOption = "table",
@@ -220,7 +224,7 @@ def _submit_write(
         raise typer.Exit(1)
 
 
-def _run_kv_query(
+def _run_kv_query[Answer](
     connection: CoordinatorConnectionOptions,
     query: Query,
     response_type: type[Answer],

@@ -44,20 +44,21 @@ _Cluster = Annotated[
     str,
     typer.Option(
         "--cluster",
-        help="Name of the coordinator cluster. Nodes and clients with a different name are "
+        description="Name of the coordinator cluster. Nodes and clients with a different name are "
         "rejected.",
     ),
 ]
 TlsFolder = Annotated[
     Path | None,
     typer.Option(
-        "--tls", help=f"Connect with TLS, using {', '.join(TLS_FILES)} from this directory."
+        "--tls", description=f"Connect with TLS, using {', '.join(TLS_FILES)} from this directory."
     ),
 ]
 TokenFile = Annotated[
     Path | None,
     typer.Option(
-        "--token-file", help="File with the token that clients use to authenticate to the nodes."
+        "--token-file",
+        description="File with the token that clients use to authenticate to the nodes.",
     ),
 ]
 
@@ -71,8 +72,8 @@ class CoordinatorConnectionOptions:
         typer.Option(
             "--endpoints",
             envvar="ONCEFLOW_META_ENDPOINTS",
-            help="Client addresses of coordinator nodes: host:port,host:port. One reachable node "
-            "is enough.",
+            description="Client addresses of coordinator nodes: host:port,host:port. One "
+            "reachable node is enough.",
         ),
     ] = DEFAULT_ENDPOINT
     cluster: _Cluster = DEFAULT_CLUSTER
@@ -80,7 +81,9 @@ class CoordinatorConnectionOptions:
     token_file: TokenFile = None
     timeout_s: Annotated[
         float,
-        typer.Option("--timeout", min=0.1, help="Seconds to wait for a response from the cluster."),
+        typer.Option(
+            "--timeout", ge=0.1, description="Seconds to wait for a response from the cluster."
+        ),
     ] = 10.0
 
     def to_client_options(self) -> ClientOptions:
@@ -96,19 +99,19 @@ class CoordinatorNodeOptions:
     """Command-line options for running a coordinator node."""
 
     directory: Annotated[
-        Path, typer.Option("--dir", help="Data directory. Each node needs its own.")
+        Path, typer.Option("--dir", description="Data directory. Each node needs its own.")
     ]
     peer_id: Annotated[
         int,
-        typer.Option("--id", min=1, help="The node id. Never reuse it for another node."),
+        typer.Option("--id", ge=1, description="The node id. Never reuse it for another node."),
     ] = 1
     member: Annotated[
         list[str] | None,
         typer.Option(
             "--member",
             metavar="ID=PEER,CLIENT",
-            help="A node's id, its peer address (for other nodes) and its client address. Repeat "
-            "the option for each node, and pass the same list to all nodes. Default: "
+            description="A node's id, its peer address (for other nodes) and its client address. "
+            "Repeat the option for each node, and pass the same list to all nodes. Default: "
             f"{DEFAULT_MEMBER}.",
         ),
     ] = None
@@ -116,21 +119,22 @@ class CoordinatorNodeOptions:
         str | None,
         typer.Option(
             metavar="PEER,CLIENT",
-            help="Listen on these addresses instead of the node's addresses in --member.",
+            description="Listen on these addresses instead of the node's addresses in --member.",
         ),
     ] = None
     joining: Annotated[
         bool,
         typer.Option(
             "--join",
-            help="Start with no state, and wait until 'meta members add' adds this node to an "
-            "existing cluster.",
+            description="Start with no state, and wait until 'meta members add' adds this node to "
+            "an existing cluster.",
         ),
     ] = False
     engine: Annotated[
         Literal["raft", "paxos"],
         typer.Option(
-            help="Consensus protocol. It must be the same on all nodes and cannot be changed later."
+            description="Consensus protocol. It must be the same on all nodes and cannot be "
+            "changed later."
         ),
     ] = "raft"
     cluster: _Cluster = DEFAULT_CLUSTER
@@ -138,14 +142,16 @@ class CoordinatorNodeOptions:
         Path | None,
         typer.Option(
             "--peer-tls",
-            help=f"Use mutual TLS between nodes, with {', '.join(TLS_FILES)} from this directory.",
+            description=f"Use mutual TLS between nodes, with {', '.join(TLS_FILES)} from this "
+            "directory.",
         ),
     ] = None
     client_tls: Annotated[
         Path | None,
         typer.Option(
             "--client-tls",
-            help=f"Use mutual TLS for clients, with {', '.join(TLS_FILES)} from this directory.",
+            description=f"Use mutual TLS for clients, with {', '.join(TLS_FILES)} from this "
+            "directory.",
         ),
     ] = None
     token_file: TokenFile = None
@@ -153,25 +159,25 @@ class CoordinatorNodeOptions:
         int | None,
         typer.Option(
             "--snapshot-log-bytes",
-            min=4096,
-            help="Take a snapshot and compact the log after this many bytes of commands. Default: "
-            "64 MB.",
+            ge=4096,
+            description="Take a snapshot and compact the log after this many bytes of commands. "
+            "Default: 64 MB.",
         ),
     ] = None
     trace: Annotated[
         Path | None,
         typer.Option(
             "--trace",
-            help="Append a JSON line to this file for every state transition and message, for "
-            "programs that verify the protocol. The file grows without limit.",
+            description="Append a JSON line to this file for every state transition and message, "
+            "for programs that verify the protocol. The file grows without limit.",
         ),
     ] = None
     http: Annotated[
         str | None,
         typer.Option(
             envvar="ONCEFLOW_HTTP",
-            help=f"Address (host:port) of the status page, /metrics and /health, or {HTTP_OFF!r}. "
-            "Default: 127.0.0.1:9464, or the next free port.",
+            description="Address (host:port) of the status page, /metrics and /health, or "
+            f"{HTTP_OFF!r}. Default: 127.0.0.1:9464, or the next free port.",
         ),
     ] = None
     http_tls_cert: Annotated[
@@ -179,7 +185,7 @@ class CoordinatorNodeOptions:
         typer.Option(
             "--http-tls-cert",
             envvar="ONCEFLOW_HTTP_TLS_CERT",
-            help="PEM file with a certificate. Enables TLS for --http.",
+            description="PEM file with a certificate. Enables TLS for --http.",
         ),
     ] = None
     http_tls_key: Annotated[
@@ -187,7 +193,7 @@ class CoordinatorNodeOptions:
         typer.Option(
             "--http-tls-key",
             envvar="ONCEFLOW_HTTP_TLS_KEY",
-            help="PEM file with the private key for --http-tls-cert.",
+            description="PEM file with the private key for --http-tls-cert.",
         ),
     ] = None
     http_token_file: Annotated[
@@ -195,8 +201,8 @@ class CoordinatorNodeOptions:
         typer.Option(
             "--http-token-file",
             envvar="ONCEFLOW_HTTP_TOKEN_FILE",
-            help="File with the token that clients of --http must send. Health probes do not need "
-            "it.",
+            description="File with the token that clients of --http must send. Health probes do "
+            "not need it.",
         ),
     ] = None
     http_token: Annotated[
@@ -204,8 +210,8 @@ class CoordinatorNodeOptions:
         typer.Option(
             "--http-token",
             envvar="ONCEFLOW_HTTP_TOKEN",
-            help="The token for --http. Prefer the environment variable, because other users can "
-            "read command lines.",
+            description="The token for --http. Prefer the environment variable, because other "
+            "users can read command lines.",
         ),
     ] = field(default=None, repr=False)
     http_exposure: Annotated[
@@ -213,8 +219,8 @@ class CoordinatorNodeOptions:
         typer.Option(
             "--http-exposure",
             envvar="ONCEFLOW_HTTP_EXPOSURE",
-            help="What to do if --http is reachable from other machines without both TLS and a "
-            "token: refuse to start, or allow it.",
+            description="What to do if --http is reachable from other machines without both TLS "
+            "and a token: refuse to start, or allow it.",
         ),
     ] = "refuse"
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from typing import TypeVar
 
 from onceflow.cli.coordinator_options import CoordinatorConnectionOptions, translate_cluster_errors
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
@@ -17,8 +16,6 @@ from onceflow_consensus.transport import codec
 from onceflow_consensus.transport.addresses import Address, create_client_tls_context
 from onceflow_consensus.transport.connection import FramedConnection
 from onceflow_consensus.transport.peer_connections import open_framed_connection
-
-Result = TypeVar("Result")
 
 _RESPONSE_TIMEOUT_S = 3.0
 """The seconds to wait for each response from a coordinator node.
@@ -33,7 +30,7 @@ _ADVICE = {
 }
 
 
-def run_with_coordinator_client(
+def run_with_coordinator_client[Result](
     connection: CoordinatorConnectionOptions,
     operation: Callable[[GroupClient], Coroutine[None, None, Result]],
 ) -> Result:

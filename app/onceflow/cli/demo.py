@@ -14,10 +14,10 @@ from onceflow.errors import OnceflowError
 app = typer.Typer()
 
 Flights = Annotated[
-    int | None, typer.Option(min=1, help="Use only the first N flights. Default: all.")
+    int | None, typer.Option(ge=1, description="Use only the first N flights. Default: all.")
 ]
 Seed = Annotated[
-    int, typer.Option(help="Seed for the random delays that put the flights out of order.")
+    int, typer.Option(description="Seed for the random delays that put the flights out of order.")
 ]
 
 
@@ -33,25 +33,27 @@ def demo(
         Break | None,
         typer.Option(
             "--break",
-            help="Inject a fault to show that verification reports FAILED: lose flights (drop), "
-            "count some flights twice (double), write outdated table entries (stale), move "
-            "entries to the wrong partitions (misplace), or make the new version emit output "
+            description="Inject a fault to show that verification reports FAILED: lose flights "
+            "(drop), count some flights twice (double), write outdated table entries (stale), "
+            "move entries to the wrong partitions (misplace), or make the new version emit output "
             "before the cutover (early), emit windows again (twice) or skip entries of a carried "
             "table (miscopy).",
         ),
     ] = None,
     flights: Flights = None,
     kills: Annotated[
-        int, typer.Option(min=0, help="Number of times to kill a worker with SIGKILL.")
+        int, typer.Option(ge=0, description="Number of times to kill a worker with SIGKILL.")
     ] = 4,
-    workers: Annotated[int, typer.Option(min=1, max=4, help="Number of worker processes.")] = 2,
+    workers: Annotated[
+        int, typer.Option(ge=1, le=4, description="Number of worker processes.")
+    ] = 2,
     seed: Seed = 2013,
     quick: Annotated[
         bool,
         typer.Option(
             "--quick",
-            help="Run a shorter demo of about a minute: January's flights only, two kills and "
-            "no rescaling.",
+            description="Run a shorter demo of about a minute: January's flights only, two kills "
+            "and no rescaling.",
         ),
     ] = False,
 ) -> None:
@@ -108,10 +110,10 @@ def publish(
     broker: Annotated[
         str,
         typer.Option(
-            envvar="ONCEFLOW_BROKER", help="Kafka bootstrap servers: host:port,host:port."
+            envvar="ONCEFLOW_BROKER", description="Kafka bootstrap servers: host:port,host:port."
         ),
     ],
-    rate: Annotated[int, typer.Option(min=1, help="Flights per second.")] = 200,
+    rate: Annotated[int, typer.Option(ge=1, description="Flights per second.")] = 200,
     flights: Flights = None,
     seed: Seed = 2013,
 ) -> None:

@@ -24,7 +24,7 @@ def dev(
     processes: Processes = None,
     port: Annotated[
         int,
-        typer.Option(min=1, max=65_535, help="Port of the local Kafka broker."),
+        typer.Option(ge=1, le=65_535, description="Port of the local Kafka broker."),
     ] = PORT,
     log_level: LogLevelOption = "info",
 ) -> None:

@@ -48,8 +48,8 @@ digits.
 """
 
 app = typer.Typer(
-    help="List, inspect, replay and discard dead-letter records.\n\nThe dead-letter queue (DLQ) "
-    "holds the records that failed permanently. See 'onceflow docs error-handling'.",
+    description="List, inspect, replay and discard dead-letter records.\n\nThe dead-letter queue "
+    "(DLQ) holds the records that failed permanently. See 'onceflow docs error-handling'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 a dead-letter record was not found or cannot be replayed, 2 usage "
     "or configuration error, 3 Kafka is not reachable, 4 fenced by another 'dlq replay', or a "
@@ -75,21 +75,22 @@ class DeadLetterFilter:
         int | None, timestamp_option("--until", "Only records dead-lettered before this time")
     ] = None
     topic: Annotated[
-        str | None, typer.Option("--topic", help="Only records that came from this topic.")
+        str | None, typer.Option("--topic", description="Only records that came from this topic.")
     ] = None
     agent: Annotated[
-        str | None, typer.Option("--agent", help="Only records on which this agent failed.")
+        str | None, typer.Option("--agent", description="Only records on which this agent failed.")
     ] = None
     error: Annotated[
-        str | None, typer.Option("--error", help="Only records whose error contains this text.")
+        str | None,
+        typer.Option("--error", description="Only records whose error contains this text."),
     ] = None
     of: Annotated[
         str | None,
         typer.Option(
             "--of",
             metavar="ID",
-            help="After a blue/green upgrade, use the dead-letter queue of another version (its "
-            "application id). Replayed records go to the version that is active.",
+            description="After a blue/green upgrade, use the dead-letter queue of another version "
+            "(its application id). Replayed records go to the version that is active.",
         ),
     ] = None
 
@@ -119,7 +120,8 @@ class RedriveOptions(DeadLetterFilter):
     everything: Annotated[
         bool,
         typer.Option(
-            "--all", help="Replay all dead-letter records. Without --all, specify ids or filters."
+            "--all",
+            description="Replay all dead-letter records. Without --all, specify ids or filters.",
         ),
     ] = False
     time_ms: Annotated[
@@ -134,7 +136,7 @@ class RedriveOptions(DeadLetterFilter):
         bool,
         typer.Option(
             "--accept",
-            help="Also replay records that replace a newer value in a compacted topic.",
+            description="Also replay records that replace a newer value in a compacted topic.",
         ),
     ] = False
     by: ByOption = "somebody"
@@ -147,7 +149,8 @@ class DiscardOptions(DeadLetterFilter):
     everything: Annotated[
         bool,
         typer.Option(
-            "--all", help="Discard all dead-letter records. Without --all, specify ids or filters."
+            "--all",
+            description="Discard all dead-letter records. Without --all, specify ids or filters.",
         ),
     ] = False
     by: ByOption = "somebody"
@@ -156,7 +159,8 @@ class DiscardOptions(DeadLetterFilter):
 PlacesArgument = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[PARTITION:OFFSET]...", help="Ids of dead-letter records, as shown by 'dlq list'."
+        metavar="[PARTITION:OFFSET]...",
+        description="Ids of dead-letter records, as shown by 'dlq list'.",
     ),
 ]
 
@@ -170,7 +174,10 @@ def list_records(
     limit: Annotated[
         int,
         typer.Option(
-            "--limit", min=1, max=100_000, help="Show at most this many records, the newest ones."
+            "--limit",
+            ge=1,
+            le=100_000,
+            description="Show at most this many records, the newest ones.",
         ),
     ] = 100,
     broker: BrokerOption = None,
@@ -227,7 +234,7 @@ def show(
         str,
         typer.Argument(
             metavar="PARTITION:OFFSET",
-            help="The id of the dead-letter record, as shown by 'dlq list'.",
+            description="The id of the dead-letter record, as shown by 'dlq list'.",
         ),
     ],
     *,
@@ -275,15 +282,16 @@ def replay(
         int,
         typer.Option(
             "--limit",
-            min=1,
-            max=1_000_000,
-            help="Replay at most this many records, the oldest ones.",
+            ge=1,
+            le=1_000_000,
+            description="Replay at most this many records, the oldest ones.",
         ),
     ] = 10_000,
     is_each: Annotated[
         bool,
         typer.Option(
-            "--letters", help="List every dead-letter record instead of counts by error type."
+            "--letters",
+            description="List every dead-letter record instead of counts by error type.",
         ),
     ] = False,
     execute: ExecuteOption = False,

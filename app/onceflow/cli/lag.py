@@ -43,19 +43,19 @@ def lag(
             "--app",
             "-A",
             metavar="ID",
-            help="The application id, instead of MODULE:APP. No code is imported.",
+            description="The application id, instead of MODULE:APP. No code is imported.",
         ),
     ] = None,
     watch_s: Annotated[
         float | None,
-        typer.Option("--watch", min=0.5, help="Repeat every N seconds, until Ctrl-C."),
+        typer.Option("--watch", ge=0.5, description="Repeat every N seconds, until Ctrl-C."),
     ] = None,
     requires_drained: Annotated[
         bool,
         typer.Option(
             "--require-drained",
-            help="Exit with code 1 while records wait in the topics that the running version "
-            "reads, or rows in its outboxes. Needs MODULE:APP.",
+            description="Exit with code 1 while records wait in the topics that the running "
+            "version reads, or rows in its outboxes. Needs MODULE:APP.",
         ),
     ] = False,
     is_each: AllPartitionsOption = False,

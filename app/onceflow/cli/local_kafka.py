@@ -30,7 +30,7 @@ The command checks that its brokers and its parent process are still running.
 """
 
 app = typer.Typer(
-    help="Manage a local Apache Kafka cluster for development and tests.",
+    description="Manage a local Apache Kafka cluster for development and tests.",
     no_args_is_help=True,
     epilog="Exit codes: 0 success; 1 failure; 2 usage or configuration error; 3 Kafka is "
     "unreachable.",
@@ -41,16 +41,17 @@ _StartedPort = Annotated[
     int,
     typer.Option(
         "--port",
-        help="The port that was passed to 'kafka start'. 0 selects the cluster that was started "
-        "without --port, or else the only running cluster.",
-        min=0,
-        max=65_535,
+        description="The port that was passed to 'kafka start'. 0 selects the cluster that was "
+        "started without --port, or else the only running cluster.",
+        ge=0,
+        le=65_535,
     ),
 ]
 _Directory = Annotated[
     Path | None,
     typer.Option(
-        "--dir", help="Directory for data and logs. Default: a directory in the onceflow cache."
+        "--dir",
+        description="Directory for data and logs. Default: a directory in the onceflow cache.",
     ),
 ]
 
@@ -59,13 +60,16 @@ _Directory = Annotated[
 def start(
     *,
     port: Annotated[
-        int, typer.Option(help="Port of the first broker. 0 picks a free port.", min=0, max=65_535)
+        int,
+        typer.Option(description="Port of the first broker. 0 picks a free port.", ge=0, le=65_535),
     ] = 0,
     directory: _Directory = None,
-    brokers: Annotated[int, typer.Option(help="Number of brokers: 1 or 3.")] = 1,
-    heap_mb: Annotated[int, typer.Option(help="Java heap of each broker, in MB.", min=128)] = 512,
+    brokers: Annotated[int, typer.Option(description="Number of brokers: 1 or 3.")] = 1,
+    heap_mb: Annotated[
+        int, typer.Option(description="Java heap of each broker, in MB.", ge=128)
+    ] = 512,
     foreground: Annotated[
-        bool, typer.Option("--foreground", help="Run until Ctrl-C, then stop the brokers.")
+        bool, typer.Option("--foreground", description="Run until Ctrl-C, then stop the brokers.")
     ] = False,
     output: OutputOption = "table",
 ) -> None:

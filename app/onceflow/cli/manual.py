@@ -25,7 +25,9 @@ _CODE_BLOCK_OR_HEADING = re.compile(
 def docs(
     page: Annotated[
         str | None,
-        typer.Argument(metavar="PAGE", help="The name of a page, or PAGE#SECTION for one section."),
+        typer.Argument(
+            metavar="PAGE", description="The name of a page, or PAGE#SECTION for one section."
+        ),
     ] = None,
 ) -> None:
     """Print a page of the manual as Markdown. Without PAGE, list the pages.

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from onceflow.operate.outbox import OutboxStatus
 
 app = typer.Typer(
-    help="Inspect outbox sinks, and set where their delivery resumes. See "
+    description="Inspect outbox sinks, and set where their delivery resumes. See "
     "'onceflow docs disaster-recovery'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka or the database "
@@ -32,7 +32,8 @@ app = typer.Typer(
 )
 
 SinkOption = Annotated[
-    str | None, typer.Option("--sink", help="The name of one outbox sink. The default is all.")
+    str | None,
+    typer.Option("--sink", description="The name of one outbox sink. The default is all."),
 ]
 
 
@@ -93,9 +94,9 @@ def status(
 @app.command()
 def read(
     app_path: AppPath,
-    partition: Annotated[int, typer.Option(min=0, help="The outbox partition.")] = 0,
-    offset: Annotated[int, typer.Option(min=0, help="The first offset to print.")] = 0,
-    limit: Annotated[int, typer.Option(min=1, help="The maximum number of messages.")] = 100,
+    partition: Annotated[int, typer.Option(ge=0, description="The outbox partition.")] = 0,
+    offset: Annotated[int, typer.Option(ge=0, description="The first offset to print.")] = 0,
+    limit: Annotated[int, typer.Option(ge=1, description="The maximum number of messages.")] = 100,
     sink: SinkOption = None,
     broker: BrokerOption = None,
 ) -> None:
@@ -124,8 +125,8 @@ def resume(
     to: Annotated[
         Literal["earliest", "latest"] | None,
         typer.Option(
-            help="Where partitions without usable progress resume: earliest if the database has "
-            "none of their messages, latest if it has all of them."
+            description="Where partitions without usable progress resume: earliest if the "
+            "database has none of their messages, latest if it has all of them."
         ),
     ] = None,
     offsets: Annotated[
@@ -133,17 +134,18 @@ def resume(
         typer.Option(
             "--offset",
             metavar="PARTITION=OFFSET",
-            help="The first message of a partition that the database lacks. Repeatable.",
+            description="The first message of a partition that the database lacks. Repeatable.",
         ),
     ] = None,
     is_all: Annotated[
-        bool, typer.Option("--all", help="Apply --to also to partitions with usable progress.")
+        bool,
+        typer.Option("--all", description="Apply --to also to partitions with usable progress."),
     ] = False,
     discard_valid: Annotated[
         bool,
         typer.Option(
             "--discard-valid",
-            help="Let --offset skip the valid rows of a merged Iceberg message too.",
+            description="Let --offset skip the valid rows of a merged Iceberg message too.",
         ),
     ] = False,
     sink: SinkOption = None,

@@ -44,23 +44,24 @@ def check(
     probe: Annotated[
         bool,
         typer.Option(
-            help="Commit a test transaction to a temporary topic, onceflow-check-..., which is "
-            "deleted afterwards. With --no-probe, the command creates nothing in Kafka."
+            description="Commit a test transaction to a temporary topic, onceflow-check-..., "
+            "which is deleted afterwards. With --no-probe, the command creates nothing in Kafka."
         ),
     ] = True,
     sinks: Annotated[
         bool,
         typer.Option(
             "--sinks",
-            help="Also open the sinks, as a worker does when it starts. This creates their tables "
-            "if they are missing.",
+            description="Also open the sinks, as a worker does when it starts. This creates their "
+            "tables if they are missing.",
         ),
     ] = False,
     requires_rolling_restart: Annotated[
         bool,
         typer.Option(
             "--require-rolling-restart",
-            help="Fail unless the code can be deployed by a rolling restart, or has never run.",
+            description="Fail unless the code can be deployed by a rolling restart, or has never "
+            "run.",
         ),
     ] = False,
     output: OutputOption = "table",

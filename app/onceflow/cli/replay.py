@@ -60,7 +60,9 @@ _PRINTED_DIFFERENCES_MAX = 20
 SaveOption = Annotated[
     Path | None,
     typer.Option(
-        "--save", metavar="FILE", help="Save all results to this file, for a later --against."
+        "--save",
+        metavar="FILE",
+        description="Save all results to this file, for a later --against.",
     ),
 ]
 AgainstOption = Annotated[
@@ -68,8 +70,8 @@ AgainstOption = Annotated[
     typer.Option(
         "--against",
         metavar="FILE",
-        help="Replay the period in this --save file, and show how the results differ from the "
-        "saved results.",
+        description="Replay the period in this --save file, and show how the results differ from "
+        "the saved results.",
     ),
 ]
 ExpectOption = Annotated[
@@ -77,14 +79,14 @@ ExpectOption = Annotated[
     typer.Option(
         "--expect",
         metavar="NAME",
-        help="Exclude this topic or table from the comparison. Repeatable.",
+        description="Exclude this topic or table from the comparison. Repeatable.",
     ),
 ]
 CallsOption = Annotated[
     bool,
     typer.Option(
         "--with-calls",
-        help="Let agents call external services again. Without this option, such a call is "
+        description="Let agents call external services again. Without this option, such a call is "
         "blocked and the command exits with code 2.",
     ),
 ]
@@ -107,7 +109,7 @@ class ReplayCliOptions:
         typer.Option(
             "--key",
             "-k",
-            help="Show only the input records, output and table entries for this key.",
+            description="Show only the input records, output and table entries for this key.",
         ),
     ] = None
     with_calls: CallsOption = False

@@ -41,17 +41,17 @@ class RescaleCliOptions:
         float,
         typer.Option(
             "--settle",
-            min=0,
-            help="Settling time in seconds: how long producers may need to learn the new partition "
-            "count. Use a few times their metadata.max.age.ms.",
+            ge=0,
+            description="Settling time in seconds: how long producers may need to learn the new "
+            "partition count. Use a few times their metadata.max.age.ms.",
         ),
     ] = 900.0
     producers_stopped: Annotated[
         bool,
         typer.Option(
             "--producers-stopped",
-            help="Confirm that all producers of the input are stopped, or were restarted after the "
-            "partitions were added. This skips the settling time.",
+            description="Confirm that all producers of the input are stopped, or were restarted "
+            "after the partitions were added. This skips the settling time.",
         ),
     ] = False
     settled: Annotated[
@@ -59,7 +59,7 @@ class RescaleCliOptions:
         typer.Option(
             "--settled",
             metavar="TOPIC",
-            help="Confirm that all producers of this topic use its present partition count, "
+            description="Confirm that all producers of this topic use its present partition count, "
             "because they were restarted after it grew, or the settling time has passed since. "
             "If all growing inputs are settled at COUNT, the state moves in this run. Repeatable.",
         ),
@@ -68,8 +68,8 @@ class RescaleCliOptions:
         bool,
         typer.Option(
             "--shuffle",
-            help="Read no input between the two runs, even if COUNT is a multiple, so that no "
-            "record overtakes a timer or a window's callback. A shuffle cannot be undone.",
+            description="Read no input between the two runs, even if COUNT is a multiple, so that "
+            "no record overtakes a timer or a window's callback. A shuffle cannot be undone.",
         ),
     ] = False
     record_keys: Annotated[
@@ -77,18 +77,18 @@ class RescaleCliOptions:
         typer.Option(
             "--record-key",
             metavar="TABLE=MODULE:FUNCTION",
-            help="A function that returns the record key for a key of this table, if the two "
-            "differ. TABLE=same confirms that they are equal when the table has too few entries to "
-            "verify it. Repeatable.",
+            description="A function that returns the record key for a key of this table, if the "
+            "two differ. TABLE=same confirms that they are equal when the table has too few "
+            "entries to verify it. Repeatable.",
         ),
     ] = None
     undo: Annotated[
         bool,
         typer.Option(
             "--undo",
-            help="Move the state back to the old partitions, and let workers process only those. "
-            "This is possible until a worker has started after the move. The topics keep their new "
-            "partitions.",
+            description="Move the state back to the old partitions, and let workers process only "
+            "those. This is possible until a worker has started after the move. The topics keep "
+            "their new partitions.",
         ),
     ] = False
     endpoints: Endpoints = None
@@ -131,7 +131,7 @@ def rescale(
         str,
         typer.Argument(
             metavar="TOPIC=COUNT",
-            help="An input topic and its new partition count, which may be the count to "
+            description="An input topic and its new partition count, which may be the count to "
             "which another tool has raised it.",
         ),
     ],

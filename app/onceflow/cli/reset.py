@@ -59,14 +59,17 @@ class ResetCliOptions:
         str,
         typer.Option(
             "--to",
-            help="Where to start reading the input: earliest, latest, kept (the last committed "
-            f"offsets, or the offset backup if they have expired), or a time: {TIMESTAMP_FORMATS}.",
+            description="Where to start reading the input: earliest, latest, kept (the last "
+            "committed offsets, or the offset backup if they have expired), or a time: "
+            f"{TIMESTAMP_FORMATS}.",
         ),
     ] = "earliest"
     offsets: Annotated[
         list[str] | None,
         typer.Option(
-            "--offset", metavar=_OFFSET_METAVAR, help="Start offset of one partition. Repeatable."
+            "--offset",
+            metavar=_OFFSET_METAVAR,
+            description="Start offset of one partition. Repeatable.",
         ),
     ] = None
     at_end: Annotated[
@@ -74,25 +77,25 @@ class ResetCliOptions:
         typer.Option(
             "--at-end",
             metavar="TOPIC",
-            help="Start at the end of this topic. Specify every topic that the application both "
-            "writes and reads, if the reset rewinds its writer's input. The topics of group_by() "
-            "and joins are detected automatically. Repeatable.",
+            description="Start at the end of this topic. Specify every topic that the application "
+            "both writes and reads, if the reset rewinds its writer's input. The topics of "
+            "group_by() and joins are detected automatically. Repeatable.",
         ),
     ] = None
     keep_tables: Annotated[
         bool,
         typer.Option(
             "--keep-tables",
-            help="Set only the offsets and keep the state, so that the application resumes instead "
-            "of starting over. Requires --to kept, --to latest or a time.",
+            description="Set only the offsets and keep the state, so that the application resumes "
+            "instead of starting over. Requires --to kept, --to latest or a time.",
         ),
     ] = False
     sent_back_skipped: Annotated[
         bool,
         typer.Option(
             "--sent-back-skipped",
-            help="Confirm that the agents skip the copies that 'onceflow dlq replay' has written. "
-            "Otherwise each such record counts twice: as the original and as the copy.",
+            description="Confirm that the agents skip the copies that 'onceflow dlq replay' has "
+            "written. Otherwise each such record counts twice: as the original and as the copy.",
         ),
     ] = False
     endpoints: Endpoints = None

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from onceflow.operate.savepoint.manifest import Manifest, SavedInput
 
 app = typer.Typer(
-    help="Back up, inspect and restore an application's state. See 'onceflow docs savepoints'.",
+    description="Back up, inspect and restore an application's state. See 'onceflow docs "
+    "savepoints'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka, a sink or the "
     "object store is unavailable, 4 the savepoint is damaged or the command is refused.",
@@ -38,7 +39,7 @@ Location = Annotated[
     str,
     typer.Argument(
         metavar="LOCATION",
-        help="The savepoint's own directory, or a URI such as s3://backups/shop/monday.",
+        description="The savepoint's own directory, or a URI such as s3://backups/shop/monday.",
         show_default=False,
     ),
 ]
@@ -53,15 +54,18 @@ def create(
         float,
         typer.Option(
             "--max-pause",
-            min=0,
-            max=HOLD_S_MAX,
-            help="The longest pause of the workers, in seconds. Shorter pauses are tried first.",
+            ge=0,
+            le=HOLD_S_MAX,
+            description="The longest pause of the workers, in seconds. Shorter pauses are tried "
+            "first.",
         ),
     ] = 8.0,
     timeout_s: Annotated[
         float,
         typer.Option(
-            "--timeout", min=0, help="Seconds to wait until a sink has all output before the cut."
+            "--timeout",
+            ge=0,
+            description="Seconds to wait until a sink has all output before the cut.",
         ),
     ] = 120.0,
     broker: BrokerOption = None,

@@ -51,7 +51,7 @@ class RestoreCliOptions:
         typer.Option(
             "--drop",
             metavar="NAME",
-            help="Leave out this table, join or topic of the savepoint. Repeatable.",
+            description="Leave out this table, join or topic of the savepoint. Repeatable.",
         ),
     ] = None
     renames: Annotated[
@@ -59,7 +59,7 @@ class RestoreCliOptions:
         typer.Option(
             "--renamed",
             metavar="NEW=OLD",
-            help="A table, join, agent or topic that has another name in the savepoint. "
+            description="A table, join, agent or topic that has another name in the savepoint. "
             "Repeatable.",
         ),
     ] = None
@@ -68,7 +68,7 @@ class RestoreCliOptions:
         typer.Option(
             "--into",
             metavar="SUFFIX",
-            help="Restore a copy with its own id and outputs, which 'onceflow worker --into "
+            description="Restore a copy with its own id and outputs, which 'onceflow worker --into "
             "SUFFIX' runs. The original may keep running.",
         ),
     ] = None
@@ -76,7 +76,7 @@ class RestoreCliOptions:
         str | None,
         typer.Option(
             "--to",
-            help="Where to start reading the input, instead of at the savepoint's offsets: "
+            description="Where to start reading the input, instead of at the savepoint's offsets: "
             f"earliest, latest, or a time: {TIMESTAMP_FORMATS}.",
         ),
     ] = None
@@ -85,7 +85,7 @@ class RestoreCliOptions:
         typer.Option(
             "--offset",
             metavar="TOPIC:PARTITION=OFFSET",
-            help="Start offset of one input partition. Repeatable.",
+            description="Start offset of one input partition. Repeatable.",
         ),
     ] = None
     skipped_topics: Annotated[
@@ -93,16 +93,16 @@ class RestoreCliOptions:
         typer.Option(
             "--at-end",
             metavar="TOPIC",
-            help="Skip the records that this topic has received since the savepoint, because the "
-            "application is its only producer and will write them again. Repeatable.",
+            description="Skip the records that this topic has received since the savepoint, "
+            "because the application is its only producer and will write them again. Repeatable.",
         ),
     ] = None
     sent_back_skipped: Annotated[
         bool,
         typer.Option(
             "--sent-back-skipped",
-            help="Confirm that the agents skip the copies that 'onceflow dlq replay' has written "
-            "of records that failed after the savepoint.",
+            description="Confirm that the agents skip the copies that 'onceflow dlq replay' has "
+            "written of records that failed after the savepoint.",
         ),
     ] = False
     endpoints: Endpoints = None
@@ -137,7 +137,9 @@ def restore(
     location: Annotated[
         str,
         typer.Argument(
-            metavar="LOCATION", help="The directory or URL of the savepoint.", show_default=False
+            metavar="LOCATION",
+            description="The directory or URL of the savepoint.",
+            show_default=False,
         ),
     ],
     *,

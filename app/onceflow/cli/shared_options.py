@@ -11,18 +11,15 @@ import time
 from collections.abc import Callable
 from dataclasses import MISSING, fields
 from inspect import Parameter, Signature, signature
-from typing import Annotated, Any, Final, Literal, TypeVar, get_type_hints
+from typing import Annotated, Any, Final, Literal, get_type_hints
 
 import typer
 
 from onceflow import text_sanitizing
 from onceflow.errors import ConfigError
 
-Group = TypeVar("Group")
-Result = TypeVar("Result")
 
-
-def with_dataclass_options(
+def with_dataclass_options[Result, Group](
     group: type[Group],
 ) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
     """Return a decorator that turns each field of a dataclass into a command-line option.
@@ -64,7 +61,7 @@ def with_dataclass_options(
 
 
 AllPartitionsOption = Annotated[
-    bool, typer.Option("--all", help="Show every partition, even if there are many.")
+    bool, typer.Option("--all", description="Show every partition, even if there are many.")
 ]
 
 LISTED_PARTITIONS_MAX: Final = 20
@@ -74,21 +71,23 @@ If there are more partitions, the command shows one row per topic.
 """
 
 OutputOption = Annotated[
-    Literal["table", "json"], typer.Option("--output", "-o", help="Output format.")
+    Literal["table", "json"], typer.Option("--output", "-o", description="Output format.")
 ]
 PartitionOption = Annotated[
-    int | None, typer.Option("--partition", min=0, help="Read only this partition.")
+    int | None, typer.Option("--partition", ge=0, description="Read only this partition.")
 ]
 ExecuteOption = Annotated[
     bool,
     typer.Option(
-        "--execute", help="Apply the changes. Without this option, the command is a dry run."
+        "--execute", description="Apply the changes. Without this option, the command is a dry run."
     ),
 ]
 ByOption = Annotated[
     str,
     typer.Option(
-        "--by", envvar=["USER", "LOGNAME"], help="Your name, which is recorded with the change."
+        "--by",
+        envvar=["USER", "LOGNAME"],
+        description="Your name, which is recorded with the change.",
     ),
 ]
 
@@ -142,10 +141,10 @@ def parse_duration_argument(text: str) -> int:
 def duration_option(name: str, description: str) -> Any:
     """Return a Typer option that parses a duration into milliseconds."""
     help_text = f"{description}: a duration such as 30s, 5m, 2h or 1d."
-    return typer.Option(name, parser=parse_duration_argument, metavar="SPAN", help=help_text)
+    return typer.Option(name, parser=parse_duration_argument, metavar="SPAN", description=help_text)
 
 
 def timestamp_option(name: str, description: str) -> Any:
     """Return a Typer option that parses a time into milliseconds since 1970."""
     help_text = f"{description}: {TIMESTAMP_FORMATS}."
-    return typer.Option(name, parser=parse_time_argument, metavar="TIME", help=help_text)
+    return typer.Option(name, parser=parse_time_argument, metavar="TIME", description=help_text)

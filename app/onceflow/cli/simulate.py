@@ -43,8 +43,8 @@ class InputLineFormatOptions:
             "--key",
             "-k",
             metavar="[TOPIC=]FIELD",
-            help="The JSON field that contains the record's key. Repeat the option with TOPIC= if "
-            "topics have different key fields. Records without a key go to partition 0.",
+            description="The JSON field that contains the record's key. Repeat the option with "
+            "TOPIC= if topics have different key fields. Records without a key go to partition 0.",
         ),
     ] = None
     time: TimeField = None
@@ -83,31 +83,35 @@ class SimulationCliOptions(InputLineFormatOptions):
     """The options of ``onceflow simulate``, such as the input format, seeds and worker count."""
 
     seeds: Annotated[
-        int, typer.Option(min=1, help="The number of runs with faults, each with its own seed.")
+        int,
+        typer.Option(ge=1, description="The number of runs with faults, each with its own seed."),
     ] = 10
     seed: Annotated[
-        int | None, typer.Option(min=0, help="Run only this seed, to repeat a finding.")
+        int | None, typer.Option(ge=0, description="Run only this seed, to repeat a finding.")
     ] = None
     workers: Annotated[
-        int, typer.Option(min=1, max=16, help="The number of simulated workers.")
+        int, typer.Option(ge=1, le=16, description="The number of simulated workers.")
     ] = 2
     jobs: Annotated[
         int | None,
-        typer.Option(min=1, help="How many seeds run in parallel. Default: one per processor."),
+        typer.Option(
+            ge=1, description="How many seeds run in parallel. Default: one per processor."
+        ),
     ] = None
     responses: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A JSON file with the responses to the application's HTTP requests. Default: "
-            "status 200 and the body {}.",
+            description="A JSON file with the responses to the application's HTTP requests. "
+            "Default: status 200 and the body {}.",
         ),
     ] = None
     accept: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="A topic, table or sink whose results may differ between runs. Can be repeated.",
+            description="A topic, table or sink whose results may differ between runs. Can be "
+            "repeated.",
         ),
     ] = None
 
@@ -136,8 +140,9 @@ def simulate(
         list[str],
         typer.Argument(
             metavar="[TOPIC=]FILE",
-            help="Input files with one record value per line, at most 10,000 records in total. '-' "
-            "is standard input. TOPIC= is required if the application reads several topics.",
+            description="Input files with one record value per line, at most 10,000 records in "
+            "total. '-' is standard input. TOPIC= is required if the application reads several "
+            "topics.",
             show_default=False,
         ),
     ],

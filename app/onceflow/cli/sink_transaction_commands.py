@@ -20,9 +20,9 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 
 app = typer.Typer(
-    help="Inspect and resolve in-doubt transactions of two-phase-commit sinks. A transaction is in "
-    "doubt if it is prepared in a sink and not yet committed or rolled back there. See "
-    "'onceflow docs in-doubt'.",
+    description="Inspect and resolve in-doubt transactions of two-phase-commit sinks. A "
+    "transaction is in doubt if it is prepared in a sink and not yet committed or rolled back "
+    "there. See 'onceflow docs in-doubt'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 success, 1 failure or rejected request, 2 usage or configuration error, "
     "3 Kafka, a sink or the coordinator is unavailable, 4 data at risk.",
@@ -34,15 +34,15 @@ AppOption = Annotated[
         "--app",
         "-A",
         metavar="MODULE:APP",
-        help="The application, for example shop:app. With this option, the command queries the "
-        "application's sinks and Kafka as well as the coordinator.",
+        description="The application, for example shop:app. With this option, the command queries "
+        "the application's sinks and Kafka as well as the coordinator.",
     ),
 ]
 Transaction = Annotated[
     str,
     typer.Argument(
         metavar="ID",
-        help="The transaction id (EPOCH@INCARNATION), as shown by 'onceflow txn list'.",
+        description="The transaction id (EPOCH@INCARNATION), as shown by 'onceflow txn list'.",
     ),
 ]
 
@@ -54,7 +54,8 @@ def list_transactions(
     app_path: AppOption = None,
     *,
     ended: Annotated[
-        bool, typer.Option("--all", help="Also list recent transactions that completed normally.")
+        bool,
+        typer.Option("--all", description="Also list recent transactions that completed normally."),
     ] = False,
     output: OutputOption = "table",
 ) -> None:
@@ -125,13 +126,15 @@ def resolve(
     reach: CoordinatorCliOptions,
     app_path: AppPath,
     transaction: Transaction,
-    wish: Annotated[Literal["commit", "abort"], typer.Argument(help="The outcome to apply.")],
+    wish: Annotated[
+        Literal["commit", "abort"], typer.Argument(description="The outcome to apply.")
+    ],
     *,
     force: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="Apply the outcome even if it contradicts the evidence. This can lose or "
+            description="Apply the outcome even if it contradicts the evidence. This can lose or "
             "duplicate rows, and is permanently recorded as a heuristic outcome.",
         ),
     ] = False,

@@ -54,8 +54,8 @@ def audit(
         typer.Option(
             "--metrics",
             metavar="FILE",
-            help="Write the result to this file, for the textfile collector of the Prometheus node "
-            "exporter.",
+            description="Write the result to this file, for the textfile collector of the "
+            "Prometheus node exporter.",
         ),
     ] = None,
     again: Annotated[tuple[int, int] | None, typer.Option("--again", hidden=True)] = None,

@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from onceflow.operate.state.table_reader import StateQueryResult
 
 app = typer.Typer(
-    help="Read or edit entries of state tables.\n\n'get' and 'scan' show committed entries, also "
-    "while workers are running. They query the workers if interactive queries are enabled "
-    "(http_state_token_file), and otherwise read the changelog topic. Stop all workers before "
-    "'set', 'delete', 'import' or 'repair'.",
+    description="Read or edit entries of state tables.\n\n'get' and 'scan' show committed "
+    "entries, also while workers are running. They query the workers if interactive queries are "
+    "enabled (http_state_token_file), and otherwise read the changelog topic. Stop all workers "
+    "before 'set', 'delete', 'import' or 'repair'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 key not found or failure, 2 usage or configuration error, 3 Kafka "
     "is not reachable, 4 data at risk.",
@@ -63,7 +63,7 @@ class StateQueryOptions:
     changelog: Annotated[
         bool,
         typer.Option(
-            "--changelog", help="Read the changelog topic instead of querying the workers."
+            "--changelog", description="Read the changelog topic instead of querying the workers."
         ),
     ] = False
     at_ms: Annotated[
@@ -71,11 +71,12 @@ class StateQueryOptions:
         timestamp_option("--at", "Show the entries as of this time (requires state_history)"),
     ] = None
     limit: Annotated[
-        int, typer.Option("--limit", min=1, max=1_000_000, help="Show at most this many entries.")
+        int,
+        typer.Option("--limit", ge=1, le=1_000_000, description="Show at most this many entries."),
     ] = DEFAULT_ENTRY_LIMIT
 
 
-TableName = Annotated[str, typer.Argument(metavar="TABLE", help="The table's name.")]
+TableName = Annotated[str, typer.Argument(metavar="TABLE", description="The table's name.")]
 
 
 @app.command()
@@ -87,7 +88,7 @@ def get(
     key: Annotated[
         str,
         typer.Argument(
-            metavar="KEY", help="The key: a string, a number, or JSON such as '[\"a\", 1]'."
+            metavar="KEY", description="The key: a string, a number, or JSON such as '[\"a\", 1]'."
         ),
     ],
     broker: BrokerOption = None,
@@ -122,7 +123,7 @@ def scan(
     app_path: AppPath,
     table: TableName,
     prefix: Annotated[
-        str, typer.Option("--prefix", help="Only keys that begin with this prefix.")
+        str, typer.Option("--prefix", description="Only keys that begin with this prefix.")
     ] = "",
     broker: BrokerOption = None,
     output: OutputOption = "table",
@@ -198,7 +199,7 @@ def _query_and_print_entries(
     return result
 
 
-Key = Annotated[str, typer.Argument(metavar="KEY", help="The key, as for 'state get'.")]
+Key = Annotated[str, typer.Argument(metavar="KEY", description="The key, as for 'state get'.")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +222,9 @@ def set_row(
     app_path: AppPath,
     table: TableName,
     key: Key,
-    value: Annotated[str, typer.Argument(metavar="VALUE", help="The new value: JSON or a string.")],
+    value: Annotated[
+        str, typer.Argument(metavar="VALUE", description="The new value: JSON or a string.")
+    ],
     *,
     execute: ExecuteOption = False,
     output: OutputOption = "table",
@@ -308,8 +311,8 @@ def repair(
         Literal["store", "changelog"] | None,
         typer.Option(
             "--accept-loss",
-            help="Where this machine has no complete state store, continue with this incomplete "
-            "copy. The updates that it lacks are lost.",
+            description="Where this machine has no complete state store, continue with this "
+            "incomplete copy. The updates that it lacks are lost.",
         ),
     ] = None,
     execute: ExecuteOption = False,

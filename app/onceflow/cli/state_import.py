@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 def _option(name: str, metavar: str | None, description: str) -> Any:
-    return typer.Option(name, metavar=metavar, help=description)
+    return typer.Option(name, metavar=metavar, description=description)
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,11 +223,11 @@ class ImportCliOptions:
 def import_file(
     options: ImportCliOptions,
     app_path: AppPath,
-    table: Annotated[str, typer.Argument(metavar="TABLE", help="The table to fill.")],
+    table: Annotated[str, typer.Argument(metavar="TABLE", description="The table to fill.")],
     path: Annotated[
         Path,
         typer.Argument(
-            metavar="FILE", help="A Parquet, CSV or JSON Lines file, or a directory of them."
+            metavar="FILE", description="A Parquet, CSV or JSON Lines file, or a directory of them."
         ),
     ],
     *,

@@ -33,7 +33,7 @@ def load_effective_settings(**arguments: object) -> Settings:
 
 
 _APP_PATH_ARGUMENT = typer.Argument(
-    metavar="MODULE:APP", help="The application, for example shop:app.", show_default=False
+    metavar="MODULE:APP", description="The application, for example shop:app.", show_default=False
 )
 AppPath = Annotated[str, _APP_PATH_ARGUMENT]
 MaybeAppPath = Annotated[str | None, _APP_PATH_ARGUMENT]
@@ -42,8 +42,8 @@ BrokerOption = Annotated[
     typer.Option(
         "--broker",
         "-b",
-        help="Kafka bootstrap servers: host:port,host:port. Default: the application's broker, or "
-        "ONCEFLOW_BROKER if no MODULE:APP is given.",
+        description="Kafka bootstrap servers: host:port,host:port. Default: the application's "
+        "broker, or ONCEFLOW_BROKER if no MODULE:APP is given.",
     ),
 ]
 
@@ -56,7 +56,7 @@ class KafkaConnectionOptions:
     timeout_s: Annotated[
         float,
         typer.Option(
-            "--timeout", min=0.5, max=600, help="Seconds to wait for each response from Kafka."
+            "--timeout", ge=0.5, le=600, description="Seconds to wait for each response from Kafka."
         ),
     ] = 10.0
 
@@ -77,7 +77,7 @@ class KafkaConnectionOptions:
         if app_path is not None:
             target = build_app_target(import_app(app_path), self.broker, offline_after_s)
             for each in target.runtime.context.diagnostics.found if target.runtime else ():
-                if warns and each.name == DiagnosticKind.PATTERN_TOPIC_REJECTED:
+                if warns and each.name == str(DiagnosticKind.PATTERN_TOPIC_REJECTED):
                     print_message(f"warning: {each}")
             return target
         broker = self.broker or os.environ.get("ONCEFLOW_BROKER")

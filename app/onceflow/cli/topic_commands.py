@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from onceflow.operate.target_app import CommandTarget
 
 app = typer.Typer(
-    help="Read committed records from a topic, or send records to it.",
+    description="Read committed records from a topic, or send records to it.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
 )
@@ -47,8 +47,8 @@ AppAndTopicArgument = Annotated[
     list[str],
     typer.Argument(
         metavar="[MODULE:APP] TOPIC",
-        help="The topic name, optionally preceded by the application whose cluster to use. Without "
-        "an application, --broker or ONCEFLOW_BROKER specifies the cluster.",
+        description="The topic name, optionally preceded by the application whose cluster to use. "
+        "Without an application, --broker or ONCEFLOW_BROKER specifies the cluster.",
         show_default=False,
     ),
 ]
@@ -62,24 +62,24 @@ class TopicReadOptions(KafkaConnectionOptions):
         str | None,
         typer.Option(
             "--from",
-            help=f"Where to start: earliest, latest or a time: {TIMESTAMP_FORMATS}. Default: "
-            "earliest, or latest with --follow.",
+            description=f"Where to start: earliest, latest or a time: {TIMESTAMP_FORMATS}. "
+            "Default: earliest, or latest with --follow.",
         ),
     ] = None
-    offset: Annotated[int | None, typer.Option("--offset", min=0, help="Start at this offset.")] = (
-        None
-    )
+    offset: Annotated[
+        int | None, typer.Option("--offset", ge=0, description="Start at this offset.")
+    ] = None
     partition: PartitionOption = None
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Keep printing new records until Ctrl-C.")
+        bool, typer.Option("--follow", "-f", description="Keep printing new records until Ctrl-C.")
     ] = False
     limit: Annotated[
         int | None,
         typer.Option(
             "--limit",
-            min=1,
-            help=f"Stop after this many records. Default: {DEFAULT_RECORD_LIMIT}, or no limit with "
-            "--follow.",
+            ge=1,
+            description=f"Stop after this many records. Default: {DEFAULT_RECORD_LIMIT}, or no "
+            "limit with --follow.",
         ),
     ] = None
 
@@ -142,7 +142,9 @@ def send(
     file: Annotated[
         str | None,
         typer.Option(
-            "--file", "-f", help="The file to read the records from. Default: standard input."
+            "--file",
+            "-f",
+            description="The file to read the records from. Default: standard input.",
         ),
     ] = None,
     key: KeyField = None,

@@ -35,22 +35,22 @@ def topology(
         bool,
         typer.Option(
             "--resources",
-            help="Show the Kafka resources that the application needs instead of its topology: "
-            "topics, consumer group, transactional ids and ACLs.",
+            description="Show the Kafka resources that the application needs instead of its "
+            "topology: topics, consumer group, transactional ids and ACLs.",
         ),
     ] = False,
     principal: Annotated[
         str,
         typer.Option(
-            "--principal", help="With -o commands: the principal that is granted the ACLs."
+            "--principal", description="With -o commands: the principal that is granted the ACLs."
         ),
     ] = "User:onceflow",
     rules: Annotated[
         Literal["literal", "prefixed"],
         typer.Option(
             "--rules",
-            help="ACL pattern for the internal topics: one ACL per topic (literal), or one ACL for "
-            "all names that begin with the application id and '-' (prefixed).",
+            description="ACL pattern for the internal topics: one ACL per topic (literal), or one "
+            "ACL for all names that begin with the application id and '-' (prefixed).",
         ),
     ] = "literal",
     output: Annotated[
@@ -58,8 +58,8 @@ def topology(
         typer.Option(
             "--output",
             "-o",
-            help="Output format. mermaid: a diagram of the topology. commands: the kafka-topics.sh "
-            "and kafka-acls.sh commands that create the topics and ACLs.",
+            description="Output format. mermaid: a diagram of the topology. commands: the "
+            "kafka-topics.sh and kafka-acls.sh commands that create the topics and ACLs.",
         ),
     ] = "table",
 ) -> None:

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from onceflow.settings import Settings
     from onceflow_consensus.client import ClientOptions
 
-Result = TypeVar("Result")
 
 _CLEANUP_MARGIN_S = 5.0
 """Extra seconds beyond a command's timeout, in which threads and connections can close."""
@@ -35,14 +34,15 @@ Endpoints = Annotated[
     str | None,
     typer.Option(
         "--endpoints",
-        help="Client addresses of the coordinator cluster, as host:port,host:port. Default: the "
-        "setting coordinator, or else the coordinator that runs next to the application's workers.",
+        description="Client addresses of the coordinator cluster, as host:port,host:port. "
+        "Default: the setting coordinator, or else the coordinator that runs next to the "
+        "application's workers.",
     ),
 ]
 TimeoutOption = Annotated[
     float,
     typer.Option(
-        "--timeout", min=0.1, help="Seconds to wait for Kafka, the sinks and the coordinator."
+        "--timeout", ge=0.1, description="Seconds to wait for Kafka, the sinks and the coordinator."
     ),
 ]
 
@@ -53,13 +53,13 @@ class CoordinatorCliOptions:
 
     endpoints: Endpoints = None
     cluster: Annotated[
-        str | None, typer.Option("--cluster", help="Name of the coordinator cluster.")
+        str | None, typer.Option("--cluster", description="Name of the coordinator cluster.")
     ] = None
     tls: TlsFolder = None
     token_file: TokenFile = None
     timeout_s: TimeoutOption = 30.0
 
-    def run_request(
+    def run_request[Result](
         self, app: Any, request: Callable[[ClientOptions], Coroutine[None, None, Result]]
     ) -> Result:
         """Call ``request`` with the coordinator's connection options, and return its result.

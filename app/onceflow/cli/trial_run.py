@@ -44,9 +44,9 @@ KeyField = Annotated[
         "--key",
         "-k",
         metavar="FIELD",
-        help="The JSON field that contains the record's key, or a dotted path such as customer.id. "
-        "A number is used as it is written in the line. If the field is missing or null, the "
-        "record has no key.",
+        description="The JSON field that contains the record's key, or a dotted path such as "
+        "customer.id. A number is used as it is written in the line. If the field is missing or "
+        "null, the record has no key.",
     ),
 ]
 KeySeparator = Annotated[
@@ -54,8 +54,8 @@ KeySeparator = Annotated[
     typer.Option(
         "--key-separator",
         metavar="TEXT",
-        help="Read each line as KEY, this separator, and VALUE, the format of kcat -K and Kafka's "
-        "console tools. '\\t' is a tab.",
+        description="Read each line as KEY, this separator, and VALUE, the format of kcat -K and "
+        "Kafka's console tools. '\\t' is a tab.",
     ),
 ]
 NullText = Annotated[
@@ -63,7 +63,7 @@ NullText = Annotated[
     typer.Option(
         "--null",
         metavar="TEXT",
-        help="The only text that stands for a missing key or a tombstone. Default, with "
+        description="The only text that stands for a missing key or a tombstone. Default, with "
         "--key-separator: null, NULL, an empty key, and an empty value if values are JSON.",
     ),
 ]
@@ -71,8 +71,8 @@ HasHeaders = Annotated[
     bool | None,
     typer.Option(
         "--headers/--no-headers",
-        help="Whether a column of headers precedes the key, as kafka-console-consumer prints it "
-        "with print.headers=true. Required only if the lines are ambiguous.",
+        description="Whether a column of headers precedes the key, as kafka-console-consumer "
+        "prints it with print.headers=true. Required only if the lines are ambiguous.",
         show_default=False,
     ),
 ]
@@ -82,9 +82,9 @@ TimeField = Annotated[
         "--time",
         "-t",
         metavar="FIELD",
-        help="The JSON field, or dotted path, that contains the record's timestamp: ISO 8601 (UTC "
-        "if it has no time zone), or seconds, milliseconds, microseconds or nanoseconds since "
-        "1970. Default: the current time.",
+        description="The JSON field, or dotted path, that contains the record's timestamp: ISO "
+        "8601 (UTC if it has no time zone), or seconds, milliseconds, microseconds or nanoseconds "
+        "since 1970. Default: the current time.",
     ),
 ]
 
@@ -96,8 +96,8 @@ def try_out(
         list[str] | None,
         typer.Argument(
             metavar="[TOPIC=]FILE",
-            help="Input files with one record value per line. Default: standard input, which '-' "
-            "also selects. TOPIC= is required if the application reads several topics.",
+            description="Input files with one record value per line. Default: standard input, "
+            "which '-' also selects. TOPIC= is required if the application reads several topics.",
             show_default=False,
         ),
     ] = None,

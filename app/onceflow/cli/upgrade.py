@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from onceflow.operate.upgrade.status import Progress, TableUpgradeStatus, UpgradeStatus
 
 app = typer.Typer(
-    help="Replace a running application with a new version.\n\nA blue/green upgrade carries the "
-    "state over, and switches the output at exact input offsets. See 'onceflow docs blue-green'.",
+    description="Replace a running application with a new version.\n\nA blue/green upgrade "
+    "carries the state over, and switches the output at exact input offsets. See 'onceflow docs "
+    "blue-green'.",
     no_args_is_help=True,
     rich_markup_mode=None,
     epilog="Exit codes: 0 ok, 1 a cutover timed out or was cancelled, 2 usage or configuration "
@@ -43,8 +44,9 @@ WithCallsOption = Annotated[
     bool,
     typer.Option(
         "--with-calls",
-        help="In a rollback: let the old version's agents call external services while they catch "
-        "up in shadow mode. The new version has already made the calls for those records.",
+        description="In a rollback: let the old version's agents call external services while "
+        "they catch up in shadow mode. The new version has already made the calls for those "
+        "records.",
     ),
 ]
 
@@ -57,21 +59,23 @@ class CutoverFlags:
         bool,
         typer.Option(
             "--now",
-            help="Do not wait until the window boundaries of both versions coincide. The first new "
-            "windows may then overlap a period that the old version has already emitted.",
+            description="Do not wait until the window boundaries of both versions coincide. The "
+            "first new windows may then overlap a period that the old version has already emitted.",
         ),
     ] = False
     accept: Annotated[
         bool,
         typer.Option(
             "--accept",
-            help="Proceed despite the blockers that 'onceflow upgrade status' lists, such as a "
-            "rebuilt table whose input was deleted. Results may then be wrong.",
+            description="Proceed despite the blockers that 'onceflow upgrade status' lists, such "
+            "as a rebuilt table whose input was deleted. Results may then be wrong.",
         ),
     ] = False
     wait_s: Annotated[
         float,
-        typer.Option("--wait", min=1, help="Seconds to wait for the other version to catch up."),
+        typer.Option(
+            "--wait", ge=1, description="Seconds to wait for the other version to catch up."
+        ),
     ] = 600.0
 
     def to_cutover_options(self) -> CutoverOptions:

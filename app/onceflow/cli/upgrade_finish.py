@@ -25,8 +25,8 @@ class UpgradeFinishFlags:
         bool,
         typer.Option(
             "--abandon",
-            help="Give up an upgrade before its cutover: remove the new version, which has never "
-            "been active.",
+            description="Give up an upgrade before its cutover: remove the new version, which has "
+            "never been active.",
         ),
     ] = False
     only: Annotated[
@@ -34,7 +34,7 @@ class UpgradeFinishFlags:
         typer.Option(
             "--only",
             metavar="ID",
-            help="Remove only the version with this application id.",
+            description="Remove only the version with this application id.",
             show_default=False,
         ),
     ] = ""
@@ -42,8 +42,8 @@ class UpgradeFinishFlags:
         bool,
         typer.Option(
             "--accept",
-            help="Proceed although dead-letter records were not replayed, which deletes them, or "
-            "although a sink cannot be checked.",
+            description="Proceed although dead-letter records were not replayed, which deletes "
+            "them, or although a sink cannot be checked.",
         ),
     ] = False
 

@@ -24,17 +24,17 @@ Processes = Annotated[
     typer.Option(
         "--processes",
         "-p",
-        min=1,
-        max=WORKER_PROCESSES_MAX,
-        help="Number of worker processes, each with its own data directory and ports. Default: "
-        "the 'processes' setting (1 if unset).",
+        ge=1,
+        le=WORKER_PROCESSES_MAX,
+        description="Number of worker processes, each with its own data directory and ports. "
+        "Default: the 'processes' setting (1 if unset).",
     ),
 ]
 
 
 LogLevelOption = Annotated[
     Literal["debug", "info", "warning", "error"],
-    typer.Option("--log-level", "-l", help="Log messages of this severity and above."),
+    typer.Option("--log-level", "-l", description="Log messages of this severity and above."),
 ]
 
 
@@ -47,8 +47,8 @@ class BlueGreenWorkerOptions:
         typer.Option(
             "--upgrade-from",
             metavar="ID",
-            help="Blue/green upgrade: start as the new version of the application with this id, "
-            "and carry its tables over. Use 'onceflow upgrade' to cut over.",
+            description="Blue/green upgrade: start as the new version of the application with "
+            "this id, and carry its tables over. Use 'onceflow upgrade' to cut over.",
         ),
     ] = None
     rebuild: Annotated[
@@ -56,7 +56,7 @@ class BlueGreenWorkerOptions:
         typer.Option(
             "--rebuild",
             metavar="NAME",
-            help="With --upgrade-from: a table or join to compute from the input instead of "
+            description="With --upgrade-from: a table or join to compute from the input instead of "
             "carrying it. Repeat the option for each one.",
         ),
     ] = None
@@ -65,8 +65,8 @@ class BlueGreenWorkerOptions:
         typer.Option(
             "--after",
             metavar="ID",
-            help="Like --upgrade-from, but all agents run in shadow mode, and every table is "
-            "computed from the input.",
+            description="Like --upgrade-from, but all agents run in shadow mode, and every table "
+            "is computed from the input.",
         ),
     ] = None
     renamed: Annotated[
@@ -74,17 +74,17 @@ class BlueGreenWorkerOptions:
         typer.Option(
             "--renamed",
             metavar="NEW=OLD",
-            help="In a blue/green upgrade: a table or agent that has a different name in the old "
-            "version. Repeat the option for each one.",
+            description="In a blue/green upgrade: a table or agent that has a different name in "
+            "the old version. Repeat the option for each one.",
         ),
     ] = None
     with_calls: Annotated[
         bool,
         typer.Option(
             "--with-calls",
-            help="In shadow mode or with --into: let agents call external services, again for "
-            "every record that is reprocessed. Without it, such a call stops the worker with exit "
-            "code 2.",
+            description="In shadow mode or with --into: let agents call external services, again "
+            "for every record that is reprocessed. Without it, such a call stops the worker with "
+            "exit code 2.",
         ),
     ] = False
     into: Annotated[
@@ -92,9 +92,9 @@ class BlueGreenWorkerOptions:
         typer.Option(
             "--into",
             metavar="SUFFIX",
-            help="Reprocess all input from the beginning into separate outputs. This suffix, such "
-            "as _v2, is appended to the application id, the output topics, and the tables and "
-            "directories of sinks.",
+            description="Reprocess all input from the beginning into separate outputs. This "
+            "suffix, such as _v2, is appended to the application id, the output topics, and the "
+            "tables and directories of sinks.",
         ),
     ] = None
 
@@ -139,9 +139,9 @@ def worker(
         bool,
         typer.Option(
             "--until-end",
-            help="Bounded run (backfill): process the input up to its current end, including the "
-            "records that this produces, close all windows that have a grace period, commit and "
-            "exit. The exit code is 0 only if all of that succeeded.",
+            description="Bounded run (backfill): process the input up to its current end, "
+            "including the records that this produces, close all windows that have a grace "
+            "period, commit and exit. The exit code is 0 only if all of that succeeded.",
         ),
     ] = False,
     log_level: LogLevelOption = "info",
@@ -150,8 +150,8 @@ def worker(
         typer.Option(
             "--metrics",
             metavar="FILE",
-            help="Keep the exit code in this file, such as shop-1.prom, for the textfile collector "
-            "of the Prometheus node exporter.",
+            description="Keep the exit code in this file, such as shop-1.prom, for the textfile "
+            "collector of the Prometheus node exporter.",
         ),
     ] = None,
 ) -> None:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import compress, takewhile
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.columns.aggregate_spec import RECORD_TIMESTAMP, AggregateSpec
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowType, pa, pc
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _YEAR_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-Column: TypeAlias = list[Any] | ArrowArray
+type Column = list[Any] | ArrowArray
 """One value per record, stored as either a Python list or an Arrow array.
 
 A list is used for up to ``FEW_RECORDS_MAX`` records.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain, repeat
-from typing import Any, TypeAlias
+from typing import Any
 
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa
 from onceflow.columns.window_state_codec import encode_json_numbers
@@ -14,7 +14,7 @@ from onceflow.decisions.event_time.calendar_grid import CalendarGrid
 from onceflow.decisions.event_time.window_grid import ClosedWindowBounds, FixedGrid, WindowGrid
 from onceflow.errors import ConfigError
 
-WindowSlice: TypeAlias = tuple[int, int, int]
+type WindowSlice = tuple[int, int, int]
 """A group of consecutive windows with the same start time, in a `ChangedWindows` object.
 
 The tuple is (start time in ms, index of the first window, index after the last window).
@@ -206,7 +206,7 @@ class ChangedWindows:
         return pa.table({**columns, **self.aggregates})
 
 
-OutputColumn: TypeAlias = Callable[[ChangedWindows], Sequence[bytes]]
+type OutputColumn = Callable[[ChangedWindows], Sequence[bytes]]
 """A function that builds either the keys or the values of an aggregate's output records.
 
 The function receives the changed windows, and returns one byte string per window, in order. It is

@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from functools import cache
-from typing import Any, NotRequired, TypeAlias, TypedDict, Union, cast, get_args, get_origin
+from typing import Any, NotRequired, TypedDict, Union, cast, get_args, get_origin
 
 from onceflow.columns.lazy_pyarrow import ArrowField, ArrowSchema, ArrowType, pa
 from onceflow.errors import ConfigError
 
-PythonType: TypeAlias = Any
+type PythonType = Any
 """A type expression that msgspec accepts."""
 
 

@@ -99,7 +99,7 @@ def try_rows_to_table(rows: Sequence[object]) -> ArrowTable | None:
             if len(types) > 1 or not types <= _SIMPLE_TYPES:
                 return None
             columns[name] = pa.array(values)
-        except (KeyError, OverflowError, UnicodeError, pa.ArrowException):
+        except KeyError, OverflowError, UnicodeError, pa.ArrowException:
             return None
     return pa.table(columns)
 

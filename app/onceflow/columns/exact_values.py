@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 from uuid import UUID
 
 from onceflow.columns.arrow_times import get_time_kind
@@ -23,8 +23,8 @@ from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import SerializationError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 
-Converter: TypeAlias = Callable[[Any], Any]
-RowReader: TypeAlias = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
+type Converter = Callable[[Any], Any]
+type RowReader = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
 """Returns the fields of a model. The second argument has the names of the wanted ones."""
 
 

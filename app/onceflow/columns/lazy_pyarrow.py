@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from typing import Any, TypeAlias
+from typing import Any
 
 
 class _LazyModule:
@@ -37,22 +37,22 @@ csv: Any = _LazyModule(".csv")
 parquet: Any = _LazyModule(".parquet")
 fs: Any = _LazyModule(".fs")
 
-ArrowArray: TypeAlias = Any
+type ArrowArray = Any
 """A ``pyarrow.Array``."""
 
-ArrowBatch: TypeAlias = Any
+type ArrowBatch = Any
 """A ``pyarrow.RecordBatch``."""
 
-ArrowField: TypeAlias = Any
+type ArrowField = Any
 """A ``pyarrow.Field``."""
 
-ArrowSchema: TypeAlias = Any
+type ArrowSchema = Any
 """A ``pyarrow.Schema``."""
 
-ArrowTable: TypeAlias = Any
+type ArrowTable = Any
 """A ``pyarrow.Table``."""
 
-ArrowType: TypeAlias = Any
+type ArrowType = Any
 """A ``pyarrow.DataType``."""
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta
 from itertools import accumulate, groupby
-from typing import Any, BinaryIO, Final, TypeAlias, cast, get_type_hints
+from typing import Any, BinaryIO, Final, cast, get_type_hints
 
 from onceflow.columns.arrow_schema import schema_from_annotations
 from onceflow.columns.arrow_times import ParquetTimes, drop_nanoseconds
@@ -33,7 +33,7 @@ from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeOptions
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 
-RowValues: TypeAlias = tuple[Any, ...]
+type RowValues = tuple[Any, ...]
 """The values of one row, in the column order of the Parquet files."""
 
 _FLOAT32_SAFE_MAX: Final = 2.0**127

@@ -322,7 +322,7 @@ class RecordBatch:
         """
         try:
             return pa.array(entries, arrow_type)
-        except (pa.ArrowException, OverflowError, ValueError, TypeError):
+        except pa.ArrowException, OverflowError, ValueError, TypeError:
             for index, entry in enumerate(entries):
                 try:
                     pa.array([entry], arrow_type)

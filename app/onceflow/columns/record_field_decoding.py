@@ -14,14 +14,14 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import msgspec
 
 if TYPE_CHECKING:
     from onceflow.errors import ColumnDecodeError
 
-    Blame: TypeAlias = Callable[[int, str, str], ColumnDecodeError]
+    type Blame = Callable[[int, str, str], ColumnDecodeError]
     """A function that creates the error for a record that cannot be decoded.
 
     Its arguments are the record's index in the batch, the part of the record that failed, and the

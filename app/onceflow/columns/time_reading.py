@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from onceflow.columns.timestamp_parsing import (
     AmbiguousLocalTimeError,
@@ -26,7 +26,7 @@ from onceflow.columns.timestamp_parsing import (
 from onceflow.errors import ConfigError
 from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 
-PerColumn: TypeAlias = str | Mapping[str, str] | None
+type PerColumn = str | Mapping[str, str] | None
 """One setting for all time columns, or settings by column name."""
 
 UNIT_NS: Final = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1, "d": 86_400 * 10**9}
@@ -268,7 +268,7 @@ class TimeReader:
         try:
             span = timedelta(microseconds=_count_nanoseconds(number, self.unit) // 1000)
             found = _EPOCH + span
-        except (ArithmeticError, ValueError):
+        except ArithmeticError, ValueError:
             raise ValueError(f"it is out of range with time_unit={self.unit!r}") from None
         if self.kind is _TIME:
             if span.days:

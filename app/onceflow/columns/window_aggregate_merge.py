@@ -18,7 +18,7 @@ import operator
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa, pc
 from onceflow.columns.window_state_codec import (
@@ -37,7 +37,6 @@ from onceflow.errors import ProcessingError
 if TYPE_CHECKING:
     from onceflow.columns.aggregate_spec import WindowSlice
 
-Column = TypeVar("Column")
 
 _MERGE_COLUMNS = {
     "sum": "add_checked",
@@ -54,7 +53,7 @@ MERGE_NUMBERS: dict[str, Callable[[int | float, int | float], int | float]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Windows(Generic[Column]):
+class Windows[Column]:
     """Aggregated values in column form, with one row per window and key.
 
     Rows with the same window start are adjacent. ``Windows[list[Any]]`` holds lists of Python

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from functools import reduce
 from itertools import compress
 from math import gcd
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, ArrowType, pa, pc
 from onceflow.columns.window_aggregate_merge import Windows, build_store_keys, find_window_slices
@@ -197,7 +197,7 @@ def _aggregate_groups(
     return pa.table(named)
 
 
-_GroupKey: TypeAlias = tuple[int, bytes]
+type _GroupKey = tuple[int, bytes]
 """The pair by which records are grouped: a start time in ms, and a record key.
 
 The time is the start of a window, or of a time slice (pane) within a window.

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from onceflow.columns.aggregate_input_extraction import (
     AggregateInputColumns,
@@ -73,13 +73,13 @@ from onceflow.limits import CACHED_WINDOW_ROWS_MAX, FEW_RECORDS_MAX, UNFOLDED_RE
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
 
-RowFetcher: TypeAlias = Callable[[list[bytes]], Sequence[bytes | None]]
+type RowFetcher = Callable[[list[bytes]], Sequence[bytes | None]]
 """A function that reads the committed values (rows) of a list of state store keys.
 
 It returns one value per key, in order, with None for a missing key.
 """
 
-RangeEmptyCheck: TypeAlias = Callable[[bytes, bytes], bool]
+type RangeEmptyCheck = Callable[[bytes, bytes], bool]
 """A function that returns True if the state store has no committed entry in a key range.
 
 The range includes its start key and excludes its end key.

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum
-from typing import TypeVar
 
 import msgspec
 
@@ -507,7 +506,6 @@ QueryResponse = (
     TransactionsPage | OffsetsPage | WorkersResponse | AlarmsPage | AppsResponse | RejectionResponse
 )
 
-T = TypeVar("T")
 
 _PREFIX = MAGIC_BYTE + bytes([FORMAT_VERSION])
 _ENCODER = msgspec.msgpack.Encoder()
@@ -556,7 +554,7 @@ def decode_query(payload: bytes) -> TxnLogQuery:
     return _decode_message(payload, _QUERIES, "query")
 
 
-def _decode_message(payload: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
+def _decode_message[T](payload: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
     if payload[:1] != MAGIC_BYTE or len(payload) < len(_PREFIX):
         raise InvalidMessage("not a coordinator message")
     version = payload[1]

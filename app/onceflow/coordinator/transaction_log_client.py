@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from typing import Self, TypeVar, cast
+from typing import Self, cast
 
 import msgspec
 
@@ -61,8 +61,6 @@ from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import ConsensusError, SessionLost
 from onceflow_consensus.transport.addresses import Address, parse_address
 from onceflow_consensus.transport.codec import QueryConsistencyLevel, StatusRequest
-
-ResponseT = TypeVar("ResponseT", bound=QueryResponse)
 
 
 class CoordinatorRejected(OnceflowError):  # noqa: N818 - named by what happened
@@ -213,7 +211,7 @@ class CoordinatorClient:
                 return rows, page.total
             after = rows[-1].sequence
 
-    async def _run_query(
+    async def _run_query[ResponseT: QueryResponse](
         self, query: TxnLogQuery, kind: type[ResponseT], consistency: QueryConsistencyLevel
     ) -> ResponseT:
         with translate_cluster_errors():

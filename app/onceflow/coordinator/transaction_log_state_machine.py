@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from enum import IntEnum
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -187,8 +187,6 @@ def _validate_lease_duration(lease_ms: int) -> Iterator[str]:
 
 _ROW_ENCODER = msgspec.msgpack.Encoder()
 
-Row = TypeVar("Row")
-
 
 def execute_query(content: TxnLogState, query: TxnLogQuery) -> QueryResponse:
     match query:
@@ -266,7 +264,7 @@ def _summarize_app(record: AppTxnLogState) -> AppSummary:
     )
 
 
-def _take_page(rows: Iterable[Row], limit: int) -> tuple[list[Row], bool]:
+def _take_page[Row](rows: Iterable[Row], limit: int) -> tuple[list[Row], bool]:
     """Return the rows that fit on one page, and whether more rows follow."""
     taken: list[Row] = []
     taken_bytes = 0

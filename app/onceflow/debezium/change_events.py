@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, cast, get_args
+from typing import Any, Final, Literal, NamedTuple, cast, get_args
 
 import msgspec
 
@@ -37,7 +37,7 @@ from onceflow.sinks.row_conversion import (
     Unchanged,
 )
 
-Operation: TypeAlias = Literal["snapshot", "insert", "update", "delete", "truncate"]
+type Operation = Literal["snapshot", "insert", "update", "delete", "truncate"]
 
 _OPERATIONS: Final[Mapping[str, Operation]] = {
     "r": "snapshot",
@@ -46,7 +46,7 @@ _OPERATIONS: Final[Mapping[str, Operation]] = {
     "d": "delete",
     "t": "truncate",
 }
-_TIME_FORMS: Final = get_args(TimeForm)
+_TIME_FORMS: Final = get_args(TimeForm.__value__)
 _OLD_KEY_HEADER: Final = "__debezium.oldkey"
 _SEND_WHOLE_ROWS: Final = (
     "Run ALTER TABLE ... REPLICA IDENTITY FULL in the source database. Then make the agent skip "

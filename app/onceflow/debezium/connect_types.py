@@ -18,7 +18,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from struct import Struct
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, cast
+from typing import Any, Final, Literal, NamedTuple, cast
 from uuid import UUID
 
 from onceflow.schemas.decimals import decode_decimal
@@ -26,9 +26,9 @@ from onceflow.sinks.row_conversion import (
     JsonText,
 )
 
-ConnectSchema: TypeAlias = dict[str, Any]
-Converter: TypeAlias = Callable[[Any], Any]
-TimeForm: TypeAlias = Literal["mixed", "objects", "text"]
+type ConnectSchema = dict[str, Any]
+type Converter = Callable[[Any], Any]
+type TimeForm = Literal["mixed", "objects", "text"]
 
 _TYPES_OF_AVRO: Final = {"int": "int32", "long": "int64", "record": "struct", "enum": "string"}
 _EPOCH: Final = datetime.fromisoformat("1970-01-01")
@@ -174,7 +174,7 @@ def parse_document(text: str) -> object:
     """
     try:
         return _parse_exactly(text) if text.lstrip().startswith(("{", "[")) else JsonText(text)
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         return JsonText(text)
 
 

@@ -7,9 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from heapq import heappop, heappush
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 class RecordStage(IntEnum):
@@ -26,7 +23,7 @@ class RecordStage(IntEnum):
 
 
 @dataclass(slots=True, eq=False)
-class KeyedRecord(Generic[T]):
+class KeyedRecord[T]:
     """A record, linked to its neighbours with the same key."""
 
     offset: int
@@ -41,7 +38,7 @@ class KeyedRecord(Generic[T]):
         return self.predecessor is None or self.predecessor.stage >= RecordStage.APPLIED
 
 
-class KeyOrderQueue(Generic[T]):
+class KeyOrderQueue[T]:
     """The records of one partition from its committed offset on."""
 
     def __init__(self) -> None:
@@ -98,5 +95,5 @@ class KeyOrderQueue(Generic[T]):
         return removed
 
 
-def _can_start(record: KeyedRecord[T]) -> bool:
+def _can_start[T](record: KeyedRecord[T]) -> bool:
     return record.stage is RecordStage.WAITING and record.is_next_of_key

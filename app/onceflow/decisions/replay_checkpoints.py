@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -24,7 +24,7 @@ from onceflow.decisions.order.sort_state import SortState
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, TaskId
 
-WatermarksByTask: TypeAlias = Mapping[TaskId, Mapping[frozenset[str], int]]
+type WatermarksByTask = Mapping[TaskId, Mapping[frozenset[str], int]]
 """Table watermarks in ms, as ``{task: {input topics of the table: watermark}}``."""
 
 _VERSION: Final = 1

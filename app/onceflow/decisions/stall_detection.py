@@ -14,9 +14,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Generic, NamedTuple, TypeVar
-
-ItemT = TypeVar("ItemT", bound="Hashable")
+from typing import NamedTuple
 
 CHECK_GAP_S_MAX = 5.0
 """One stall check adds at most this many seconds to the measured length of a stall.
@@ -82,7 +80,7 @@ class WaitingItemStatus(NamedTuple):
     waits_for: WaitCause = WaitCause.UNKNOWN
 
 
-class StalledItem(NamedTuple, Generic[ItemT]):
+class StalledItem[ItemT: "Hashable"](NamedTuple):
     """An item of pending work that has made no progress for longer than the stall timeout."""
 
     item: ItemT
@@ -149,7 +147,7 @@ class FailingCommitDetector:
         return failing_s if failing_s >= timeout_s else 0.0
 
 
-class StallDetector(Generic[ItemT]):
+class StallDetector[ItemT: "Hashable"]:
     """Detects stalls by measuring how long each item of pending work has made no progress."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from onceflow.demo.expected_results import ExpectedResults, Row
     from onceflow.demo.postgres_schema import DemoPostgresSchema
 
-K = TypeVar("K")
 
 WindowKey = tuple[str, int, int]
 """A window's table key (such as a route), its start and its end.
@@ -307,7 +306,7 @@ def _read_windows(config: ClientConfig) -> Iterator[tuple[WindowKey, Row]]:
             yield (row["name"], row["start"], row["end"]), parse_delays(value or b"")
 
 
-def _read_changelog_table(
+def _read_changelog_table[K](
     config: ClientConfig, name: str, key_of: Callable[[bytes], K], row_of: Callable[[bytes], Any]
 ) -> dict[K, Any]:
     """Rebuild the final contents of a table from its changelog topic."""

@@ -7,14 +7,11 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.demo.child_processes import DemoProcesses, DemoProcessExited
 from onceflow.demo.progress_display import ProgressDisplay, ProgressMonitor
 from onceflow.errors import Unreachable
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.25
 """The seconds between two polls of the committed offsets.
@@ -36,7 +33,7 @@ earlier ones are committed. This tests that the sink can distinguish the two cas
 """
 
 
-async def run_in_thread(work: Callable[[], T]) -> T:
+async def run_in_thread[T](work: Callable[[], T]) -> T:
     """Run a blocking function in the default executor."""
     return await asyncio.get_running_loop().run_in_executor(None, work)
 

@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from types import UnionType
-from typing import Any, Literal, TypeAlias
-
-from typing_extensions import TypeVar
+from typing import Any, Literal, TypeVar
 
 K = TypeVar("K", default=Any)
 """The type of the keys of a topic or table."""
@@ -25,33 +23,33 @@ V_co = TypeVar("V_co", covariant=True, default=Any)
 Right = TypeVar("Right", default=Any)
 """The type of the values on the right side of a join."""
 
-Duration: TypeAlias = float | timedelta
+type Duration = float | timedelta
 """A length of time: a number of seconds, or a `timedelta`."""
 
-Instant: TypeAlias = float | datetime | str
+type Instant = float | datetime | str
 """A point in time: seconds since the Unix epoch, a `datetime`, or ISO 8601 text."""
 
-DeclaredType: TypeAlias = type[V] | UnionType | None
+type DeclaredType[V] = type[V] | UnionType | None
 """The type of the ``key_type=`` and ``value_type=`` arguments.
 
 Type checkers infer the key or value type from a class, but not from a union such as ``int | None``.
 """
 
-MaybeNone: TypeAlias = Any
+type MaybeNone = Any
 """An annotation for a result that is sometimes None, used as ``X | MaybeNone``.
 
 Unlike ``X | None``, it does not force every caller to check for None. The type stubs of the
 standard library use the same convention.
 """
 
-WindowCloseCallback: TypeAlias = Callable[[tuple[K, tuple[float, float]], V], object]
+type WindowCloseCallback[K, V] = Callable[[tuple[K, tuple[float, float]], V], object]
 
-ErrorTest: TypeAlias = type[BaseException] | Callable[[Any], object]
+type ErrorTest = type[BaseException] | Callable[[Any], object]
 """An exception class, or a function that takes an exception and says whether it matches."""
 
-CalendarUnit: TypeAlias = Literal["day", "week", "month", "year"]
-Clock: TypeAlias = Literal["event", "wall"]
-ConsistencyLevel: TypeAlias = Literal["weak", "strong", "eventual"]
-Delivery: TypeAlias = Literal["exactly_once", "at_least_once"]
-ErrorPolicy: TypeAlias = Literal["retry", "wait", "dead_letter", "stop", "skip"]
-JoinType: TypeAlias = Literal["inner", "left", "right", "outer"]
+type CalendarUnit = Literal["day", "week", "month", "year"]
+type Clock = Literal["event", "wall"]
+type ConsistencyLevel = Literal["weak", "strong", "eventual"]
+type Delivery = Literal["exactly_once", "at_least_once"]
+type ErrorPolicy = Literal["retry", "wait", "dead_letter", "stop", "skip"]
+type JoinType = Literal["inner", "left", "right", "outer"]

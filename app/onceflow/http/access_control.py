@@ -210,7 +210,7 @@ def parse_auth_token(authorization: str) -> str:
         return ""
     try:
         decoded = base64.b64decode(value, validate=True).decode()
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return ""
     return decoded.partition(":")[2]
 

@@ -10,19 +10,17 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from onceflow.errors import Unanswered
 from onceflow.http.query_api import StateQuery
 from onceflow.limits import STATE_RESPONSE_MARGIN_S
 
-T = TypeVar("T")
-
 QueryOutcome = dict[str, Any] | Unanswered
 """The result of an interactive query: a JSON document, or an error."""
 
 
-class EventLoopHandoffQueue(Generic[T]):
+class EventLoopHandoffQueue[T]:
     """Passes objects from any thread to a callback on an event loop, in order."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, take: Callable[[T], None]) -> None:

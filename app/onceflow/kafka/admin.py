@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import (
@@ -48,7 +48,6 @@ from onceflow.kafka.errors import ConnectionMonitor
 
 __all__ = ["KafkaAdmin", "LogStartAndEndOffsets", "TopicDescription"]
 
-T = TypeVar("T")
 
 _UNKNOWN_PARTITION_CODES = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_PARTITION)
 """Kafka's "unknown partition" error codes. A newly created partition may cause them."""
@@ -381,7 +380,7 @@ class KafkaAdmin:
             "list offsets", lambda client, s: list_offsets(client, specs, s)
         )
 
-    async def run_request(
+    async def run_request[T](
         self,
         operation: str,
         request: Callable[[Any, float], T],

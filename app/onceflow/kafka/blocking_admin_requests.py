@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Self, TypeVar, cast
+from typing import Any, NamedTuple, Self, cast
 
 from confluent_kafka import (
     OFFSET_INVALID,
@@ -50,8 +50,6 @@ If a request does not end in time, the admin client is replaced. The extra time 
 librdkafka end the request first, so that the client is not replaced in mid-request.
 """
 
-
-T = TypeVar("T")
 
 _FIRST_STEP_S = 0.5
 """The timeout of the first attempt of a metadata request. It doubles with each retry.
@@ -147,7 +145,7 @@ class SharedAdminClient:
     def is_closed(self) -> bool:
         return self._current is None
 
-    def run_request(
+    def run_request[T](
         self, operation: str, request: Callable[[Any, float], T], timeout_s: float
     ) -> T:
         """Call ``request(client, timeout)``, and retry transient errors for ``timeout_s``.

@@ -15,14 +15,11 @@ import concurrent.futures
 from collections import deque
 from collections.abc import Callable
 from types import BuiltinFunctionType, FunctionType, MethodType
-from typing import ParamSpec, TypeVar, cast
+from typing import cast
 
 from onceflow.environment import env
 from onceflow.errors import OutcomeUnknown
 from onceflow.observe.logs import with_current_log_keys
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _STEP_S = 1.0
 """The wait for a blocking call is split into steps of this many seconds.
@@ -83,7 +80,7 @@ class BlockingCallThread:
         """
         return self._thread.is_alive()
 
-    async def run(
+    async def run[T](
         self,
         call: Callable[..., T],
         *args: object,
@@ -153,7 +150,7 @@ class BlockingCallThread:
                 job.answer.set_exception(error)
 
 
-def call_reporting_errors(
+def call_reporting_errors[T](
     call: Callable[[T], object], argument: T, on_failure: Callable[[BaseException], object]
 ) -> None:
     """Call ``call(argument)``, and pass any exception to ``on_failure``.

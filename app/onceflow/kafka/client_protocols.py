@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from confluent_kafka import TopicPartition
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from onceflow.kafka.producer import TxnEndResult
     from onceflow.kafka.records import Headers, RecordRun
 
-DeliveryCallback: TypeAlias = Callable[[Any, Any], None]
+type DeliveryCallback = Callable[[Any, Any], None]
 """Receives a ``KafkaError`` or None, and a message that has ``partition()`` and ``offset()``."""
 
 

@@ -58,7 +58,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from enum import Enum
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
@@ -82,8 +82,6 @@ from onceflow.kafka.errors import (
 )
 from onceflow.limits import ADMIN_RETRY_S, ADMIN_S_MAX
 from onceflow.observe.logs import with_current_log_keys
-
-T = TypeVar("T")
 
 OFFSETS_ATTEMPT_S = 0.2
 """Timeout of the first attempt to read committed offsets. It doubles with each retry.
@@ -535,7 +533,7 @@ class _OffsetConsumer:
             closed.result()
 
 
-def _call_on_thread(call: Callable[[], T], wait_s: float) -> Future[T]:
+def _call_on_thread[T](call: Callable[[], T], wait_s: float) -> Future[T]:
     """Start a call on a new daemon thread, and wait at most ``wait_s`` for its outcome."""
     outcome: Future[T] = Future()
 

@@ -380,8 +380,7 @@ def unwrap_kafka_error_from_system_error() -> Generator[None]:
 
     confluent-kafka sometimes hides a Kafka error behind a SystemError, so wrap calls to the
     Kafka client in this context manager. That includes calls made from the client's own
-    callbacks. Before Python 3.12, their errors surface as
-    ``SystemError: ... is not a BaseException subclass``.
+    callbacks.
     """
     try:
         yield

@@ -230,7 +230,7 @@ def parse_token_expiry(token: str, lifetime_s: float = OAUTH_TOKEN_S) -> float:
     """
     try:
         return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         return env.time() + lifetime_s
 
 

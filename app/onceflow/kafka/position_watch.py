@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 from confluent_kafka import Consumer, TopicPartition
 
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 
-Positions: TypeAlias = Mapping[Partition, tuple[int, int]]
+type Positions = Mapping[Partition, tuple[int, int]]
 """Maps partitions to their next offset and their fetch generation."""
 
 

@@ -15,13 +15,13 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from operator import ge
 from types import MappingProxyType
-from typing import Final, NamedTuple, TypeAlias, cast
+from typing import Final, NamedTuple, cast
 
 from confluent_kafka import Message
 
 from onceflow.ids import Partition
 
-Headers: TypeAlias = "list[tuple[str, bytes | None]]"
+type Headers = "list[tuple[str, bytes | None]]"
 
 _ALL_TIMED: Final[Mapping[int, Exception]] = MappingProxyType({})
 

@@ -115,7 +115,7 @@ class LocalBroker:
         """Return the broker's process id, or None if it is not running."""
         try:
             pid = int(self._pid_file.read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
         return pid if str(self._properties) in _read_command_line(pid) else None
 
@@ -194,7 +194,7 @@ def _are_all_threads_stopped(pid: int) -> bool:
         # The state of each thread follows the program's name, which is in parentheses.
         try:
             states = [path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/stat")]
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return False  # a thread has just ended, so it was not stopped
         return all(text.rpartition(")")[2].split()[0] == "T" for text in states)
     return _read_ps_column(pid, "state=").startswith("T")
@@ -205,7 +205,7 @@ def _read_command_line(pid: int) -> str:
     if Path("/proc/self").exists():
         try:
             return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return ""
     return _read_ps_column(pid, "command=")
 

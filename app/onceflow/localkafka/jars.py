@@ -102,7 +102,7 @@ def read_java_version(program: Path) -> int | None:
         completed = subprocess.run(
             [str(program), "-version"], capture_output=True, text=True, timeout=30, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     # Java before 9 called itself "1.8.0_312", since then it is "17.0.15" or plainly "21".
     found = re.search(r'version "(?:1\.)?(\d+)', completed.stderr + completed.stdout)

@@ -204,7 +204,7 @@ def is_broker_responding(address: ListenerAddress) -> bool:
     """Return whether a Kafka broker responds at ``address`` within `_LIVENESS_TIMEOUT_S`."""
     try:
         fetch_metadata(address, _LIVENESS_TIMEOUT_S)
-    except (OSError, KafkaProbeError):
+    except OSError, KafkaProbeError:
         return False
     return True
 
@@ -213,5 +213,5 @@ def has_joined_cluster(address: ListenerAddress) -> bool:
     """Return whether the broker at ``address`` responds and lists itself as a live broker."""
     try:
         return address in fetch_metadata(address, _REQUEST_TIMEOUT_S).brokers.values()
-    except (OSError, KafkaProbeError):
+    except OSError, KafkaProbeError:
         return False

@@ -54,7 +54,7 @@ def _parse_rendered_event(message: str) -> dict[str, object]:
         return {}
     try:
         fields = msgspec.json.decode(message, type=dict[str, object])
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return {}
     return fields if "event" in fields else {}
 

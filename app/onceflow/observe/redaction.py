@@ -183,7 +183,7 @@ def _redact_authorization(found: re.Match[str]) -> str:
 def _try_decode_base64(value: str) -> bytes:
     try:
         return binascii.a2b_base64(value.encode() + b"==")
-    except (binascii.Error, UnicodeEncodeError):
+    except binascii.Error, UnicodeEncodeError:
         return b""
 
 

@@ -16,7 +16,7 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Generic, Literal, TypeVar, cast
+from typing import Literal, cast
 
 from onceflow.environment import env
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
@@ -132,8 +132,6 @@ class ThroughputTrend:
         )
 
 
-Row = TypeVar("Row")
-
 DOCUMENT_FORMAT = 1
 """The version number of the JSON format of status documents, such as ``/status.json``.
 
@@ -148,14 +146,14 @@ def redact_and_truncate(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class TruncatedRows(Generic[Row]):
+class TruncatedRows[Row]:
     """The first rows of a list for the status page, plus the length of the whole list."""
 
     count: int = 0
     rows: tuple[Row, ...] = ()
 
 
-def truncate_rows(rows: Iterable[Row], limit: int = PAGE_ROWS_MAX) -> TruncatedRows[Row]:
+def truncate_rows[Row](rows: Iterable[Row], limit: int = PAGE_ROWS_MAX) -> TruncatedRows[Row]:
     """Return the first ``limit`` rows, together with the total count."""
     every = tuple(rows)
     return TruncatedRows(len(every), every[:limit])

@@ -187,7 +187,7 @@ def _locate_new_row(
     for encoding in encodings:
         try:
             round_trips = codec.store_key(codec.decode_key(encoding)) == encoding
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             continue
         if round_trips:
             number = partition_for(source.shape.record_key(encoding), len(source.numbers))

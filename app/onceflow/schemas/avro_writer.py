@@ -20,7 +20,7 @@ from datetime import UTC, datetime, timedelta
 from math import inf
 from numbers import Number
 from struct import Struct
-from typing import Any, Final, SupportsInt, TypeAlias, cast
+from typing import Any, Final, SupportsInt, cast
 
 import fastavro
 from fastavro.validation import validate
@@ -36,7 +36,7 @@ from onceflow.schemas.avro_reader import (
 from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition, SerializerInputTypes
 from onceflow.schemas.schema_generation import ModelDescription
 
-ValueCheck: TypeAlias = Callable[[Any], object]
+type ValueCheck = Callable[[Any], object]
 """A function that checks a value before fastavro writes it.
 
 If fastavro would silently alter the value, the function raises ValueError, TypeError,
@@ -46,7 +46,7 @@ OverflowError or struct.error.
 
 _EMPTY_RECORD: Final[Mapping[str, Any]] = {}
 
-UnionResolver: TypeAlias = Callable[[Any], Any]
+type UnionResolver = Callable[[Any], Any]
 """A function that chooses the matching type for each Avro union within a value.
 
 It returns the value with each choice marked for fastavro as ``(type name, value)``. It raises

@@ -424,7 +424,7 @@ def is_message_class(kind: Any) -> bool:
 def _load_file_descriptor(text: str, name: str) -> Any:
     try:
         content = base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         file = parse_proto_file(text, name)
     else:
         file = parse_message(descriptor_pb2.FileDescriptorProto, content)

@@ -10,7 +10,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, Inexact
 from functools import partial
 from struct import Struct
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from google.protobuf import descriptor_pool, json_format, message_factory
 from google.protobuf.message import DecodeError
@@ -20,7 +20,7 @@ from onceflow.public_names import get_public_name
 from onceflow.schemas.decimals import decode_decimal
 from onceflow.schemas.proto_parser import load_decimal_scale_extension
 
-FieldEncoder: TypeAlias = Callable[[Any], Any]
+type FieldEncoder = Callable[[Any], Any]
 """A function that converts a plain Python value for use in a Protobuf field.
 
 It may raise any exception if the value does not fit the field.
@@ -59,7 +59,7 @@ _DECIMAL: Final = "confluent.type.Decimal"
 _STRUCT: Final = f"{_GOOGLE_PREFIX}Struct"
 _NUMBERS: Final = {_STRUCT, f"{_GOOGLE_PREFIX}Value", f"{_GOOGLE_PREFIX}ListValue"}
 
-FieldDecoder: TypeAlias = Callable[[Any, "FieldBudget"], Any]
+type FieldDecoder = Callable[[Any, "FieldBudget"], Any]
 """A function that converts the value of a Protobuf field to a plain Python value."""
 
 _CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, json_format.Error)

@@ -13,7 +13,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, Union, cast, get_args, get_origin
+from typing import Any, Final, NamedTuple, Union, cast, get_args, get_origin
 
 from onceflow.errors import ConfigError
 from onceflow.schemas.registered_schema import SCALARS, SchemaDefinition, SerializerInputTypes
@@ -43,7 +43,7 @@ _JSON: Final[Mapping[Any, Any]] = {
 
 _SCALARS: Final = (str, int, float, bool)
 _BYTES = re.compile(r'"connect\.type"\s*:\s*"bytes"|"contentEncoding"\s*:\s*"base64"').search
-BytesRestorer: TypeAlias = Callable[[Any], Any]
+type BytesRestorer = Callable[[Any], Any]
 """A function that decodes the base64 strings in a value to bytes.
 
 It raises ValueError if a string is not valid base64.
@@ -70,7 +70,7 @@ class ModelDescription(NamedTuple):
     fields: Mapping[str, ModelField]
 
 
-ModelDescriber: TypeAlias = Callable[[Any], ModelDescription | None]
+type ModelDescriber = Callable[[Any], ModelDescription | None]
 """A function that returns the name and fields of the model class in a type annotation.
 
 It returns None if the annotation is not a model class.

@@ -57,7 +57,7 @@ def read_json(text: bytes | str, not_finite: Callable[[str], Any] = float) -> An
     """
     try:
         return parse_strict_json(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _parse_json_leniently(text, _parse_finite_float, not_finite)
 
 
@@ -91,7 +91,7 @@ def read_json_keeping_digits(text: bytes | str) -> Any:
     """
     try:
         return _read_exactly(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _parse_json_leniently(text, _parse_exact_float, float)
 
 
@@ -122,7 +122,7 @@ def encode_json_keeping_digits(value: Any) -> bytes | None:
     """
     try:
         return encode_simple_json(_embed_raw_numbers(value))
-    except (TypeError, UnicodeEncodeError):
+    except TypeError, UnicodeEncodeError:
         return None
 
 

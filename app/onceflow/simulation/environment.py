@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, cast
 
 from onceflow.ecs_task import TaskMemory
-from onceflow.environment import Client, Environment, LocalDatabase
+from onceflow.environment import Environment, LocalDatabase
 from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.scheduler import (
     Scheduler,
@@ -104,7 +104,7 @@ class SimulatedEnvironment(Environment):
             future.add_done_callback(lambda _: done.set())
         done.wait(timeout_s)
 
-    def kafka_client(
+    def kafka_client[Client](
         self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]
     ) -> Client:
         cluster = self.other_clusters.get(settings.get("bootstrap.servers", ""), self._kafka)

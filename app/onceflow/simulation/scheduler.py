@@ -21,9 +21,7 @@ from concurrent.futures import Future
 from heapq import heappop, heappush
 from itertools import count
 from random import Random
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 START_WALL_S: Final = 1_800_000_000.0
 """The Unix time that the wall clock shows at the start of every simulation."""
@@ -331,7 +329,7 @@ class Scheduler:
             )
         self._switch_thread(thread)
 
-    def run(self, main: Callable[[], T]) -> T:
+    def run[T](self, main: Callable[[], T]) -> T:
         """Run ``main`` on a new simulated thread, and simulate until it returns.
 
         Raises:

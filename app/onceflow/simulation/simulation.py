@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from onceflow.engine.context.run_mode import SIMULATION, RunMode
 from onceflow.environment import use_environment
@@ -22,8 +22,6 @@ from onceflow.simulation.kafka import Cluster, CommittedTransaction
 from onceflow.simulation.scheduler import Scheduler, SimulatedThread
 from onceflow.simulation.virtual_time_loop import VirtualLoop
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit
-
-T = TypeVar("T")
 
 _POLL_S: Final = 0.05
 """How often `Simulation.wait_until` evaluates its condition."""
@@ -95,7 +93,7 @@ class Simulation:
         """A hash of the simulation's traced events, to verify that it repeats exactly."""
         return self.scheduler.digest
 
-    def run(self, scenario: Callable[[], T]) -> T:
+    def run[T](self, scenario: Callable[[], T]) -> T:
         """Run the blocking function ``scenario`` in virtual time, and return its result.
 
         The threads and objects of simulated workers are never cleaned up. So run a scenario with
@@ -160,7 +158,7 @@ class Simulation:
         process = self.scheduler.create_process(name)
         return process.spawn(target, name)
 
-    def run_command(self, command: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run_command[T](self, command: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine function in a new simulated process, like a CLI command.
 
         This call blocks until the function has finished.

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
 
 import msgspec
 
@@ -49,7 +49,6 @@ from onceflow.sinks.sql_outbox import decode_outbox_message, encode_outbox_messa
 if TYPE_CHECKING:
     from onceflow.simulation.scheduler import Scheduler
 
-T = TypeVar("T")
 
 _LATENCIES_S: Final = (0.0002, 0.0005, 0.001, 0.001, 0.002, 0.005, 0.02, 0.1)
 """The possible one-way network latencies between a worker and the simulated database.
@@ -67,7 +66,7 @@ _NO_MARKER: Final = MarkerRow(CommitEpoch(0), Standing.ACTIVE)
 
 
 @dataclass(slots=True)
-class _DatabaseRequest(Generic[T]):
+class _DatabaseRequest[T]:
     """A request that a sink sends to the simulated database.
 
     If ``can_be_late`` is set, the request may arrive after its client was killed or has
@@ -275,7 +274,7 @@ class SimulatedDatabase:
             )
         return rows
 
-    def call(self, request: _DatabaseRequest[T]) -> T:
+    def call[T](self, request: _DatabaseRequest[T]) -> T:
         """Send a request, and block until its response arrives or the connection breaks."""
         scheduler, client = self._scheduler, self._scheduler.current
         if work_s := request.rows * self.row_s:
@@ -537,7 +536,7 @@ class SimulatedOutboxSink(OutboxSink):
 def _count_rows(messages: Sequence[bytes]) -> int:
     try:
         return sum(len(piece.rows) for each in messages for piece in decode_outbox_message(each))
-    except (SerializationError, LaterVersion):  # The request itself reports these errors.
+    except SerializationError, LaterVersion:  # The request itself reports these errors.
         return 0
 
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from onceflow.simulation.scheduler import (
     Scheduler,
@@ -14,9 +14,6 @@ from onceflow.simulation.scheduler import (
     SimulatedProcess,
     SimulatedThread,
 )
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class SimulatedLock:
@@ -52,7 +49,7 @@ class ThreadPool(Executor):
         self._calls: deque[tuple[Future[Any], Callable[[], object]]] = deque()
         self._is_shut_down = False
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
         future: Future[T] = Future()

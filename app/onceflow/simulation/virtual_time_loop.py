@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from onceflow.simulation.scheduler import SimulatedProcess
 from onceflow.simulation.threads import ThreadPool
-
-T = TypeVar("T")
 
 ITERATION_S: Final = 0.00002
 """The virtual CPU time that one loop iteration takes."""
@@ -86,7 +84,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         future.number = next(self._numbers)
         return future
 
-    def run_in_executor(  # pyright: ignore[reportIncompatibleMethodOverride] - variadic generics
+    def run_in_executor[T](  # pyright: ignore[reportIncompatibleMethodOverride] - variadic generics
         self, executor: Any, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
         """Run a function on a simulated thread, even if a real executor is passed."""

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from onceflow.engine.context.run_mode import RunMode
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
@@ -15,8 +15,6 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.simulation.scheduler import Scheduler, SimulatedProcess, Timer
 from onceflow.simulation.virtual_time_loop import VirtualLoop
-
-T = TypeVar("T")
 
 RESTART_S: Final = 0.2
 """The default delay before a simulated worker restarts after its process has exited."""
@@ -181,7 +179,7 @@ class SimulatedWorker:
         )
         self.kill()
 
-    def call(self, function: Callable[[Any], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+    def call[T](self, function: Callable[[Any], Coroutine[Any, Any, T]], timeout_s: float) -> T:
         """Await `function(app)` on the worker's event loop, and return its result. Blocks.
 
         Raises:

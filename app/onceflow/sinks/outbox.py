@@ -28,7 +28,7 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import NamedTuple, Self, TypeAlias
+from typing import NamedTuple, Self
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import ConfigError, ParticipantUnavailable, invariant
@@ -36,7 +36,7 @@ from onceflow.limits import PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows
 
-ProgressChanges: TypeAlias = Mapping[int, tuple[Progress | None, Progress]]
+type ProgressChanges = Mapping[int, tuple[Progress | None, Progress]]
 """Maps partition numbers to the expected and the new value of their progress rows."""
 
 

@@ -19,7 +19,7 @@ import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 import msgspec
 
@@ -38,7 +38,7 @@ from onceflow.serialization.models.plain_data_conversion import (
 from onceflow.serialization.models.type_inspection import get_field_values, has_fields
 from onceflow.sinks.participant import EncodedRows
 
-Row: TypeAlias = Mapping[str, Any]
+type Row = Mapping[str, Any]
 """A row: a mapping of column names to values."""
 
 
@@ -160,7 +160,7 @@ def omit_optional_fields(row: Row, columns: Container[str]) -> Row:
     return {name: each for name, each in row.items() if name in columns or name not in row.optional}
 
 
-OptionalFields: TypeAlias = dict[str, bytes | None]
+type OptionalFields = dict[str, bytes | None]
 """The optional fields of an encoded row: None if the row has the field, or else its packed value.
 
 Empty bytes stand for a value that could not be packed.
@@ -471,8 +471,6 @@ def _may_contain_non_finite_float(value: object) -> bool:
         return True
 
 
-T = TypeVar("T")
-
 REJECTED_SEARCH_S_MAX: Final = 1.0
 """The time limit for finding out which rows a database rejects.
 
@@ -480,7 +478,7 @@ Processing is paused during this search.
 """
 
 
-def bisect_rejected_rows(
+def bisect_rejected_rows[T](
     rows: Sequence[EncodedRows],
     write: Callable[[Sequence[EncodedRows]], T | None],
     is_of_columns: Callable[[T], bool],

@@ -190,7 +190,7 @@ def outbox_message_to_json(message: bytes) -> bytes:
     """
     try:
         return msgspec.json.encode(decode_outbox_message(message))
-    except (LaterVersion, SerializationError, TypeError):
+    except LaterVersion, SerializationError, TypeError:
         return b""
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Unreachable
@@ -28,11 +28,7 @@ reconnects soon after its server has restarted.
 """
 
 
-T = TypeVar("T")
-E = TypeVar("E", bound=Exception)
-
-
-class ErrorClassifier(NamedTuple, Generic[E]):
+class ErrorClassifier[E: Exception](NamedTuple):
     """The functions that classify the errors of a database driver.
 
     Attributes:
@@ -52,7 +48,7 @@ class ErrorClassifier(NamedTuple, Generic[E]):
     is_of_columns: Callable[[E], bool]
 
 
-class SqlSession(ABC, Generic[E]):
+class SqlSession[E: Exception](ABC):
     """A database connection that is opened on demand. It belongs to one thread."""
 
     def __init__(
@@ -127,7 +123,9 @@ class SqlSession(ABC, Generic[E]):
                 ) from error
             on_failure.pop_all()
 
-    def call_with_retries(self, attempt: Callable[[], T], should_retry: Callable[[E], bool]) -> T:
+    def call_with_retries[T](
+        self, attempt: Callable[[], T], should_retry: Callable[[E], bool]
+    ) -> T:
         """Call an idempotent function, and retry it if the connection is lost.
 
         The retries end when the call succeeds or the session's deadline passes.
@@ -221,7 +219,7 @@ class SqlSession(ABC, Generic[E]):
             self.execute("SAVEPOINT onceflow_tried")
             found.update(bisect_rejected_rows(rows, try_write, self._classifier.is_of_columns))
             self.execute("ROLLBACK")
-        except (self._classifier.root, ParticipantUnavailable):
+        except self._classifier.root, ParticipantUnavailable:
             # The search is only an optimization: without it the engine tries records one by one.
             self.disconnect()
         return found

@@ -21,7 +21,7 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 import msgspec
@@ -47,7 +47,7 @@ from onceflow.sinks.row_conversion import (
     to_rows_or_deletions,
 )
 
-PackedRow: TypeAlias = tuple[tuple[str, ...], bool, tuple[bytes, ...]]
+type PackedRow = tuple[tuple[str, ...], bool, tuple[bytes, ...]]
 """An unchecked row: its column names, whether it is a deletion, and its serialized values."""
 
 _SET_ASIDE_BYTES_MAX: Final = 64 * 1024
@@ -200,7 +200,7 @@ def _pack_optional_fields(row: ModelRow, columns: Container[str]) -> OptionalFie
             continue
         try:
             packed = _pack(row[name])
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             packed = b""
         fields[name] = packed = packed if len(packed) <= left_bytes else b""
         left_bytes -= len(packed)

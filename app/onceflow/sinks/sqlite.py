@@ -653,7 +653,7 @@ class SQLite(SqlOutbox, AdvisingSink):
             self.refresh_columns()
             with self._time_limit(max((run.timeout_s for run in runs), default=0.0)):
                 self._write_batches_and_offsets(runs)
-        except (LaterVersion, RowsRefused):
+        except LaterVersion, RowsRefused:
             self._roll_back_write()
             raise
         except sqlite3.Error as error:

@@ -9,12 +9,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import TypeVar
 
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable
-
-T = TypeVar("T")
 
 
 class WriteSteps:
@@ -33,7 +30,7 @@ class WriteSteps:
     def begin_write(self) -> None:
         self.longest_s = 0.0
 
-    def run(self, step: Callable[[], T]) -> T:
+    def run[T](self, step: Callable[[], T]) -> T:
         started_s = env.monotonic()
         result = step()
         with self._lock:
@@ -41,7 +38,7 @@ class WriteSteps:
             self.longest_s = max(self.longest_s, env.monotonic() - started_s)
         return result
 
-    def run_concurrently(self, steps: Sequence[Callable[[], T]], threads: int) -> list[T]:
+    def run_concurrently[T](self, steps: Sequence[Callable[[], T]], threads: int) -> list[T]:
         """Return the results of repeatable steps. Once one has failed for good, no other begins."""
         waiting, results, errors = deque(enumerate(steps)), dict[int, T](), list[Exception]()
 

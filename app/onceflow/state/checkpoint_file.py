@@ -43,7 +43,7 @@ def read_checkpoints(directory: Path) -> StoreCheckpoints:
         if int(checksum) != crc32(line):
             return StoreCheckpoints()
         return msgspec.json.decode(line, type=StoreCheckpoints)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return StoreCheckpoints()
 
 

@@ -6,11 +6,9 @@ follow unchanged. So the join does not need to deserialize the values, and peopl
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 import orjson
 
-BufferedRecord: TypeAlias = "tuple[int, str, bytes]"
+type BufferedRecord = "tuple[int, str, bytes]"
 """A record that a stream-stream join has buffered: (timestamp in ms, timer name, value).
 
 The value is serialized. The named timer emits the record if no match arrives. The timer name is

@@ -29,7 +29,7 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from time import monotonic, sleep  # noqa: TID251 - RocksDB's own threads run in real time
-from typing import Final, NoReturn, TypeVar, cast
+from typing import Final, NoReturn, cast
 
 from rocksdict import (
     BlockBasedOptions,
@@ -286,7 +286,7 @@ class StoreMemoryBudget:
             sleep(_STALL_STEP_S)
 
     @contextmanager
-    def force_flush_on_write(self) -> Generator[None, None, None]:
+    def force_flush_on_write(self) -> Generator[None]:
         """Force RocksDB to flush any store that is written inside the ``with`` block.
 
         The flush runs in the background, and covers all of the store's tables atomically.
@@ -356,10 +356,8 @@ _BACKGROUND_WORK = (
 )
 """The RocksDB properties that are all 0 when no flush or compaction is pending or running."""
 
-_Value = TypeVar("_Value")
 
-
-class _OpenTableMap(dict[str, _Value]):
+class _OpenTableMap[Value](dict[str, Value]):
     """A dict that is keyed by the names of the open tables.
 
     Looking up a table that is not open raises `InvariantViolation`.

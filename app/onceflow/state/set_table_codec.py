@@ -109,7 +109,7 @@ def unquote_raw_bytes(text: bytes) -> bytes:
     printed = cast("str", read_json(text))
     try:
         found = cast("object", literal_eval(printed))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return text
     return found if isinstance(found, bytes) and str(found) == printed else text
 

@@ -62,7 +62,7 @@ class StoreReader:
         self._directory = directory
         self._database = database
         self._families = database.families
-        self._scans: WeakSet[Generator[object, None, None]] = WeakSet()
+        self._scans: WeakSet[Generator[object]] = WeakSet()
         self._is_marked_damaged = False
         self.on_failure: Callable[[StoreReader, OnceflowError], None] | None = None
         database.on_failure = self._report_failure
@@ -159,7 +159,7 @@ class StoreReader:
 
     def _scan(
         self, family: Rdict, start: bytes | None, stop: bytes | None
-    ) -> Generator[tuple[bytes, bytes], None, None]:
+    ) -> Generator[tuple[bytes, bytes]]:
         last, writes = None, self._database.writes_ended
         try:
             rows = family.items(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
@@ -175,7 +175,7 @@ class StoreReader:
 
     def _scan_keys(
         self, family: Rdict, start: bytes | None, stop: bytes | None, *, is_cached: bool = True
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         last, writes = None, self._database.writes_ended
         try:
             options = _build_read_options_with_upper_bound(stop)

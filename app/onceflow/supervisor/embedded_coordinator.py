@@ -92,14 +92,14 @@ def find_running_coordinator(directory: Path) -> str | None:
     """Return the address of the coordinator that is running in ``directory``, or None."""
     try:
         address = (directory / ADDRESS_FILE).read_text("utf-8").strip()
-    except (FileNotFoundError, UnicodeDecodeError):
+    except FileNotFoundError, UnicodeDecodeError:
         return None
     if not address:  # the coordinator is still writing the file
         return None
     try:
         with socket.create_connection((HOST, int(address.rpartition(":")[2])), timeout=1.0):
             return address
-    except (OSError, ValueError, OverflowError):  # the file is left over, or damaged
+    except OSError, ValueError, OverflowError:  # the file is left over, or damaged
         return None
 
 

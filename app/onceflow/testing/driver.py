@@ -22,7 +22,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar, cast
+from typing import Any, Literal, Self, cast
 
 from onceflow import sinks
 from onceflow.decisions.commit import state_machine_events as ev
@@ -49,8 +49,6 @@ from onceflow.testing.memory_clients import (
     Record,
     create_client_factories,
 )
-
-T = TypeVar("T")
 
 SETTLE_S_MAX = 30.0
 """The default timeout of `TopologyDriver.settle`, in seconds.
@@ -450,7 +448,7 @@ class TopologyDriver:
         await job
         await self.settle()
 
-    async def until(self, waited_for: Awaitable[T]) -> T:
+    async def until[T](self, waited_for: Awaitable[T]) -> T:
         """Keep processing and committing until an awaitable is done, and return its result.
 
         Args:

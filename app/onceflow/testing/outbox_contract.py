@@ -20,15 +20,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import OUTBOX_UNTOLD_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved
-
-E = TypeVar("E", bound=Exception)
 
 _TOPIC: Final = "topic-1"
 _INVALID_MESSAGE: Final = b"nonsense"
@@ -412,7 +410,9 @@ def _assert_equal(found: object, wanted: object, rule: str) -> None:
         raise AssertionError(f"{rule}: expected {wanted!r}, found {found!r}")
 
 
-def _assert_raises(kind: type[E], call: Callable[..., object], *arguments: object) -> E:
+def _assert_raises[E: Exception](
+    kind: type[E], call: Callable[..., object], *arguments: object
+) -> E:
     try:
         call(*arguments)
     except kind as error:

@@ -23,7 +23,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from onceflow.errors import (
     OnceflowError,
@@ -36,8 +36,6 @@ from onceflow.errors import (
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Participant, Standing
-
-_T = TypeVar("_T")
 
 _RECOVERY_TIMEOUT_S: Final = 30.0
 """How long the external system may take to respond again after an injected failure."""
@@ -658,7 +656,7 @@ class _SimulatedSinkWorker:
             return False
         return True
 
-    def retry(self, call: Callable[[], _T]) -> _T:
+    def retry[T](self, call: Callable[[], T]) -> T:
         """Retry ``call`` while it raises `ParticipantUnavailable`, and return its result.
 
         After `_RECOVERY_TIMEOUT_S`, the error is passed on.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from enum import Enum
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import msgspec
 
@@ -34,9 +34,6 @@ from onceflow_consensus.raft.messages import (
 from onceflow_consensus.raft.options import StorageMode
 from onceflow_consensus.raft.progress_tracker import FollowerProgress, ProgressTracker
 from onceflow_consensus.raft.state import ConfirmedRead, Role
-
-M = TypeVar("M")
-"""The engine's message type."""
 
 
 class SoftState(msgspec.Struct, frozen=True, gc=False):
@@ -79,7 +76,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True, gc=False):
     progress: dict[PeerId, FollowerProgress]
 
 
-class Ready(msgspec.Struct, Generic[M], frozen=True, gc=False):
+class Ready[M](msgspec.Struct, frozen=True, gc=False):
     """A batch of work that the engine asks its caller to do: write, send and apply.
 
     Fields without work are empty or None.
@@ -158,10 +155,7 @@ class ReplicaState(Protocol):
         ...
 
 
-S = TypeVar("S", bound=ReplicaState)
-
-
-class ConsensusEngine(ABC, Generic[S, M]):
+class ConsensusEngine[S: ReplicaState, M](ABC):
     """Base class of the Raft and Paxos engines.
 
     An engine does no I/O. It returns its pending work as a ``Ready``, and the driver reports when

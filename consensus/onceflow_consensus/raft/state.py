@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from enum import Enum
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -39,9 +39,6 @@ from onceflow_consensus.raft.messages import (
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.progress_tracker import ProgressTracker
 
-M = TypeVar("M")
-"""The engine's message type."""
-
 _NUMBER_BYTES = 8
 
 
@@ -55,7 +52,7 @@ class ConfirmedRead(msgspec.Struct, frozen=True, gc=False):
     request_context: bytes
 
 
-class PendingRead(msgspec.Struct, Generic[M], frozen=True, gc=False):
+class PendingRead[M](msgspec.Struct, frozen=True, gc=False):
     """A read request that waits until a quorum confirms that this replica still leads.
 
     The read may be served only after the log is applied up to ``index``. That index is at
@@ -66,7 +63,7 @@ class PendingRead(msgspec.Struct, Generic[M], frozen=True, gc=False):
     index: LogIndex
 
 
-class ReadQueue(Generic[M]):
+class ReadQueue[M]:
     """Reads waiting for a quorum to confirm leadership. Each term starts with an empty queue."""
 
     def __init__(self) -> None:

@@ -103,7 +103,7 @@ class NodeDriver:
                 replica.step(message)
             except MessageRefused:
                 counters.peer_messages_refused_total += 1
-            except (ProposalDropped, ReadDropped):
+            except ProposalDropped, ReadDropped:
                 # A forwarded request. The forwarding peer's own timeout notifies the requester.
                 counters.proposals_dropped_total += 1
         self._process_work_unless_scheduled()

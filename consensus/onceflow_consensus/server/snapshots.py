@@ -143,7 +143,7 @@ class SnapshotManager:
         try:
             await self._stream_snapshot(message, sent)
             report = PeerSendResult.SNAPSHOT_DELIVERED
-        except (OSError, FrameRefused, RequestRefused):
+        except OSError, FrameRefused, RequestRefused:
             self._member.counters.snapshot_failures_total += 1
         finally:
             del self._sending[message.to]

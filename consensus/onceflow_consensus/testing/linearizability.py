@@ -36,7 +36,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from onceflow_consensus.testing.datadriven_cases import EXIT_DIFFERENCE, EXIT_PASS
 from onceflow_consensus.testing.operation_history import (
@@ -329,8 +329,6 @@ def _linearize_operations(
     return _PartialLinearization(at.base + ones, taken >> ones, at.optional_taken, value)
 
 
-_T = TypeVar("_T")
-
 MAX_EXPLAINED_KEYS = 8
 """The maximum number of non-linearizable keys that the checker examines in detail.
 
@@ -425,10 +423,10 @@ class _CounterexampleShrinker:
         except UncheckableHistoryError:
             return False
 
-    def _remove_unneeded_operations(
+    def _remove_unneeded_operations[T](
         self,
-        candidates: AbstractSet[_T],
-        without: Callable[[Sequence[ClientOperation], AbstractSet[_T]], list[ClientOperation]],
+        candidates: AbstractSet[T],
+        without: Callable[[Sequence[ClientOperation], AbstractSet[T]], list[ClientOperation]],
     ) -> None:
         """Remove the ``candidates`` that are not needed to keep the history non-linearizable.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from onceflow_consensus.errors import MessageRefused
 from onceflow_consensus.paxos.messages import PaxosMessage
@@ -31,9 +31,7 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.progress_tracker import ProgressTracker
-from onceflow_consensus.raft.ready import ConsensusEngine, Ready, S
-
-_Message = TypeVar("_Message", Message, PaxosMessage)
+from onceflow_consensus.raft.ready import ConsensusEngine, Ready, ReplicaState
 
 TAG = "trace"
 """The tag of the trace lines that etcd-raft also writes."""
@@ -69,7 +67,7 @@ class TraceWriter:
         self._write(json.dumps(line, separators=(",", ":")) + "\n")
 
 
-class StateTracer(Generic[_Message]):
+class StateTracer[Sent: (Message, PaxosMessage)]:
     """A mixin for an engine's state class that writes a trace line for every change.
 
     The commit index, the log and the configuration change in many places, and those places do
@@ -83,7 +81,7 @@ class StateTracer(Generic[_Message]):
         tag: the tag for the events that both Raft and Paxos have, such as ``InitState``.
     """
 
-    arriving: _Message | None = None
+    arriving: Sent | None = None
     tag: str
     peer_id: PeerId
     log: RaftLog
@@ -107,7 +105,7 @@ class StateTracer(Generic[_Message]):
         """
         raise NotImplementedError
 
-    def trace_receive(self, message: _Message) -> None:
+    def trace_receive(self, message: Sent) -> None:
         """Trace a received message."""
         raise NotImplementedError
 
@@ -144,7 +142,7 @@ class StateTracer(Generic[_Message]):
         self.trace_pending_changes()
         self.trace_event(self.tag, "Ready")
 
-    def process_and_trace_message(self, message: _Message, take: Callable[[], None]) -> None:
+    def process_and_trace_message(self, message: Sent, take: Callable[[], None]) -> None:
         """Call ``take`` to process a message, and trace the message and its effects.
 
         A message that the engine rejects immediately is not traced.
@@ -163,7 +161,7 @@ class StateTracer(Generic[_Message]):
         tag: str,
         name: str,
         *,
-        message: _Message | None = None,
+        message: Sent | None = None,
         prop: dict[str, object] | None = None,
         last: EntryId | None = None,
     ) -> None:
@@ -260,7 +258,7 @@ def build_message_fields(message: Message | PaxosMessage) -> dict[str, object]:
     return fields
 
 
-class TracedEngine(ConsensusEngine[S, _Message]):
+class TracedEngine[S: ReplicaState, Sent: (Message, PaxosMessage)](ConsensusEngine[S, Sent]):
     """A mixin that adds tracing to a consensus engine class.
 
     In the list of base classes, it must come before the engine class.
@@ -281,13 +279,13 @@ class TracedEngine(ConsensusEngine[S, _Message]):
         start: Any = super().__init__
         start(options, stable, applied_index=applied_index)
         self.state = self._traced_state(options, stable, applied_index, trace)
-        self._traced: StateTracer[_Message] = self.state
+        self._traced: StateTracer[Sent] = self.state
 
     def tick(self, fresh_timeout_ticks: int) -> None:
         super().tick(fresh_timeout_ticks)
         self._traced.trace_pending_changes()
 
-    def step(self, message: _Message) -> None:
+    def step(self, message: Sent) -> None:
         self._traced.process_and_trace_message(message, partial(super().step, message))
 
     def apply_conf_change(self, entry: Entry) -> MembershipConfiguration | None:
@@ -295,7 +293,7 @@ class TracedEngine(ConsensusEngine[S, _Message]):
         self._traced.trace_pending_changes()
         return configuration
 
-    def ready(self) -> Ready[_Message]:
+    def ready(self) -> Ready[Sent]:
         ready = super().ready()
         self._traced.trace_ready()
         return ready

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -222,8 +222,6 @@ class BackupRequest(msgspec.Struct, array_like=True, frozen=True, tag=7):
     request_id: Number
 
 
-T = TypeVar("T")
-
 Request = (
     SubmitRequest
     | ReadRequest
@@ -238,7 +236,7 @@ encode_message = msgspec.msgpack.Encoder().encode
 """Encode a message as the body of a frame."""
 
 
-def _convert_decode_errors(decode: Callable[[bytes], T]) -> Callable[[bytes], T]:
+def _convert_decode_errors[T](decode: Callable[[bytes], T]) -> Callable[[bytes], T]:
     """Wrap ``decode`` so that it raises ``FrameRefused`` for malformed input."""
 
     def decode_or_refuse(body: bytes) -> T:

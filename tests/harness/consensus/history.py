@@ -102,7 +102,7 @@ class HistoryRecorder:
                 self._note(process, "invoke", op, key, told)
                 try:
                     ended, result = await self._carry_out(client, op, key, told)
-                except (GroupUnreachable, SessionLost):
+                except GroupUnreachable, SessionLost:
                     self._note(process, "info", op, key, told)
                     process = next(self._processes)
                     continue
@@ -131,7 +131,7 @@ class HistoryRecorder:
                     aclosing(stream_node_responses(options, options.addresses[0], request)) as told,
                 ):
                     found = decode_response((await anext(told)).results[0])
-            except (OSError, ConsensusError, StopAsyncIteration):
+            except OSError, ConsensusError, StopAsyncIteration:
                 self._note(process, "fail", "read", key, None)
             else:
                 value = json.loads(found.value) if found.version else None

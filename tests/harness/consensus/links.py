@@ -84,7 +84,7 @@ class NodeProxy:
             link.tasks.add(task)
             if first is not None and link.state is not LinkState.CUT:
                 await self._pass_on(link, first, reader, writer)
-        except (asyncio.CancelledError, OSError):
+        except asyncio.CancelledError, OSError:
             pass  # the link was cut, or the member was killed
         finally:
             self._tasks.discard(task)

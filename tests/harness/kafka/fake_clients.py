@@ -7,10 +7,9 @@ a fake no longer matches `onceflow.kafka.client_protocols`.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, override
 
 from confluent_kafka import KafkaError
-from typing_extensions import override
 
 from onceflow.errors import OnceflowError, TransactionAborted
 from onceflow.kafka.errors import ProducerFull, classify_error

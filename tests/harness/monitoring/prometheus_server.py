@@ -72,7 +72,7 @@ class PrometheusServer:
     def _answers(self):
         try:
             self.ask("query", query="1")
-        except (OSError, urllib.error.HTTPError):
+        except OSError, urllib.error.HTTPError:
             return False
         return True
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from onceflow.localkafka.jars import find_java, prepare_classpath
 
 STAND_INS = Path(__file__).parents[2] / "containers"
 BASE_IMAGES = {
-    "python": "python:3.11.14-slim-bookworm",
+    "python": "python:3.14.8-slim-bookworm",
     "kafka": "apache/kafka:4.4.0",
     "prometheus": "prom/prometheus:v3.5.0",
     "node-exporter": "prom/node-exporter:v1.9.1",
@@ -157,6 +158,7 @@ def ensure_base_images(docker, folder):
         shutil.copytree(STAND_INS / name, place)
         if name == "python":
             shutil.copy("/etc/ssl/certs/ca-certificates.crt", place)
+            shutil.copytree(sys.base_prefix, place / "python", symlinks=True)
         elif name == "kafka":
             jars = Path(prepare_classpath(find_java(), lambda _: None)).parent
             shutil.copytree(jars, place / "libs")

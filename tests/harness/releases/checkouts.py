@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from harness.releases.archives import EXTRACT_OPTIONS
 from harness.releases.versions import COMMITS
 
 REPOSITORY = Path(__file__).parents[3]
@@ -32,7 +31,7 @@ def unpack_release(release, directory):
             f"`git fetch --unshallow`. git says: {packed.stderr.decode()}"
         )
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-        archive.extractall(directory, **EXTRACT_OPTIONS)
+        archive.extractall(directory)
     _write_metadata(directory)
 
 

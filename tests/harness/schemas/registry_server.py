@@ -76,7 +76,7 @@ class SchemaRegistry(ServerProcess):
         try:
             with urllib.request.urlopen(f"{self.url}/subjects", timeout=60) as answer:
                 return answer.status == 200
-        except (urllib.error.URLError, ConnectionError):
+        except urllib.error.URLError, ConnectionError:
             return False
 
 

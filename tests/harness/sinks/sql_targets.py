@@ -101,7 +101,7 @@ class SqlTarget:
             else:
                 marks = ", ".join("?" * len(row))
                 self.sql(f"INSERT INTO plain ({', '.join(row)}) VALUES ({marks})", *row.values())
-        except (psycopg.Error, pymysql.Error, sqlite3.Error):
+        except psycopg.Error, pymysql.Error, sqlite3.Error:
             return False
         return True
 

@@ -113,7 +113,7 @@ class QueryClients:
             async with self._session.get(url, params=query) as response:
                 assert response.status != 400, await response.text()
                 return await response.json() if response.status in (200, 404) else None
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
     async def write(self, process, key):

@@ -108,7 +108,7 @@ def sample_of(library: str, option: str, field_type: str, arguments: str = "") -
         sample = Sample(library, option, field_type, source, module)
         for which in ("value", "other", "twin"):
             sample.value(which)
-    except (PydanticUserError, ValidationError, TypeError, ValueError, AttributeError):
+    except PydanticUserError, ValidationError, TypeError, ValueError, AttributeError:
         return None
     return sample
 

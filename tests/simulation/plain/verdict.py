@@ -241,7 +241,7 @@ def _show_key(key):
     """Return the same text for equal numbers, which a changelog may have as strings."""
     try:
         return repr(float(key))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return _to_json(key)
 
 

@@ -74,7 +74,7 @@ class QueryClient:
         first = len(history) - 1
         try:
             value = worker.call(look_up, timeout_s=10 * QUERY_WAIT_S)
-        except (Unanswered, WorkerUnavailable):
+        except Unanswered, WorkerUnavailable:
             self._simulation.scheduler.count_path("program.query_unanswered")
             return
         self._simulation.scheduler.count_path("program.query_answered")

@@ -123,7 +123,7 @@ def _simpler_agents(agent: Agent) -> Iterator[Agent]:
         yield replace(agent, source=Source.A)
 
 
-def _subsets(elements: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
+def _subsets[T](elements: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
     """Yield the elements without all of them, without each half, and so on down to single ones."""
     size = len(elements)
     while size:

@@ -54,7 +54,7 @@ def test_the_exported_classes_are_those_that_an_app_creates(app):
     assert type(app.topic("t")) is onceflow.Topic
     assert type(app.Table("t")) is onceflow.Table
     assert type(app.agent("t")(ignore)) is onceflow.Agent
-    assert get_args(onceflow.Duration) == (float, timedelta)
+    assert get_args(onceflow.Duration.__value__) == (float, timedelta)
 
 
 @pytest.mark.parametrize(

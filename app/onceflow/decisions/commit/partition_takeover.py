@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 from enum import StrEnum
-from typing import TypeAlias, TypeVar
 
 from msgspec import Struct, field
 
@@ -207,9 +206,8 @@ TakeoverEffect = (
     | TakeoverFailed
 )
 
-T = TypeVar("T")
 
-TakeoverSteps: TypeAlias = Generator[TakeoverEffect, object, T]
+type TakeoverSteps[T] = Generator[TakeoverEffect, object, T]
 """A generator that takes over partitions. It yields requests, and the engine sends responses."""
 
 

@@ -74,7 +74,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from enum import Enum, auto
-from typing import TypeVar, cast
+from typing import cast
 
 from msgspec import Struct, field
 
@@ -88,10 +88,8 @@ from onceflow.decisions.commit.retry_backoff import RetryBackoff
 from onceflow.errors import invariant
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 
-ResponseT = TypeVar("ResponseT", bound=Struct)
 
-
-def check_response_type(event: object, kind: type[ResponseT]) -> ResponseT:
+def check_response_type[ResponseT: Struct](event: object, kind: type[ResponseT]) -> ResponseT:
     """Check that ``event`` is an instance of ``kind``, and return it with that type.
 
     The recovery logic yields a request, and the engine responds with an event. A response

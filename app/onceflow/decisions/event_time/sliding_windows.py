@@ -25,7 +25,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from onceflow.decisions.event_time.window_closing_rules import (
     NOTHING_LATE,
@@ -93,7 +93,7 @@ class SlidingWindows:
         return LatenessCutoffs(late_ms / 1000, retained_from_ms / 1000)
 
 
-TimeBlock: TypeAlias = tuple[int, int]
+type TimeBlock = tuple[int, int]
 """A time interval as (start, length), in milliseconds."""
 
 
@@ -138,7 +138,7 @@ class TimeBlockContent(NamedTuple):
     values: list[Any]
 
 
-BlockReader: TypeAlias = Callable[[TimeBlock], TimeBlockContent | None]
+type BlockReader = Callable[[TimeBlock], TimeBlockContent | None]
 """A function that reads a key's sliding-window values for one time interval (block).
 
 It returns None if nothing is stored for that interval.

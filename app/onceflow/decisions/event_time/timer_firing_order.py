@@ -26,20 +26,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from heapq import heappop, heappush
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
 from onceflow.decisions.event_time.watermark_holds import WatermarkHold
 from onceflow.errors import invariant
 
-Key = TypeVar("Key", bytes, str, int)
-
 _END_MS = 1 << 63
 """A sentinel that is later than any timestamp."""
 
 
-class DueWindowOrTimerQueue(Generic[Key]):
+class DueWindowOrTimerQueue[Key: (bytes, str, int)]:
     """A queue of one table's windows or timers that are due at a watermark, earliest first.
 
     The candidates come from the timer index. A candidate's actual due time can be later than its
@@ -142,7 +139,7 @@ class DueWindowOrTimerQueue(Generic[Key]):
         return heappop(self._due_heap)[1]
 
 
-class HeldQueue(Generic[Key]):
+class HeldQueue[Key: (bytes, str, int)]:
     """Shows a table's queue with the input watermarks at which its hold releases the entries."""
 
     def __init__(self, queue: DueWindowOrTimerQueue[Key], hold: WatermarkHold) -> None:
@@ -171,7 +168,7 @@ class FiringOrderKey(Struct, frozen=True, order=True, gc=False):
     rank: int
 
 
-class FiringQueue(Generic[Key]):
+class FiringQueue[Key: (bytes, str, int)]:
     """Merges the due windows and timers of all tables of a task into one firing order.
 
     Fields:

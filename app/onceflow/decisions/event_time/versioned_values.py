@@ -21,7 +21,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from onceflow.decisions.event_time.window_closing_rules import NOTHING_LATE, LatenessCutoffs
 from onceflow.errors import ConfigError
@@ -203,7 +203,7 @@ class VersionTreeHead:
         return max([self.latest.since_ms, *[ends[-1] for ends in self.levels if ends]])
 
 
-NodeReader: TypeAlias = "Callable[[VersionNodeAddress], VersionNode | None]"
+type NodeReader = "Callable[[VersionNodeAddress], VersionNode | None]"
 """A function that reads one node from the tree of a key's historical values.
 
 It returns None if the node is missing or has expired.

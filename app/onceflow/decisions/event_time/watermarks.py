@@ -43,7 +43,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from msgspec import Struct, structs
 
@@ -80,7 +80,7 @@ _SAMPLE_WAIT_MS_MAX: Final = 1_000
 """How long a record may wait in the worker, as for its turn in a merge, and still be a sample."""
 
 
-FeedingTopics: TypeAlias = frozenset[str]
+type FeedingTopics = frozenset[str]
 """The names of the input topics whose records update a table."""
 
 

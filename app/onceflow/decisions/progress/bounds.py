@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from onceflow.decisions.order.sort_state import LAST_KEY, NO_KEY
 from onceflow.ids import Partition
-
-T = TypeVar("T")
 
 _PENDING_MAX: Final = 32
 """The length at which a list of pending polls is thinned out. Bounds then rise in larger steps."""
 
 
-def thin_out(pending: list[T]) -> None:
+def thin_out[T](pending: list[T]) -> None:
     """Shorten a list that has grown too long, but keep the first two items and the last."""
     if len(pending) > _PENDING_MAX:
         del pending[2:-1:2]

@@ -9,7 +9,7 @@ import inspect
 import math
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 
 import faust
 from faust.types import ChannelT, StreamT
@@ -86,7 +86,7 @@ from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES
 
 _SCHEMES = ("kafka", "aiokafka", "confluent")
 
-AgentDecorator: TypeAlias = Callable[
+type AgentDecorator[V] = Callable[
     [Callable[[Stream[V]], Awaitable[object] | AsyncIterable[object]]], Agent
 ]
 """The type of the decorator that `App.agent` returns.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from re import Pattern
-from typing import Any, Generic, Literal, Never, TypeAlias, TypedDict
+from typing import Any, Generic, Literal, Never, TypedDict
 
 from faust.types import CodecArg, SchemaT
 
@@ -25,7 +25,7 @@ from onceflow.engine.api_types import (
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 
-EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[Never, ...] | None
+type EmptyValue = list[Never] | dict[Never, Never] | set[Never] | tuple[Never, ...] | None
 """The type of an empty default value for a table, such as ``[]`` or None.
 
 A type checker cannot infer the table's value type from such a default.

@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 from faust.agents.models import ReqRepRequest
 from faust.exceptions import Skip
@@ -66,7 +66,7 @@ number.
 _WHOLE_ID_HEADER: Final = "onceflow-whole-id"
 """Holds the id of a record that is repartitioned by its short id, to meet the entries of that."""
 
-_EncodedId: TypeAlias = tuple[bytes, bytes | None]
+type _EncodedId = tuple[bytes, bytes | None]
 """An id, and its *short id* if entries may be stored under that: the id without private fields."""
 
 _TOMBSTONE_ID: Final = b'"onceflow tombstone '

@@ -123,7 +123,7 @@ class DetachedActor:
             self._report(error)
 
     @coroutine
-    def _pause_during_rebalances(self, work: Awaitable[Any]) -> Generator[Any, Any, None]:
+    def _pause_during_rebalances(self, work: Awaitable[Any]) -> Generator[Any, Any]:
         """Await ``work``, but resume it only while it has its tables, so that no call is lost."""
         steps: Any = work.__await__()
         resume: Callable[[], Any] = partial(next, steps)

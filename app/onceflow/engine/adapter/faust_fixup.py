@@ -148,9 +148,6 @@ def install_engine(app: AppT, conf: Any) -> None:
     from onceflow.engine.adapter.view_router import Router  # noqa: PLC0415
     from onceflow.engine.adapter.worker import Worker  # noqa: PLC0415
     from onceflow.engine.execution.channel_event import ChannelEvent  # noqa: PLC0415
-    from onceflow.engine.execution.task_group_backport import (  # noqa: PLC0415
-        install_task_group_backport,
-    )
     from onceflow.engine.serde.schema_codec import install_schema_formats  # noqa: PLC0415
     from onceflow.engine.tables.global_table import GlobalTable  # noqa: PLC0415
     from onceflow.engine.tables.set_table import SetGlobalTable, SetTable  # noqa: PLC0415
@@ -164,7 +161,6 @@ def install_engine(app: AppT, conf: Any) -> None:
     check_faust_version(version("faust-streaming"))
     install_json_codec()
     install_schema_formats()
-    install_task_group_backport()
     consumed, produced = conf._broker_consumer, conf._broker_producer  # noqa: SLF001 - see _is_ours
     if any(url.scheme != SCHEME for url in (*(consumed or ()), *(produced or ()))):
         raise ConfigError(

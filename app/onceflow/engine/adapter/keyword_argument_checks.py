@@ -10,7 +10,7 @@ import inspect
 import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import wraps
-from typing import Any, ForwardRef, TypeVar, cast
+from typing import Any, ForwardRef, cast
 
 import faust
 
@@ -18,8 +18,6 @@ from onceflow.engine.adapter.declaration_argument_types import TopicOptions
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
 from onceflow.settings import advise_on_unknown_name
-
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 _KNOWN_PACKAGES = frozenset({"onceflow", "faust", "mode", "abc", "builtins", "typing"})
 """The packages whose classes are known to declare every keyword argument that they use.
@@ -91,7 +89,7 @@ def has_custom_method(classes: Iterable[type], name: str) -> bool:
     )
 
 
-def with_checked_arguments(
+def with_checked_arguments[Method: Callable[..., Any]](
     named: Any = None, *, rare: Any = None, creates: str | None = None
 ) -> Callable[[Method], Method]:
     """Return a decorator that makes an `App` method reject unknown keyword arguments.

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import cache
 from inspect import isawaitable
 from types import GeneratorType, MethodType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, cast
 from weakref import ref
 
 import faust
@@ -78,7 +78,6 @@ from onceflow.errors import ConfigError
 if TYPE_CHECKING:
     from onceflow.engine.adapter.consumer import Conductor
 
-T = TypeVar("T")
 
 TURN_S = 0.005
 """The seconds for which an agent processes records before it yields to the event loop.
@@ -293,7 +292,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             await self.stop()
             self.service_reset()
 
-    async def _iterate_records(self, channel: Topic) -> AsyncGenerator[Any, None]:  # noqa: C901, PLR0912, PLR0915
+    async def _iterate_records(self, channel: Topic) -> AsyncGenerator[Any]:  # noqa: C901, PLR0912, PLR0915
         # Hot loop: one function, because a call per record would cost more than its work.
         cursor, gate, app = channel.cursor, channel.cursor.gate, self.app
         decode, values_of = channel.reading()
@@ -403,7 +402,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             return FILTERED
         return value
 
-    async def events(self) -> AsyncGenerator[RecordEvent[V_co], None]:
+    async def events(self) -> AsyncGenerator[RecordEvent[V_co]]:
         """Iterate over `RecordEvent` objects, which have the key, value, headers and timestamp.
 
         Raises:
@@ -420,7 +419,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
                     raise self._missing_events_error("events() and items()")
                 yield cast("RecordEvent[V_co]", self.current_event)
 
-    async def batches(self) -> AsyncGenerator[RecordBatch, None]:
+    async def batches(self) -> AsyncGenerator[RecordBatch]:
         """Iterate over `RecordBatch` objects: consecutive records of one partition, as columns.
 
         A batch has at most `run_records` records. During an iteration, `faust.current_event()` is
@@ -442,9 +441,9 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             if columns.offsets:  # records of a join may have found no match
                 yield columns
 
-    async def parts(
+    async def parts[T](
         self, process: Callable[[RecordEvent, int], tuple[int, T]]
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Pass slices of unread records to ``process``, and yield the result of each call.
 
         A slice is a range of consecutive records from one polled batch of one partition. With
@@ -575,7 +574,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
 
     async def take(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Duration | None
-    ) -> AsyncGenerator[Sequence[V_co], None]:
+    ) -> AsyncGenerator[Sequence[V_co]]:
         """Iterate over lists of values. All values of a list come from one partition.
 
         Records in an incomplete list count as unread, so a crash does not lose them. If the agent
@@ -598,7 +597,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
 
     async def take_events(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Duration | None
-    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:
+    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]]]:
         """Iterate over lists of `RecordEvent` objects, as `take` does for values.
 
         Args:
@@ -610,7 +609,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
 
     async def take_with_timestamp(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Duration | None, timestamp_field_name: str
-    ) -> AsyncGenerator[Sequence[V_co], None]:
+    ) -> AsyncGenerator[Sequence[V_co]]:
         """Iterate over lists of values, and add the record timestamp to each value that is a dict.
 
         Args:
@@ -626,7 +625,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
 
     async def noack_take(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Duration | None
-    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:
+    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]]]:
         """Iterate over lists of events that the agent finishes itself with `RecordEvent.ack`.
 
         Args:
@@ -638,7 +637,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
 
     async def _iterate_event_lists(
         self, max_size: int, within: Any, acks: AckMode = AckMode.AUTOMATIC
-    ) -> AsyncGenerator[list[RecordEvent], None]:
+    ) -> AsyncGenerator[list[RecordEvent]]:
         channel = self.channel
         if not isinstance(channel, Topic):
             message = (

@@ -62,7 +62,7 @@ class TakeBuffer:
         self.held: dict[Partition, BufferedTakeRecords] = {}
         self.attempt_id: AttemptId = self.gate.attempt_id
 
-    async def iterate_event_lists(self) -> AsyncGenerator[list[RecordEvent], None]:
+    async def iterate_event_lists(self) -> AsyncGenerator[list[RecordEvent]]:
         """Yield the lists of events that ``take()`` delivers to the agent.
 
         The caller must pass each list to one of two methods:

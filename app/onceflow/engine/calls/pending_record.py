@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from onceflow.decisions.key_order import KeyedRecord, KeyOrderQueue
@@ -96,4 +96,4 @@ def compute_mark(run: RecordRun, index: int) -> tuple[str, int]:
     return key, crc32(b"%d" % run.kafka_timestamps[index], checksum)
 
 
-PendingRecord: TypeAlias = KeyedRecord[RecordWork]
+type PendingRecord = KeyedRecord[RecordWork]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
@@ -26,7 +26,6 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import TransientErrorTracker
 
-T = TypeVar("T")
 
 log = EventLogger(__name__)
 
@@ -87,7 +86,7 @@ class AdminClientProvider:
         """Discard the closed admin client, so that the next use creates a new client."""
         self._admin = None
 
-    async def retry_transient_errors(
+    async def retry_transient_errors[T](
         self, request: Callable[[], Awaitable[T]], until_s: float = math.inf
     ) -> T:
         """Run a request, retrying transient errors until the monotonic time ``until_s``."""

@@ -12,7 +12,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from itertools import count
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.client_factories import AdminClientProvider
     from onceflow.engine.context.worker_context import TransientErrorTracker
 
-T = TypeVar("T")
 
 log = EventLogger(__name__)
 
@@ -144,7 +143,7 @@ class HangingTxnRepairer:
         survey = await self._find_blocked_partitions({*topics, CONSUMER_OFFSETS_TOPIC}, {})
         return survey, await self._run_repair(survey, self._worker_ids, budget)
 
-    async def read_and_repair_if_blocked(
+    async def read_and_repair_if_blocked[T](
         self, reading: Awaitable[T], read: Partition | frozenset[Partition]
     ) -> T:
         """Await a read from Kafka, and repair hanging transactions if they keep blocking it.

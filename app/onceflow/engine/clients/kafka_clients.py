@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
 from onceflow.engine.clients.client_factories import AdminClientProvider
@@ -60,8 +60,6 @@ from onceflow.observe.logs import EventLogger, get_librdkafka_logger
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.clients.optional_broker_requests import OptionalBrokerFeatures
-
-T = TypeVar("T")
 
 log = EventLogger(__name__)
 
@@ -331,7 +329,7 @@ class KafkaClients(AdminClientProvider):
             with suppress(CallTimedOut):
                 await thread.run(producer.destroy, timeout_s=FENCE_S_MAX)
             raise Unreachable(str(error)) from error
-        except (OnceflowError, asyncio.CancelledError):
+        except OnceflowError, asyncio.CancelledError:
             thread.submit(producer.destroy)  # `init` may still be running.
             raise
         finally:

@@ -7,7 +7,7 @@ support at startup. It learns that a request is unavailable when the request fir
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 DENIED_BACKOFF_S: Final = 600.0
 """The seconds to wait before retrying an optional request that the brokers denied.
@@ -70,7 +69,7 @@ class OptionalBrokerFeatures:
             BrokerFeature.DESCRIBE_GROUPS, frozenset(), lambda: describe(admin, name)
         )
 
-    async def _try_request(
+    async def _try_request[T](
         self, feature: BrokerFeature, topics: frozenset[str], request: Callable[[], Awaitable[T]]
     ) -> T | None:
         if env.monotonic() < self._denied_until_s.get((feature, topics), float("-inf")):

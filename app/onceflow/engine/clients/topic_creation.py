@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import cached_property, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 from zlib import crc32
 
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 REPARTITION_SUFFIX = "-repartition"
 DEDUPLICATED_SUFFIX = f"-deduplicate-out{REPARTITION_SUFFIX}"
@@ -341,7 +340,7 @@ class TopicCreator:
         """Whether a topic is being looked up or created for its first use."""
         return bool(self._pending)
 
-    async def _retry_transient(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_transient[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Run a Kafka request on behalf of user code, and retry it after transient errors.
 
         Without the retries, a Kafka outage would count as a failure of the record being processed.

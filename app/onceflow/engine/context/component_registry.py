@@ -6,12 +6,10 @@ need here, by its class. The components themselves are connected in `runtime.com
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 if TYPE_CHECKING:
     from faust.types import AppT
-
-_Component = TypeVar("_Component")
 
 
 class ComponentRegistry(dict[type, object]):
@@ -23,7 +21,7 @@ class ComponentRegistry(dict[type, object]):
 
     if TYPE_CHECKING:
 
-        def __getitem__(self, kind: type[_Component]) -> _Component: ...
+        def __getitem__[Component](self, kind: type[Component]) -> Component: ...
 
 
 class _EngineTransport(Protocol):

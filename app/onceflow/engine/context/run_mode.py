@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from onceflow.environment import env
 from onceflow.limits import ORDER_AHEAD_MS_MAX
@@ -23,9 +23,7 @@ if TYPE_CHECKING:
     from onceflow.errors import ConfigError
     from onceflow.ids import TaskId
 
-RecordedWatermarks: TypeAlias = (
-    "Callable[[TaskId, set[FeedingTopics]], Mapping[FeedingTopics, int]]"
-)
+type RecordedWatermarks = "Callable[[TaskId, set[FeedingTopics]], Mapping[FeedingTopics, int]]"
 """Returns the watermarks that the tables of a task originally had, by their input topics."""
 
 DEBUGGER_TIMEOUT_S: Final = 86_400.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from mode import Worker
 
@@ -140,9 +140,6 @@ class TransientErrorTracker:
 class _HasName(Protocol):
     @property
     def name(self) -> str: ...
-
-
-_NamedT = TypeVar("_NamedT", bound=_HasName)
 
 
 class WorkerContext:
@@ -331,7 +328,7 @@ class WorkerContext:
             settings.schema_registry, settings.schema_registry_token, settings.schema_registry_tls
         )
 
-    def exclude_read_only_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
+    def exclude_read_only_tables[NamedT: _HasName](self, sources: list[NamedT]) -> list[NamedT]:
         """Return the tables, aggregates and joins in ``sources`` that this worker may write to.
 
         Only the standby version of a blue/green upgrade has read-only state. That state is either

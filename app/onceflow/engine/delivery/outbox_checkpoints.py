@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.engine.clients.offset_backup import OffsetBackup
@@ -32,7 +32,7 @@ _BLOCK_OFFSETS: Final = 4096
 CHECKPOINT_INTERVAL_S = 30.0
 """How often changed checkpoints are written. The offset backup has the same rate."""
 
-_Blocks: TypeAlias = dict[tuple[int, int], int]
+type _Blocks = dict[tuple[int, int], int]
 """Maps a partition number and a block number to a bitmap."""
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.engine.context.worker_context import wall_ms
@@ -18,8 +17,6 @@ from onceflow.limits import (
 )
 from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.write_steps import SteppedSink
-
-T = TypeVar("T")
 
 
 class OutboxState:
@@ -65,7 +62,7 @@ class OutboxState:
         self.steps = sink.write_steps if isinstance(sink, SteppedSink) else None
         self._seen_steps = 0
 
-    async def run_on_thread(
+    async def run_on_thread[T](
         self, operation: Callable[..., T], *arguments: object, timeout_s: float
     ) -> T:
         """Run a call on the sink's thread. Its timeout starts when earlier calls have returned.
@@ -87,7 +84,7 @@ class OutboxState:
             self.advanced_s = env.monotonic()
         return True
 
-    async def call_sink(
+    async def call_sink[T](
         self, operation: Callable[..., T], *arguments: object, timeout_s: float | None = None
     ) -> T:
         """Call the sink once on its thread, propagating any error.

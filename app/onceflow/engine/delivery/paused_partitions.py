@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from onceflow.engine.execution.input_partition import InputPartitions
 from onceflow.ids import Offset, Partition
@@ -26,7 +26,7 @@ class TableCallbacks(NamedTuple):
     table: str
 
 
-Pause: TypeAlias = frozenset[Partition | TableCallbacks]
+type Pause = frozenset[Partition | TableCallbacks]
 """The input partitions and callbacks that pause for one cause."""
 
 

@@ -14,7 +14,7 @@ import asyncio
 import math
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, TypeAlias, cast
+from typing import TYPE_CHECKING, NoReturn, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.input_partition import InputPartition
     from onceflow.engine.intake.record_intake import RecordIntake
 
-_Sink: TypeAlias = Participant | OutboxSink
+type _Sink = Participant | OutboxSink
 
 
 class RowDispatcher(EpochListener):

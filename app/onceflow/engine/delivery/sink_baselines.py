@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkCaller, TwoPhaseSinkSet
 
-T = TypeVar("T")
 
 _NO_PARTITION: Final = -1
 _RENEWALS_MAX: Final = 16
@@ -64,7 +63,7 @@ class _MarkerRowTarget:
         self.handle, self.name, self.scope = handle, handle.name, scope
         self.key = SinkKey(self.name, is_outbox=False)
 
-    async def call(self, operation: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, operation: Callable[..., T], *arguments: object) -> T:
         return await self.handle.call(operation, *arguments, timeout_s=FINISH_S_MAX)
 
     def has_baseline(self, baseline: SinkBaseline) -> bool:
@@ -86,7 +85,7 @@ class _ProgressRowTarget:
         self._outbox, self.name, self.scope = outbox, outbox.sink.name, outbox.scope
         self.key = SinkKey(self.name, is_outbox=True)
 
-    async def call(self, operation: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, operation: Callable[..., T], *arguments: object) -> T:
         if self._outbox.failing_since_s is None:
             # A long delivery may occupy the sink's thread, which must not count as a stuck call.
             with suppress(TimeoutError):
@@ -181,7 +180,7 @@ class SinkBaselines(EpochListener):
                 try:
                     if loss := await self._check(target, role.number if role.other else 0):
                         await report_own_losses()
-                except (ParticipantUnavailable, OffsetsPending):
+                except ParticipantUnavailable, OffsetsPending:
                     continue  # The next round tries again.
                 except OnceflowError as error:
                     self.context.transient_errors.record_or_raise(error)

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from faust.types import AppT, TopicT
 
@@ -67,14 +67,11 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 STUCK_FACTOR = 3
 """A sink call counts as stuck once it has run for this multiple of its timeout.
 
 The worker then exits.
 """
-
-S = TypeVar("S", "Participant", "OutboxSink")
 
 
 class ColumnKnowledge(Enum):
@@ -236,7 +233,7 @@ def require_in_flight_record(
     return in_flight
 
 
-def collect_sinks(
+def collect_sinks[S: ("Participant", "OutboxSink")](
     app: AppT, sinks_of: Callable[[Any], Iterable[S]]
 ) -> tuple[dict[str, S], dict[str, set[str]]]:
     """Bind all agents' sinks to the app; return them and their input topics, by sink name."""
@@ -277,7 +274,7 @@ class TwoPhaseSinkCaller:
     def name(self) -> str:
         return self.participant.name
 
-    async def call(self, operation: Callable[..., T], *arguments: object, timeout_s: float) -> T:
+    async def call[T](self, operation: Callable[..., T], *arguments: object, timeout_s: float) -> T:
         """Run one blocking sink operation on the sink's thread, without retries.
 
         Any exception from the operation is propagated.
@@ -289,7 +286,7 @@ class TwoPhaseSinkCaller:
         async with self._lock:
             return await self._thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
 
-    async def call_with_retries(
+    async def call_with_retries[T](
         self, name: str, operation: Callable[..., T], *arguments: object
     ) -> T:
         """Call the sink, retrying with backoff for as long as it is unavailable.

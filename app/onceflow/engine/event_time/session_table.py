@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 from msgspec.structs import replace
@@ -135,13 +135,13 @@ class SessionWindowType(WindowType):
         return self.windows.closed_until_ms(watermark_ms) + 1
 
 
-TouchedSessions: TypeAlias = "list[tuple[int, TimerOrSession]]"
+type TouchedSessions = "list[tuple[int, TimerOrSession]]"
 """A list of the session windows that a record extends, as (page id, session) pairs.
 
 A key's sessions may be spread over several store entries, called pages.
 """
 
-PageReader: TypeAlias = "Callable[[int], TimerOrSessionRow | None]"
+type PageReader = "Callable[[int], TimerOrSessionRow | None]"
 """A function that reads one page (store entry) of a key's sessions, given the page's id.
 
 The id ``HEAD_PAGE`` selects the key's main entry.

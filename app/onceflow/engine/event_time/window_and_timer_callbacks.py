@@ -20,7 +20,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from hashlib import sha256
 from types import coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
@@ -104,7 +104,7 @@ class WindowOrTimerCallbackArgs(Struct, frozen=True):
         return WindowOrTimerId(table, number, self.text, self.set_ms, self.closing_id)
 
 
-DueCall: TypeAlias = tuple[WindowOrTimerCallbackArgs, int, int]
+type DueCall = tuple[WindowOrTimerCallbackArgs, int, int]
 """A callback's arguments, the event time at which it runs, and the time at which it became due."""
 
 
@@ -548,9 +548,7 @@ def _build_aborted_error(table: StoredTable) -> StaleAttempt:
 
 
 @coroutine
-def _resume_coroutine(
-    running: Coroutine[Any, Any, None], waited_for: Any
-) -> Generator[Any, Any, None]:
+def _resume_coroutine(running: Coroutine[Any, Any, None], waited_for: Any) -> Generator[Any, Any]:
     """Await the rest of a coroutine that was started manually.
 
     ``waited_for`` is what it yielded, usually the future on which the coroutine is

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 @coroutine
 def with_undo_log(
     actor: Awaitable[None], gate: RecordDeliveryGate, until_s: float
-) -> Generator[Any, Any, None]:
+) -> Generator[Any, Any]:
     """Run an agent instance so that a failed record's writes and sends can be rolled back.
 
     ``actor`` is the instance's coroutine. Once the monotonic clock passes ``until_s``, the

@@ -21,12 +21,9 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial, wraps
 from threading import get_ident
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 from onceflow.errors import ApplicationEnded, OutsideRecord
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 START_S_MAX: Final = 10.0
 """How many seconds a cross-thread call may wait to be started by the worker's event loop.
@@ -53,7 +50,7 @@ class WrongThreadError(OutsideRecord):
         self.loop = loop
 
 
-def callable_from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
+def callable_from_any_thread[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Decorate a method so that any thread can call it.
 
     On the wrong thread, the method must raise `WrongThreadError` before it has any effect.
@@ -116,7 +113,7 @@ class WorkerEventLoop:
         """Whether this process has a worker whose loop runs on a different thread."""
         return self.thread_id not in (0, get_ident())
 
-    def call(self, function: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Call a function on the worker's loop, and block until it has returned.
 
         Raises:
@@ -133,7 +130,7 @@ class WorkerEventLoop:
                 raise _loop_blocked_error() from None
         return outcome.result()
 
-    async def run(
+    async def run[**P, T](
         self, function: Callable[P, Awaitable[T]], *args: P.args, **options: P.kwargs
     ) -> T:
         """From another event loop, run an async function on the worker's loop and await it.
@@ -155,12 +152,12 @@ class WorkerEventLoop:
             _CallerLoopFuture(self, result) if isinstance(result, _CrossThreadFuture) else result,
         )
 
-    async def iterate_on_loop(self, values: AsyncIterator[T]) -> AsyncGenerator[T]:
+    async def iterate_on_loop[T](self, values: AsyncIterator[T]) -> AsyncGenerator[T]:
         """Yield the values of an iterator that has to be advanced on the worker's loop."""
         while (value := await self.run(anext, values, _EXHAUSTED)) is not _EXHAUSTED:
             yield cast("T", value)
 
-    def relay_future(self, function: Callable[[], asyncio.Future[T]]) -> asyncio.Future[T]:
+    def relay_future[T](self, function: Callable[[], asyncio.Future[T]]) -> asyncio.Future[T]:
         """From another thread, call ``function`` on the worker's loop and return a future.
 
         ``function`` returns a future of the worker's loop, which other loops cannot await. So if

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.errors import OutsideRecord
 
-EntryId: TypeAlias = tuple[str, bytes]
+type EntryId = tuple[str, bytes]
 """The name of a table, and a store key."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from onceflow.ids import Partition
 
@@ -43,5 +43,5 @@ class EntryWait:
         return set[str]().union(*[topics for each, topics in self.suppliers if each.is_missing()])
 
 
-EntryWaits: TypeAlias = dict[tuple[Partition, int], EntryWait]
+type EntryWaits = dict[tuple[Partition, int], EntryWait]
 """The waits of a worker, by the partition and the offset of the failed record."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.public_names import repr_error
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
     from onceflow.kafka.records import RecordRun
 
-RecordSelector: TypeAlias = Callable[[bytes | None, Mapping[str, bytes | None]], object]
+type RecordSelector = Callable[[bytes | None, Mapping[str, bytes | None]], object]
 """Takes the encoded key and the headers of a record, and returns whether to read the record."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from onceflow.environment import env
 from onceflow.observe.log_events import LogEvent
@@ -14,7 +14,6 @@ from onceflow.text_sanitizing import format_error
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 _LOG_INTERVAL_S: Final = 60.0
 """The minimum time between two logged errors of the same sensor.
@@ -31,7 +30,7 @@ class SensorErrorGuard:
         self._failures = 0
         self._logged_s = float("-inf")
 
-    def call(self, hook: Callable[..., T], /, *args: Any, **options: Any) -> T | None:
+    def call[T](self, hook: Callable[..., T], /, *args: Any, **options: Any) -> T | None:
         """Return the result of a hook, or None if it raises."""
         try:
             return hook(*args, **options)

@@ -11,11 +11,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import TypeAlias
 
 from onceflow.errors import Unanswered
 
-UncommittedRows: TypeAlias = dict[bytes, bytes | None]
+type UncommittedRows = dict[bytes, bytes | None]
 """Maps the store keys of a table partition to encoded values, or to None for deletions."""
 
 
@@ -58,7 +57,7 @@ class UncommittedWrites:
             raise Unanswered(HTTPStatus.SERVICE_UNAVAILABLE, message)
 
 
-Lookup: TypeAlias = Callable[[UncommittedWrites | None], Awaitable[object]]
+type Lookup = Callable[[UncommittedWrites | None], Awaitable[object]]
 
 
 @dataclass(eq=False)

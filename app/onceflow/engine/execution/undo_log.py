@@ -12,11 +12,9 @@ abort can undo the record's effects.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from onceflow.environment import env
-
-_Changed = TypeVar("_Changed")
 
 
 class RollbackPoint(NamedTuple):
@@ -48,11 +46,11 @@ class RecordUndoLog:
         self._record: Any = None
         self._points: dict[Any, RollbackPoint] = {}
 
-    def save_before_write(
+    def save_before_write[Changed](
         self,
         record: Any,
-        changed: _Changed,
-        create_point: Callable[[_Changed], RollbackPoint | None],
+        changed: Changed,
+        create_point: Callable[[Changed], RollbackPoint | None],
     ) -> RecordUndoLog | bool:
         """Save the state of a table partition or producer before ``record`` first changes it.
 

@@ -89,7 +89,7 @@ def _parse_delay_s(text: str) -> float:
     try:
         date = parsedate_tz(text)
         return float(text) if date is None else mktime_tz(date) - env.time()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
 
 

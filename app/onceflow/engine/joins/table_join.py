@@ -25,7 +25,7 @@ from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from faust.serializers.codecs import Codec
 
@@ -107,10 +107,10 @@ A table stores a ``str`` key in quotes, and a key of the other two types without
 """
 
 
-TimedRecord: TypeAlias = tuple[bytes, bytes | None, int]
+type TimedRecord = tuple[bytes, bytes | None, int]
 """The key, the value and the event time of a record that a join sends."""
 
-TimedResult: TypeAlias = tuple[bytes, JoinedPair | None, int]
+type TimedResult = tuple[bytes, JoinedPair | None, int]
 """A `TimedRecord` whose value is not encoded yet."""
 
 

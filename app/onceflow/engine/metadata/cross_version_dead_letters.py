@@ -26,14 +26,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
-from typing import Final, TypeAlias
+from typing import Final
 
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.values import DeadLetterLocation, DeadLetterRange
 
-AgentNames: TypeAlias = Mapping[str, str]
+type AgentNames = Mapping[str, str]
 """Maps agent names in another application version to the names in this version.
 
 An agent may be renamed in a blue/green upgrade.

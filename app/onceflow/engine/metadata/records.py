@@ -9,16 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import orjson
 
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.ids import Partition
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 _OPTIONAL_FIELDS = "tables", "delay_ms", "held_ms", "since_ms"
 
@@ -74,7 +71,7 @@ class Fate(Enum):
     """They stay at the cutover, and move to the active version when theirs is removed."""
 
 
-Command: TypeAlias = Literal["reset", "rescale", "cutover", "restore"]
+type Command = Literal["reset", "rescale", "cutover", "restore"]
 """A column of the table. The cutover's column also covers a rollback and ``upgrade finish``."""
 
 _IMPLEMENTED_FATES: Final[Mapping[Command, set[Fate]]] = {
@@ -87,7 +84,7 @@ _IMPLEMENTED_FATES: Final[Mapping[Command, set[Fate]]] = {
 
 
 @dataclass(frozen=True)
-class KeyCodec(Generic[K]):
+class KeyCodec[K]:
     """Converts a key to the text after the prefix and a number, and back.
 
     ``accepts`` tells the text from that of another kind, whose prefix begins with this one's.
@@ -99,7 +96,7 @@ class KeyCodec(Generic[K]):
 
 
 @dataclass(frozen=True)
-class ValueCodec(Generic[V]):
+class ValueCodec[V]:
     """Converts a value to the fields of an offset backup, and back."""
 
     encode: Callable[[V], OffsetBackupRecord]
@@ -107,7 +104,7 @@ class ValueCodec(Generic[V]):
 
 
 @dataclass(frozen=True, eq=False)
-class Kind(Generic[K, V]):
+class Kind[K, V]:
     """A kind of record, with keys of type ``K`` and values of type ``V``.
 
     Fields:

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from onceflow.decisions.dataflow import CALLBACK, STREAM, Access, Edge, WatermarkLink
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.metadata.values import PartitionAccess
 from onceflow.ids import Partition
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,16 +33,16 @@ class Renaming:
     copied_tables: Container[str] | None = None
     is_same_app_id: bool = False
 
-    def adapt_table(self, name: str, value: V) -> tuple[str, V] | None:
+    def adapt_table[V](self, name: str, value: V) -> tuple[str, V] | None:
         return (self._get_table(name), value) if self._is_copied(name) else None
 
-    def adapt_entry(self, key: tuple[str, K], value: V) -> tuple[tuple[str, K], V] | None:
+    def adapt_entry[V, K](self, key: tuple[str, K], value: V) -> tuple[tuple[str, K], V] | None:
         return ((self._get_table(key[0]), key[1]), value) if self._is_copied(key[0]) else None
 
-    def adapt_partition(self, key: Partition, value: V) -> tuple[Partition, V]:
+    def adapt_partition[V](self, key: Partition, value: V) -> tuple[Partition, V]:
         return Partition(self._get_topic(key.topic), key.number), value
 
-    def adapt_offset(self, key: Partition, value: V) -> tuple[Partition, V] | None:
+    def adapt_offset[V](self, key: Partition, value: V) -> tuple[Partition, V] | None:
         is_moved = key.topic in self.moved_topics or self._get_topic(key.topic) != key.topic
         return None if is_moved else (key, value)
 
@@ -70,7 +66,7 @@ class Renaming:
         renamed = stored._replace(edge=self._get_edge(stored.edge), uses=uses)
         return renamed.key, renamed
 
-    def adapt_access(
+    def adapt_access[V](
         self, key: tuple[PartitionAccess, str], value: V
     ) -> tuple[tuple[PartitionAccess, str], V]:
         (topic, access, target), processor = key

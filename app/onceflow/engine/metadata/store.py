@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
@@ -19,9 +19,6 @@ from onceflow.ids import Partition
 
 if TYPE_CHECKING:
     from onceflow.kafka.records import RecordRun
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 @dataclass(frozen=True)
@@ -43,12 +40,12 @@ class MetadataRecords:
     def __or__(self, other: MetadataRecords) -> MetadataRecords:
         return MetadataRecords({**self._stored, **other._stored})
 
-    def get(self, kind: Kind[K, V], key: K = None) -> V | None:
+    def get[K, V](self, kind: Kind[K, V], key: K = None) -> V | None:
         """Return the value of a key, or None. A kind with a single record needs no key."""
         stored = self._stored.get(kind.encode_key(key))
         return None if stored is None else kind.values.decode(stored)
 
-    def scan(self, kind: Kind[K, V]) -> dict[K, V]:
+    def scan[K, V](self, kind: Kind[K, V]) -> dict[K, V]:
         """Return all keys and values of a kind, in the order of their last writes."""
         return {
             kind.keys.decode(key.topic[len(kind.prefix) :], key.number): kind.values.decode(at)
@@ -108,27 +105,27 @@ class MetadataStore:
         self._uncommitted: Mapping[bytes, MetadataRecord] = {}
         self._committed: Mapping[bytes, MetadataRecord] = {}
 
-    def get(self, kind: Kind[K, V], key: K = None) -> V | None:
+    def get[K, V](self, kind: Kind[K, V], key: K = None) -> V | None:
         return self.snapshot.get(kind, key)
 
-    def scan(self, kind: Kind[K, V]) -> dict[K, V]:
+    def scan[K, V](self, kind: Kind[K, V]) -> dict[K, V]:
         return self.snapshot.scan(kind)
 
-    def put(self, kind: Kind[K, V], key: K, value: V | None) -> None:
+    def put[K, V](self, kind: Kind[K, V], key: K, value: V | None) -> None:
         """Write a value in this transaction, and in later ones until one commits. None deletes."""
         record = kind.encode(key, value)
         self._puts = {**self._puts, record.key: record}
 
-    def withdraw(self, kind: Kind[K, V], key: K) -> None:
+    def withdraw[K, V](self, kind: Kind[K, V], key: K) -> None:
         """Stop writing the value of an earlier `put`, because another worker may own the key."""
         withdrawn = kind.encode(key, None).key
         self._puts = {each: record for each, record in self._puts.items() if each != withdrawn}
 
-    def has_put(self, kind: Kind[K, V], key: K) -> bool:
+    def has_put[K, V](self, kind: Kind[K, V], key: K) -> bool:
         """Return whether this worker has called `put` for the key."""
         return kind.encode(key, None).key in self._puts
 
-    def put_once(self, kind: Kind[K, V], key: K, value: V | None) -> None:
+    def put_once[K, V](self, kind: Kind[K, V], key: K, value: V | None) -> None:
         """Write a value that is true only if the current transaction commits. None deletes."""
         record = kind.encode(key, value)
         self._for_attempt = {**self._for_attempt, record.key: record}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import orjson
@@ -26,8 +26,6 @@ from onceflow.engine.metadata.values import (
     WorkerUpgradeReport,
 )
 
-V = TypeVar("V")
-
 
 def _pack(
     name: str = "", number: int = 0, text: str = "", tables: tuple[str, ...] | None = None
@@ -35,7 +33,7 @@ def _pack(
     return OffsetBackupRecord(name, number, text, is_last=False, tables=tables)
 
 
-def json(value_type: type[V]) -> ValueCodec[V]:
+def json[V](value_type: type[V]) -> ValueCodec[V]:
     """Return the codec that stores a value as JSON."""
     return ValueCodec(
         lambda value: _pack(text=msgspec.json.encode(value, order="deterministic").decode()),

@@ -10,7 +10,7 @@ from itertools import repeat
 from operator import attrgetter, itemgetter
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Any, Final, TypeAlias, cast
+from typing import IO, Any, Final, cast
 
 from onceflow.decisions.order.sort_state import FIRST_KEY, NO_KEY, SORT_HEADER
 from onceflow.engine.failures.dead_letters import READERS
@@ -19,7 +19,7 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import Headers, RecordRun, total_size_bytes
 
-Row: TypeAlias = "tuple[bytes, int, bytes | None, bytes | None, int, Headers | None]"
+type Row = "tuple[bytes, int, bytes | None, bytes | None, int, Headers | None]"
 """A record's sort key, offset, key, value, timestamp and headers."""
 
 _CHUNK_RECORDS: Final = 2_000

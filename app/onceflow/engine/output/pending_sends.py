@@ -17,7 +17,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import faust
 from faust.types import TP
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 
 
-SendResultT = TypeVar("SendResultT")
 _SENDS_PER_TURN = 100
 """The number of sends before yielding to the event loop: a few ms of work."""
 
@@ -206,7 +205,7 @@ class SendThrottle:
         # Never wait inside a record: the commit that would end the wait waits for the record.
         return len(self._waiting) >= PENDING_SENDS_MAX // 2 and faust.current_event() is None
 
-    async def retry_while_full(self, send: Callable[[], SendResultT]) -> SendResultT:
+    async def retry_while_full[SendResultT](self, send: Callable[[], SendResultT]) -> SendResultT:
         """Repeat ``send`` until the client's queue takes the record."""
         while True:
             await asyncio.sleep(_QUEUE_POLL_S)

@@ -627,7 +627,7 @@ class OutputRecordSender(EpochListener):
                 entry.produce(transaction)
             except ProducerFull:
                 return
-            except (TransactionAborted, Fenced, OutcomeUnknown):
+            except TransactionAborted, Fenced, OutcomeUnknown:
                 # Not the sender's fault: the entry waits for the next attempt. The end of the epoch
                 # shows why the transaction rejects sends.
                 self.is_pending_rejected = True

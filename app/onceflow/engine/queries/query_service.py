@@ -849,7 +849,7 @@ def _extend_filter_to_equal_keys(
         return row_filter
     try:
         key = deserialize_key_structure(bytes.fromhex(query.equal_to))
-    except (ValueError, TypeError, LookupError, AttributeError):
+    except ValueError, TypeError, LookupError, AttributeError:
         raise Unanswered(400, "Invalid value for query parameter equal_to=.") from None
     return replace(
         row_filter, keys=frozenset(iter_stored_equal_key_encodings(copy, shape, row_filter, key))

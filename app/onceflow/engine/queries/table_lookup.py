@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.engine.event_time.windowed_table import WindowedCodec, to_unix_seconds
@@ -63,7 +63,7 @@ async def look_up_key(
     )
 
 
-_Rows: TypeAlias = tuple[list[dict[str, Any]], list[dict[str, Any]]]
+type _Rows = tuple[list[dict[str, Any]], list[dict[str, Any]]]
 """The rows of a response, and the ``as_of`` of each partition."""
 
 

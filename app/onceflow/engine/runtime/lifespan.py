@@ -10,7 +10,7 @@ import asyncio
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.errors import ConfigError, OnceflowError
@@ -20,7 +20,7 @@ from onceflow.public_names import repr_error
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
 
-Lifespan: TypeAlias = Callable[[Any], AbstractAsyncContextManager[object]]
+type Lifespan = Callable[[Any], AbstractAsyncContextManager[object]]
 
 _SEE = "See 'onceflow docs running#start-up-and-shutdown-code'."
 

@@ -465,7 +465,7 @@ def _read_back_key(cls: type[Any], row: bytes) -> Any:
     try:
         reader = get_model_reader(cls, ModelDataOrigin.STORED)
         return None if reader is None else _build_json_key_decoder(reader)(row)
-    except (ConfigError, KeyDecodeError):
+    except ConfigError, KeyDecodeError:
         return None
 
 

@@ -74,7 +74,7 @@ def _build_record_decoder(model: type[Any], slow: Callable[[bytes | None], Any])
         try:
             try:
                 data = parse_strict_json(raw)
-            except (ValueError, TypeError, RecursionError):
+            except ValueError, TypeError, RecursionError:
                 if raw is None:
                     return slow(raw)
                 data = read_json(raw)

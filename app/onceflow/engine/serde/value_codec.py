@@ -282,7 +282,7 @@ def canonicalize_row(row: bytes) -> bytes:
             with suppress(ValueDecodeError, LookupError):  # the type hint refers to a model
                 value = apply_type_hint(value, hint)
         return encode_canonical_key(value)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return row
 
 

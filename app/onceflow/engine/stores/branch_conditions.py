@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 from onceflow.engine.stores.static_lookup import Scope, look_up
 from onceflow.engine.stores.symbolic_stack import Bytecode, Expression, State, Step
 
-Assumption: TypeAlias = Callable[[Bytecode, Scope, Expression], bool | None]
+type Assumption = Callable[[Bytecode, Scope, Expression], bool | None]
 """Returns whether an expression in a function is true; None if that is unknown."""
 
 _NONE = ("const", None)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from onceflow.decisions.changelog_loss import may_miss_tombstones
 from onceflow.engine.clients.changelog_inspection import fingerprint_record
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.changelog_guard import StoredChangelog
     from onceflow.kafka.changelog_reader import ChangelogReader
     from onceflow.kafka.records import RecordRun
-
-T = TypeVar("T")
 
 
 class ChangelogEnds(NamedTuple):
@@ -104,7 +102,7 @@ class ChangelogFollower:
         if error is None:  # A cancelled caller may hold up a rebalance, so it does not wait.
             await asyncio.shield(asyncio.wrap_future(closed))
 
-    def _run_on_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:
+    def _run_on_thread[T](self, call: Callable[[], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, call)
 
     @property

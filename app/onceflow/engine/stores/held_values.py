@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from marshal import dumps
 from types import FrameType
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import (
@@ -48,8 +48,6 @@ from onceflow.serialization.tables.value_snapshots import (
     take_general_snapshot,
     take_snapshot,
 )
-
-T = TypeVar("T")
 
 KEPT_ENTRIES_MAX: Final = 1_000
 """The most entries of a table whose values stay kept after a commit. Each commit compares them."""
@@ -221,7 +219,9 @@ class ValueTracker:
         self._kept: dict[tuple[int, object], tuple[HeldValue, ...]] = {}
         """By partition number and key, the oldest value that is referred to, and the newest."""
 
-    def hold(self, key: object, value: T, entry: Entry | None = None, *, is_read: bool = True) -> T:
+    def hold[T](
+        self, key: object, value: T, entry: Entry | None = None, *, is_read: bool = True
+    ) -> T:
         """Let the current record hold a value that it reads, or is about to assign.
 
         Return the object that the reader gets. It may be one that the record holds already.
@@ -281,7 +281,7 @@ class ValueTracker:
         self.is_used = True
         return value
 
-    def _read_again(self, record: RecordEvent, latest: HeldValue, origin: Origin, fresh: T) -> T:
+    def _read_again[T](self, record: RecordEvent, latest: HeldValue, origin: Origin, fresh: T) -> T:
         """Return the object for another read of an entry, whose stored value is ``fresh``."""
         plan = self.get_plan(origin)
         copies = latest.list_copies()

@@ -106,7 +106,7 @@ def to_text(key: Any) -> bytes:
         return key
     try:
         return b"%d" % key if cls is int else to_record_key(encode_key_json(key))
-    except (TypeError, ValueError, OnceflowError):  # It needs a serializer of its own.
+    except TypeError, ValueError, OnceflowError:  # It needs a serializer of its own.
         return repr(key).encode()
 
 
@@ -131,7 +131,7 @@ def find_forms(key: Any, raw: bytes) -> frozenset[str]:
 def _is_json_of(key: Any, text: bytes) -> bool:
     try:
         return key.__class__ is int or encode_key_json(key) == text
-    except (TypeError, ValueError, OnceflowError):
+    except TypeError, ValueError, OnceflowError:
         return False
 
 

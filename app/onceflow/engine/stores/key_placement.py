@@ -446,7 +446,7 @@ class KeyPlacement:
         for raw, index in indexes.items():
             try:
                 key = decode(raw)
-            except (KeyDecodeError, OnceflowError):  # The write reports it.
+            except KeyDecodeError, OnceflowError:  # The write reports it.
                 continue
             fail_if_alone = partial(self._fail_if_alone, key, source, batch.offsets[index])
             try:

@@ -58,10 +58,10 @@ def _iter_sources(site: Site, expression: Any) -> Iterator[Expression]:
     """Yield the variables, attributes and items from which an expression is computed."""
     match expression:
         case ("name", str()):
-            resolved = site.bytecode.resolve(expression)
-            yield resolved if resolved[0] in {"name", "attr", "item"} else expression
+            resolved = site.bytecode.resolve(tuple(expression))
+            yield resolved if resolved[0] in {"name", "attr", "item"} else tuple(expression)
         case ("attr", _, str()) | ("item", _, _):
-            yield expression
+            yield tuple(expression)
         case ("call", ("attr", owner, _), arguments, _):
             yield from _iter_sources(site, (owner, arguments))
         case ("call", _, arguments, _):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.failures.dead_letters import ERROR, STACK
 from onceflow.engine.failures.failure_options import resolve_failure_options
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 TABLE_HEADER: Final = "onceflow-table"
 PART_HEADER: Final = "onceflow-part"
@@ -134,5 +133,5 @@ class OversizedResultHandler:
         )
 
 
-def _omit(column: Sequence[T], errors: dict[int, RecordTooLarge]) -> list[T]:
+def _omit[T](column: Sequence[T], errors: dict[int, RecordTooLarge]) -> list[T]:
     return [each for index, each in enumerate(column) if index not in errors]

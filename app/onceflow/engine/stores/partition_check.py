@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import repeat
-from typing import Final, TypeAlias
+from typing import Final
 
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.context.worker_context import WorkerContext
@@ -23,7 +23,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.schemas.registered_schema import strip_schema_prefix
 
-Partitioner: TypeAlias = Callable[[bytes, int], int]
+type Partitioner = Callable[[bytes, int], int]
 
 _BARE: Final = " without schema id"
 

@@ -15,14 +15,14 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Final, TypeAlias
+from typing import Final
 
 from onceflow.decisions.key_sightings import KeyWatch
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords, MetadataStore
 from onceflow.environment import env
 
-Choices: TypeAlias = Mapping[str, frozenset[str]]
+type Choices = Mapping[str, frozenset[str]]
 """The choices for some aspects. A missing aspect allows every choice."""
 
 PARTITIONER: Final = "partitioner"

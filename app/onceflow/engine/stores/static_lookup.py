@@ -8,11 +8,11 @@ from collections import ChainMap
 from collections.abc import Mapping
 from contextlib import suppress
 from types import FunctionType, MemberDescriptorType, MethodType
-from typing import Any, TypeAlias
+from typing import Any
 
 from onceflow.engine.stores.symbolic_stack import Bytecode, Expression
 
-Scope: TypeAlias = Mapping[str, Any]
+type Scope = Mapping[str, Any]
 
 
 def look_up(expression: Expression, scope: Scope) -> Any:

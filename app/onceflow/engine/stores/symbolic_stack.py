@@ -1,6 +1,6 @@
 """Runs a function's bytecode on expressions instead of objects, and follows one value through it.
 
-Bytecode exists also where source files do not. The rules cover Python 3.11 to 3.14. Any other
+Bytecode exists also where source files do not. The rules cover Python 3.14. Any other
 instruction raises `ValueError`.
 """
 
@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from enum import IntEnum
 from functools import cached_property
 from types import CodeType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
-Expression: TypeAlias = tuple[Any, ...]
+type Expression = tuple[Any, ...]
 """A kind and its operands. The kinds are name, const, attr, item, call, op and unknown."""
 
 

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from itertools import filterfalse, repeat
-from typing import Any, TypeAlias
+from typing import Any
 
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
 from onceflow.decisions.joins.table_join import TableValueChange
@@ -113,7 +113,7 @@ _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
 """
 
 
-ResultSizeCheck: TypeAlias = "Callable[[TablePartition, bytes, bytes | None], None]"
+type ResultSizeCheck = "Callable[[TablePartition, bytes, bytes | None], None]"
 """Raises `RecordTooLarge` if writing a store key and row would cause an oversized join result."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.event_time.watermarks import WatermarkState
@@ -85,7 +85,7 @@ class Task:
         return self.has_backlog or (paused is not None and not paused.isdisjoint(topics))
 
 
-OpenTasks: TypeAlias = dict[TaskId, Task]
+type OpenTasks = dict[TaskId, Task]
 """Maps task ids to a worker's open tasks.
 
 The order of the mapping matters: the tasks close their windows in this order.

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from types import CodeType, FrameType, FunctionType, MethodType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from onceflow.engine.stores.branch_conditions import (
     Assumption,
@@ -116,7 +116,7 @@ class Site:
         return self.bytecode.instructions[self.position].opname
 
 
-Origin: TypeAlias = list[tuple[FrameType, Site]]
+type Origin = list[tuple[FrameType, Site]]
 """The frame that has accessed a table, and then its callers, as far as the value can get."""
 
 SITES: Final[dict[tuple[int, int], Site]] = {}

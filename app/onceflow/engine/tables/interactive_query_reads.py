@@ -79,7 +79,7 @@ class RowPage(NamedTuple):
     next_key: bytes | None
 
 
-Candidates = Generator[tuple[bytes, bytes | None], None, None]
+Candidates = Generator[tuple[bytes, bytes | None]]
 """A generator of the (store key, encoded value) pairs that may match a query.
 
 The value is None if the key does not exist.

@@ -518,7 +518,7 @@ def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
             value = read_json(raw, str)
             if raw.count(b"[") + raw.count(b"{") > _SAFE_DEPTH:
                 _check_nesting_depth(value)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass  # It is shown as text.
         else:
             return value
@@ -532,7 +532,7 @@ def _restore_special_floats(row: bytes) -> bytes:
     """
     try:
         return write_json(decode_typed_value(row))
-    except (DecodeError, ValueError, TypeError):
+    except DecodeError, ValueError, TypeError:
         return row
 
 

@@ -130,7 +130,7 @@ class StandbyStores:
                 self.open[task].store.on_failure = None
                 self.open[task].store.is_standby = True
             await self._restorer.admit([self.open[task]])
-        except (Unreachable, OffsetsPending):
+        except Unreachable, OffsetsPending:
             raise
         except OnceflowError as error:
             self._give_up([task], error)

@@ -162,7 +162,7 @@ def iter_stream_methods(function: Any) -> Iterator[str]:
     try:
         source, stream = inspect.getsource(function), [*inspect.signature(function).parameters][:1]
         tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-    except (OSError, SyntaxError, TypeError):
+    except OSError, SyntaxError, TypeError:
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and ast.unparse(node).partition(".")[0] in stream:
@@ -260,7 +260,7 @@ def _collect_group_by_calls(
 ) -> None:
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         # There is no source, as in an interactive shell.
         found.has_unknown_groups = found.may_feed_others = True
         found.grouping_keys.append("")
@@ -320,7 +320,7 @@ def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
         source = inspect.getsource(function)
         # Unlike dedent(), a block also accepts a multi-line string that is not indented.
         tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return None
     local_names = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
     known = {k: v for k, v in get_function_scope(function).items() if k not in local_names}

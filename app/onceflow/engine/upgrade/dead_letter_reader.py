@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.engine.context.upgrade_role_enforcement import UpgradeState
 from onceflow.engine.context.worker_context import (
@@ -37,7 +37,7 @@ from onceflow.kafka.records import RecordRun
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
-MetadataReader: TypeAlias = Callable[[str], Awaitable[MetadataRecords]]
+type MetadataReader = Callable[[str], Awaitable[MetadataRecords]]
 """An async function that returns the metadata records of the app version with a given id.
 
 The result is empty if the version's offset backup topic does not exist.

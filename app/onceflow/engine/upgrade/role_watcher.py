@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.upgrade.cutover import (
@@ -66,7 +66,6 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 ROLE_POLL_S: Final = 1.0
 """How often, in seconds, a worker checks whether its blue/green upgrade role has changed."""
@@ -327,7 +326,7 @@ class UpgradeRoleWatcher:
             self.intake.deliver_waiting_records(DeliveryWaitReason.OTHER_VERSION)
             self.gate.progress.set()
 
-    async def _retry_while_offsets_pending(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_while_offsets_pending[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Retry a read for as long as an open transaction blocks it.
 
         If the transaction belongs to a dead worker, the read succeeds once the transaction times

@@ -54,7 +54,7 @@ def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: 
     """Validate and record the idle timeout that the application sets for these topics."""
     try:
         idle_timeout = PartitionIdleTimeout(round(want_seconds(idle_after) * 1000), is_exact=True)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         idle_timeout = PartitionIdleTimeout(-1)
     if idle_timeout.idle_after_ms < 0:
         raise ConfigError(

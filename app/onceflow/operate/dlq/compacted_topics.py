@@ -66,7 +66,7 @@ async def check_compacted_topics(
         failed = _iter_failed_records(config, topic, dead_letters, placements)
         try:
             superseded |= await asyncio.to_thread(_find_superseded, config, failed)
-        except (ConfigError, DataAtRisk):  # An ACL is missing, or the topic was recreated.
+        except ConfigError, DataAtRisk:  # An ACL is missing, or the topic was recreated.
             unchecked.append(topic)
     return CompactionReport(topics, frozenset(superseded), unchecked)
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
 from onceflow.engine.clients.topic_creation import find_input_of_pending_topic
@@ -32,7 +32,7 @@ from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterQueue
 from onceflow.operate.lag import fetch_last_rescale
 from onceflow.schemas.registered_schema import strip_schema_prefix
 
-Partitioner: TypeAlias = Callable[[bytes, int], int]
+type Partitioner = Callable[[bytes, int], int]
 
 _SAMPLE_OFFSETS: Final = 100
 """How many of each partition's last offsets are read to identify a topic's partitioner."""

@@ -178,7 +178,7 @@ def _find_json_end(text: str) -> int:
     """Return the end index of the JSON value at the start of ``text``, or 0 if there is none."""
     try:
         return _DECODE_JSON_PREFIX(text)[1]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return 0
 
 

@@ -107,7 +107,7 @@ def _format_key_or_value(
 def _is_strict_json(raw: bytes) -> bool:
     try:
         parse_strict_json(raw)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 
@@ -169,7 +169,7 @@ def parse_json_record_line(text: str) -> ParsedJsonRecord | None:
             return _convert_onceflow_line(_DECODE_ONCEFLOW_LINE(text))
         if text.startswith('{"topic":') and '"payload":' in text:
             return _convert_kcat_line(_DECODE_KCAT_LINE(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     return None
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
-from typing import TypeVar
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.event_time.old_partition_times import OldPartitionTimes
@@ -26,8 +25,6 @@ from onceflow.operate.savepoint.anchors import iter_hashed_records
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
 from onceflow.operate.savepoint.restore_records import RecordAdapter
 from onceflow.operate.stopped_app.lockout_plan import PreservedOffsetMetadata
-
-V = TypeVar("V")
 
 
 def build_offset_metadata(plan: RestorePlan, at: RestoredInput) -> PreservedOffsetMetadata:
@@ -139,5 +136,5 @@ def _adapt_old_times(plan: RestorePlan, old: OldPartitionTimes) -> OldPartitionT
     )
 
 
-def _rename(values: Mapping[str, V], names: Mapping[str, str]) -> dict[str, V]:
+def _rename[V](values: Mapping[str, V], names: Mapping[str, str]) -> dict[str, V]:
     return {names[name]: each for name, each in values.items() if name in names}

@@ -10,7 +10,6 @@ changes are detected in containers, and in instances of the application's classe
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import sys
 from collections import deque
@@ -239,8 +238,6 @@ def _get_agent_local_variable(agent: Any, code: UserCodeDetector, name: str) -> 
 def _set_agent_local_variable(agent: Any, code: UserCodeDetector, name: str, value: object) -> None:
     for frame in get_agent_frames(agent, code)[:1]:
         frame.f_locals[name] = value
-        if sys.version_info < (3, 13):  # `f_locals` is a copy there
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
 def _get_real_type(value: object) -> type[object]:

@@ -155,7 +155,8 @@ class NondeterminismCallPatcher:
         return random.Random(repr((salt, draw, self._draws[draw])))  # noqa: S311 - must repeat
 
     def _patch_random_functions(self) -> None:
-        names = set(random.__all__) - {"Random", "SystemRandom", "seed", "getstate", "setstate"}
+        public: list[str] = vars(random)["__all__"]
+        names = set(public) - {"Random", "SystemRandom", "seed", "getstate", "setstate"}
         _patch_module_functions(
             random,
             {name: self._wrap_random_function(name, getattr(random, name)) for name in names},

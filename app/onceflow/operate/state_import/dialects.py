@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import Final, Literal, NamedTuple, TypeAlias, cast
+from typing import Final, Literal, NamedTuple, cast
 
 from onceflow.operate.state_import.cells import RowError
 
-Dialect: TypeAlias = Literal["csv", "spark", "text", "mysql-csv"]
+type Dialect = Literal["csv", "spark", "text", "mysql-csv"]
 
 LINE_CHARACTERS_MAX: Final = 1 << 24
 """The limit of a line or a cell. Kafka would not accept a longer entry."""

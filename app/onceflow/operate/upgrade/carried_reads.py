@@ -99,7 +99,7 @@ def _parse_agent(agent: Any) -> tuple[ast.AST, dict[str, Any]]:
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(agent.fun)))
         variables = inspect.getclosurevars(agent.fun)
-    except (OSError, SyntaxError, TypeError, ValueError):
+    except OSError, SyntaxError, TypeError, ValueError:
         return ast.Pass(), {}
     return tree, {**variables.globals, **variables.nonlocals}
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage, WindowClosingProgress
 from onceflow.decisions.upgrade.table_manifest import (
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.kafka.cli_transaction_writer import CliTransactionWriter
 
-PrintMessage: TypeAlias = Callable[[str], None]
+type PrintMessage = Callable[[str], None]
 
 _PAUSED_POLL_MS: Final = 30
 """How often a cutover polls the old and the new version while the output is paused."""

@@ -331,7 +331,7 @@ class RebuiltTableChecker:
                 standby, until_s
             ):
                 await self._compare_tables(self._comparable_tables, is_paused=False)
-        except (LogReadStalled, OffsetsPending):
+        except LogReadStalled, OffsetsPending:
             return  # The open transaction of a killed worker holds records back.
 
     def _ignore_further_writes(self, version: str) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import outbox_topic_name
@@ -27,7 +27,7 @@ from onceflow.sinks.participant import Participant
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
-Sink: TypeAlias = Participant | OutboxSink
+type Sink = Participant | OutboxSink
 
 
 class UnfinishedSinkWork(NamedTuple):

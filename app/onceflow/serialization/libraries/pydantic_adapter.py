@@ -266,7 +266,7 @@ def is_pydantic_class(cls: Any) -> bool:
         return False
     try:
         hints = get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         hints = {}  # Objects of a class are written even if its annotations cannot be resolved.
     return any(
         is_pydantic_field_info(field.default) or _has_pydantic_alias(hints.get(field.name))

@@ -130,5 +130,5 @@ def _get_own_annotations(cls: Any) -> dict[str, Any]:
     is_library = cls.__module__.partition(".")[0] in ("builtins", "pydantic", "faust", "typing")
     try:
         return {} if is_library else cls.__annotations__
-    except (AttributeError, NameError):
+    except AttributeError, NameError:
         return {}

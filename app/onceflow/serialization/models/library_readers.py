@@ -103,7 +103,7 @@ def is_msgspec_compatible(kind: Any) -> bool:
     """
     try:
         left: list[Any] = [msgspec.inspect.type_info(kind)]
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return False
     seen: set[int] = set()
     while left:

@@ -13,7 +13,7 @@ from dataclasses import InitVar
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from typing import Annotated, Any, Final, TypeAlias, cast, get_args
+from typing import Annotated, Any, Final, cast, get_args
 
 import msgspec
 
@@ -31,7 +31,7 @@ from onceflow.serialization.models.library_readers import select_library_reader
 from onceflow.serialization.models.plain_data_conversion import to_external
 from onceflow.serialization.models.type_inspection import collect_nested_types, is_faust_model
 
-ValueBuilder: TypeAlias = Callable[[Any], Any]
+type ValueBuilder = Callable[[Any], Any]
 """A function that builds a typed value from parsed JSON.
 
 It raises ValueError if the JSON does not match the type.
@@ -231,7 +231,7 @@ class _ModelInstanceBuilder:
         }
         try:
             return self._call_constructor(found)
-        except (TypeError, AttributeError, ArithmeticError):
+        except TypeError, AttributeError, ArithmeticError:
             # A converter may expect the JSON value, and not a value of the annotated type.
             converted = [field.name for field, _ in self._fields if field.has_converter]
         raw = {name: _to_plain_floats(inputs[name]) for name in converted if name in inputs}

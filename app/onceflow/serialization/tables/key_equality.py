@@ -250,7 +250,7 @@ def _check_omitted_fields(key: Any, fields: _KeyFieldEqualityRules) -> None:
         try:
             if _get_key_reader(key.__class__).read(encode_key_json(key)) == key:
                 return  # The class derives what it does not write.
-        except (ValueError, TypeError, ConfigError):
+        except ValueError, TypeError, ConfigError:
             pass  # Aliases may keep a class from reading its own JSON.
         else:
             lost = lost or ["what its serializers drop"]

@@ -36,7 +36,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache, lru_cache
 from itertools import chain, groupby, repeat
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 from uuid import UUID
 
 import orjson
@@ -91,7 +91,7 @@ from onceflow.serialization.topics.json_codec import (
     write_table_json,
 )
 
-HintedRowCheck: TypeAlias = Callable[[Any, bytes], None]
+type HintedRowCheck = Callable[[Any, bytes], None]
 
 _STRICT = (
     orjson.OPT_PASSTHROUGH_SUBCLASS

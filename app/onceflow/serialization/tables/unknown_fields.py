@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.source_lines import find_calling_line
-
-T = TypeVar("T")
 
 
 class UnknownFieldKeeper:
@@ -43,7 +41,7 @@ class UnknownFieldKeeper:
         self.by_id.clear()
         self._unwritten.clear()
 
-    def encode(self, encode: Callable[[Any], T], value: object) -> T:
+    def encode[T](self, encode: Callable[[Any], T], value: object) -> T:
         """Encode a value with the unknown fields of its objects, and report those that it lacks."""
         if not self.by_id:
             return encode(value)
@@ -81,7 +79,7 @@ current_keeper: ContextVar[UnknownFieldKeeper | None] = ContextVar("current_keep
 """The keeper of the table whose value is being converted. Tables share the codecs of classes."""
 
 
-def call_with_keeper(
+def call_with_keeper[T](
     keeper: UnknownFieldKeeper | None, convert: Callable[[Any], T], argument: object
 ) -> T:
     token = current_keeper.set(keeper)

@@ -96,7 +96,7 @@ class ValueTemplates:
             faust_metadata, parsers, create = readers[(*members, *map(type, members.values()))]
             for name, parse in parsers:
                 members[name] = parse(members[name])
-        except (KeyError, ValueError, ArithmeticError, RecursionError):
+        except KeyError, ValueError, ArithmeticError, RecursionError:
             return None  # Another version of the class may have written it.
         return create(members) if members.pop("__faust", None) == faust_metadata else None
 
@@ -121,7 +121,7 @@ class ValueTemplates:
             return False
         try:
             decoded = self._decode_in_general(row)
-        except (ValueDecodeError, ConfigError, ValueError, TypeError):
+        except ValueDecodeError, ConfigError, ValueError, TypeError:
             return False  # It is for a read to report that.
         if decoded.__class__ is not cls or _compute_shape(cls, *accessor.split(decoded)) != shape:
             return False

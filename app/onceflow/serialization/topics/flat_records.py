@@ -13,7 +13,7 @@ from datetime import date, datetime
 from decimal import Decimal
 from functools import lru_cache, update_wrapper
 from inspect import getattr_static
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID
 
 from faust.models import Record, fields, registry
@@ -38,7 +38,7 @@ from onceflow.serialization.topics.record_shapes import (
     is_generated,
 )
 
-FlatRecordEncoder: TypeAlias = Callable[[Any], bytes | None]
+type FlatRecordEncoder = Callable[[Any], bytes | None]
 """A function that encodes a flat Faust record as JSON.
 
 A record is flat if each field is a string, a number or None. The function returns None if the

@@ -39,7 +39,7 @@ def find_flat_struct_fields(cls: Any) -> dict[str, frozenset[type[Any]]]:
         return {}
     try:
         hints = get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return {}
     fields = {name: _list_scalar_classes(hints[name]) for name in cls.__struct_fields__}
     return fields if all(fields.values()) else {}

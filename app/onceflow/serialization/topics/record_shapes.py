@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from keyword import iskeyword
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from unicodedata import is_normalized
 
 import msgspec
@@ -26,7 +26,7 @@ import orjson
 
 from onceflow.serialization.json_parsing import copy_bytes_to_free_spare_buffer, encode_simple_json
 
-Decoder: TypeAlias = Callable[[Any], Any]
+type Decoder = Callable[[Any], Any]
 
 SCALAR_CLASSES: Final[frozenset[type[Any]]] = frozenset({str, int, float, bool, type(None)})
 

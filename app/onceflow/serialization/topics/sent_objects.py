@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from faust.types import ModelT
 
@@ -18,8 +18,6 @@ from onceflow.serialization.libraries.type_annotations import CLASSES_CACHED_MAX
 from onceflow.serialization.models.plain_data_conversion import to_external
 from onceflow.serialization.models.type_inspection import has_fields
 from onceflow.serialization.topics.json_codec import codec_converter, to_external_json
-
-_T = TypeVar("_T")
 
 
 def convert_sent_object(value: Any) -> Any:
@@ -33,7 +31,7 @@ def convert_sent_object(value: Any) -> Any:
     return to_external(value)
 
 
-def call_faust_encoder(encode: Callable[..., _T], *arguments: Any) -> _T:
+def call_faust_encoder[T](encode: Callable[..., T], *arguments: Any) -> T:
     """Call an encoder of Faust, and convert the objects that reach its JSON codec."""
     token = codec_converter.set(convert_sent_object)
     try:

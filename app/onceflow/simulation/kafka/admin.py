@@ -9,7 +9,7 @@ import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from confluent_kafka import (
     OFFSET_END,
@@ -32,8 +32,7 @@ from onceflow.simulation.kafka.incremental_group import HEARTBEAT_INTERVAL_S, SE
 from onceflow.simulation.kafka.network import BrokerError, Request, create_immediate_reply_handler
 from onceflow.simulation.kafka.transaction_coordinator import TRANSACTION_TIMEOUT_MS_MAX
 
-K = TypeVar("K")
-Futures = dict[K, Future[Any]]
+type Futures[K] = dict[K, Future[Any]]
 
 _NODE: Final = Node(BROKER_ID, HOST, PORT)
 _TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
@@ -228,7 +227,7 @@ class AdminClient:
             text = f"  ApiKey {name} ({key}) Versions 0..{version}"
             self._client.log(logging.DEBUG, "APIVERSION", text)
 
-    def _send_admin_request(
+    def _send_admin_request[K](
         self,
         name: str,
         items: Iterable[K],
@@ -269,7 +268,7 @@ class AdminClient:
         return dict(futures)
 
 
-def _call_and_capture_error(handle_item: Callable[[K], object], item: K) -> object:
+def _call_and_capture_error[K](handle_item: Callable[[K], object], item: K) -> object:
     try:
         return handle_item(item)
     except BrokerError as error:

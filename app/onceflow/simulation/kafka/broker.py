@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, KafkaError, Uuid
 
@@ -27,8 +27,6 @@ from onceflow.simulation.kafka.partition_log import (
     Topic,
 )
 from onceflow.simulation.kafka.transaction_coordinator import TransactionCoordinator
-
-G = TypeVar("G", bound=ConsumerGroup[Any])
 
 BROKER_ID: Final = 1
 
@@ -155,7 +153,7 @@ class Broker:
             return -1, -1
         return record.offset, record.timestamp_ms
 
-    def get_or_create_group(self, group_id: str, protocol: type[G]) -> G:
+    def get_or_create_group[G: ConsumerGroup[Any]](self, group_id: str, protocol: type[G]) -> G:
         """Return a consumer group, and create it if it does not exist.
 
         Raise ``BrokerError`` if the group has members that use another protocol.

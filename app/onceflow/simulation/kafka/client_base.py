@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 from confluent_kafka import KafkaError, KafkaException
@@ -31,14 +31,12 @@ from onceflow.simulation.kafka.network import (
 )
 from onceflow.simulation.scheduler import SimulatedEvent
 
-T = TypeVar("T")
-
 HOST: Final = "simulated-kafka"
 PORT: Final = 9092
 BROKER_NAME: Final = f"{HOST}:{PORT}/{BROKER_ID}"
 
 
-class PendingResponse(Generic[T]):
+class PendingResponse[T]:
     """The result of a request that a thread is waiting for."""
 
     def __init__(self, client: SimulatedClientCore) -> None:
@@ -144,7 +142,7 @@ class SimulatedClientCore:
             if condition():
                 event.set()
 
-    def call(
+    def call[T](
         self,
         connection: Connection,
         name: str,

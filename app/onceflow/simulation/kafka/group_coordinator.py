@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from confluent_kafka import ConsumerGroupState, KafkaError
 
@@ -81,10 +81,7 @@ class BrokerSideMember:
         return False
 
 
-M = TypeVar("M", bound=BrokerSideMember)
-
-
-class ConsumerGroup(ABC, Generic[M]):
+class ConsumerGroup[M: BrokerSideMember](ABC):
     """The broker-side state of a consumer group; subclasses implement a protocol."""
 
     def __init__(

@@ -9,14 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from confluent_kafka import KafkaError
 
 from onceflow.ids import Partition
 from onceflow.simulation.scheduler import Scheduler, SimulatedProcess
-
-T = TypeVar("T")
 
 _RECONNECT_S: Final = 0.1
 """The initial reconnect backoff: librdkafka's ``reconnect.backoff.ms``."""
@@ -149,7 +147,7 @@ class Network:
 
 
 @dataclass(slots=True, eq=False)
-class Request(Generic[T]):
+class Request[T]:
     """A request from a simulated client to the broker, with its handler and callbacks.
 
     Attributes:
@@ -169,7 +167,7 @@ class Request(Generic[T]):
     is_retriable: bool = True
 
 
-def create_immediate_reply_handler(
+def create_immediate_reply_handler[T](
     function: Callable[..., T], *arguments: object
 ) -> Callable[[ReplyHandle[T]], None]:
     """Return a request handler that calls ``function`` and replies with its result."""
@@ -177,7 +175,7 @@ def create_immediate_reply_handler(
 
 
 @dataclass(slots=True, eq=False)
-class ReplyHandle(Generic[T]):
+class ReplyHandle[T]:
     """Lets the broker respond to a request.
 
     A request that the client resends gets a new handle each time.
@@ -233,7 +231,7 @@ class Connection:
         self._is_closed = False
         self._last_request_s = self._last_response_s = 0.0
 
-    def send(self, request: Request[T]) -> Request[T]:
+    def send[T](self, request: Request[T]) -> Request[T]:
         """Send a request, as soon as the connection is established."""
         if self._is_closed:
             return request
@@ -274,7 +272,9 @@ class Connection:
         """
         return reply.socket == self._socket and reply.request in self._pending_requests
 
-    def respond(self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T) -> None:
+    def respond[T](
+        self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T
+    ) -> None:
         """Send the response ``value`` to the client's ``callback``, if the client still waits."""
         if not self.is_awaiting_reply(reply):
             return
@@ -287,7 +287,7 @@ class Connection:
         self._last_response_s = arrival_s
         self.process.call_later(arrival_s - now, self._receive_response, reply, callback, value)
 
-    def _receive_response(
+    def _receive_response[T](
         self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T
     ) -> None:
         if self.is_awaiting_reply(reply):

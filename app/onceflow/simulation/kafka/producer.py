@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
@@ -17,8 +17,6 @@ from onceflow.simulation.kafka.group_offsets import Offsets
 from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
 from onceflow.simulation.kafka.partition_log import ProducerEpoch, Record, estimate_record_bytes
 from onceflow.simulation.kafka.producer_sender import DeliveryCallback, QueuedRecord, RecordSender
-
-T = TypeVar("T")
 
 _RETRY_S: Final = 0.02
 """The delay before a request is retried after a ``CONCURRENT_TRANSACTIONS`` error.
@@ -196,7 +194,7 @@ class _TransactionManager:
     def _producer(self) -> ProducerEpoch:
         return self._sender.producer or ProducerEpoch(-1, -1)
 
-    def _send_coordinator_request(
+    def _send_coordinator_request[T](
         self, name: str, handle: Callable[[], T], on_response: Callable[[T], object]
     ) -> None:
         attempt = self._attempt

@@ -348,7 +348,7 @@ class _OpenFileSink:
         self._thread = None
         try:
             self.roller.write_rows_on_shutdown(env.time())
-        except (OSError, DataAtRisk):
+        except OSError, DataAtRisk:
             return  # the rows are committed and wait; the next worker finds them
 
 

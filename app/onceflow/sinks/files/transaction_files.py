@@ -327,7 +327,7 @@ class PreparedTransactionFiles:
                         path.rename(committed)
                         sync_directory(self.waiting)
                     os.fsync(descriptor)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue  # another process finished it, or a fence moved it
             return FinishOutcome.DONE
         sync_directory(self.waiting)
@@ -341,7 +341,7 @@ class PreparedTransactionFiles:
                 with open_directory(path.parent) as descriptor:
                     path.unlink()
                     os.fsync(descriptor)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
 
     def list_prepared_transactions(self) -> list[BranchId]:
@@ -459,5 +459,5 @@ def _list_entries(directory: Path) -> list[Path]:
     """Return a directory's entries, or an empty list if the path is missing or is a file."""
     try:
         return list(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, ParticipantUnavailable
@@ -19,8 +19,6 @@ from onceflow.public_names import get_public_name
 
 if TYPE_CHECKING:
     from pyiceberg.catalog import Catalog
-
-T = TypeVar("T")
 
 
 class CallFailedError(ParticipantUnavailable):
@@ -51,7 +49,7 @@ class CatalogConnection:
         self._lock = env.lock()
         self._client = _Client()
 
-    def call(self, function: Callable[[], T], timeout_s: float | None = None) -> T:
+    def call[T](self, function: Callable[[], T], timeout_s: float | None = None) -> T:
         """Run a function, and raise `CallFailedError` if it fails or hangs.
 
         It may use the catalog of a table that this connection has loaded since its last failure.
@@ -59,7 +57,9 @@ class CatalogConnection:
         """
         return self._run(lambda _: function(), timeout_s)
 
-    def call_catalog(self, function: Callable[[Catalog], T], timeout_s: float | None = None) -> T:
+    def call_catalog[T](
+        self, function: Callable[[Catalog], T], timeout_s: float | None = None
+    ) -> T:
         """Like `call`, but pass the catalog to the function, after connecting if necessary."""
 
         def run(client: _Client) -> T:
@@ -86,7 +86,7 @@ class CatalogConnection:
             with suppress(Exception):
                 client.catalog.close()
 
-    def _run(self, function: Callable[[_Client], T], timeout_s: float | None) -> T:
+    def _run[T](self, function: Callable[[_Client], T], timeout_s: float | None) -> T:
         timeout_s, outcome = timeout_s or self._timeout_s, Future[T]()
         with self._lock:
             client = self._client

@@ -144,7 +144,7 @@ def merge_messages(messages: Sequence[bytes]) -> Iterator[bytes]:
 def may_be_merged(message: bytes) -> bool:
     try:
         found = _decode(message)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return False
     return found.version == _VERSION and found.is_merged
 

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, closing, nullcontext
 from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -59,7 +59,6 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 SNAPSHOTS_MANY = 2_000
 """Above this number of snapshots, a commit takes about a second of CPU time."""
@@ -239,7 +238,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
         try:
             _, rows = decode_message(message)
             return msgspec.json.encode(rows.to_pylist() if is_columnar(rows) else rows).decode()
-        except (OnceflowError, pa.ArrowException, TypeError, ValueError, ArithmeticError, KeyError):
+        except OnceflowError, pa.ArrowException, TypeError, ValueError, ArithmeticError, KeyError:
             return repr(message)
 
     def merge_messages(self, messages: Sequence[bytes]) -> Iterator[bytes]:
@@ -354,7 +353,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
             )
         self._has_warned = count > SNAPSHOTS_MANY
 
-    def _call(self, function: Callable[[], T], timeout_s: float | None = None) -> T:
+    def _call[T](self, function: Callable[[], T], timeout_s: float | None = None) -> T:
         return self._require_open().delivery.call(function, timeout_s)
 
     def _redact(self, text: str) -> str:

@@ -141,6 +141,6 @@ def decode_message(message: bytes) -> SerializedRecord:
 def _read_version(message: bytes) -> int:
     try:
         first, *_ = msgspec.msgpack.decode(message, type=list[object])
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return 0
     return first if isinstance(first, int) else 0

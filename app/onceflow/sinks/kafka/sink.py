@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
-from typing import Any, Final, Literal, TypeVar, cast
+from typing import Any, Final, Literal, cast
 
 import msgspec
 
@@ -63,8 +63,6 @@ from onceflow.sinks.row_conversion import (
     to_rows_or_deletions,
 )
 from onceflow.sinks.write_steps import SteppedSink
-
-T = TypeVar("T")
 
 _TOPIC_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _PROGRESS_KEY: Final = re.compile(rb"progress/(\w+)/(\w+)/(-?\d+)")
@@ -239,7 +237,7 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
         is_valid = is_same_topic(stored.target_topic_id, target.topics.ids[self.label])
         return Progress(stored.outbox_topic_id, stored.offset) if is_valid else None
 
-    def _decode(self, decode: Callable[..., Any], value: bytes, kind: type[T]) -> T:
+    def _decode[T](self, decode: Callable[..., Any], value: bytes, kind: type[T]) -> T:
         try:
             return decode(value, type=kind)
         except (msgspec.DecodeError, UnicodeError) as error:
@@ -384,7 +382,7 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
             if env.monotonic() - target.topics.refreshed_s >= checked_within_s:
                 target.topics.refresh(target.deadline_s)
             yield target
-        except (ProgressMoved, RowsRefused, LaterVersion, TopicReplacedError, permanent):
+        except ProgressMoved, RowsRefused, LaterVersion, TopicReplacedError, permanent:
             target.abort()
             raise
         except OnceflowError as error:

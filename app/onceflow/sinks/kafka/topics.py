@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
@@ -26,7 +26,6 @@ from onceflow.sinks.kafka.messages import SerializedRecord
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 REJECTION_OVERHEAD_BYTES: Final = 32 * 1024
 """The room for the key and the reason with which the progress topic stores a rejected record."""
@@ -65,7 +64,7 @@ class TargetTopics:
         self._is_compacted = False
         self._admin = SharedAdminClient(config, ConnectionMonitor())
 
-    def request(self, request: Callable[[Any, float], T], deadline_s: float) -> T:
+    def request[T](self, request: Callable[[Any, float], T], deadline_s: float) -> T:
         """Call ``request`` with an admin client and a timeout, and retry until the deadline."""
         left_s = round(max(0.1, deadline_s - env.monotonic()), 1)
         return self._admin.run_request("inspect the sink's topics", request, left_s)

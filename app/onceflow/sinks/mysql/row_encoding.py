@@ -32,7 +32,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from itertools import groupby
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 import orjson
 
@@ -92,7 +92,7 @@ class MySQLColumn:
     """
 
 
-LiteralFormatter: TypeAlias = Callable[[MySQLColumn, Any], str | None]
+type LiteralFormatter = Callable[[MySQLColumn, Any], str | None]
 """A function that formats a value as an SQL literal for a column.
 
 It returns None if the column cannot hold the value exactly.
@@ -311,7 +311,7 @@ class StatementColumns:
 DELETION = StatementColumns(())
 """An empty tuple of column names, which marks an encoded row as a deletion."""
 
-EncodedRow: TypeAlias = tuple[StatementColumns, str, tuple[Any, ...]]
+type EncodedRow = tuple[StatementColumns, str, tuple[Any, ...]]
 """A row that is ready to be written: its columns, its SQL text, and its immutable values.
 
 The text is ``(value, value)`` for an insert, and ``key = value`` for a deletion. The values are

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from onceflow.columns.time_reading import TimeOptions
 from onceflow.errors import ParticipantUnavailable, Superseded
@@ -55,8 +55,6 @@ from onceflow.sinks.row_conversion import (
     resolve_key_columns,
 )
 from onceflow.sinks.sql_table import SqlTableSink
-
-_T = TypeVar("_T")
 
 _FORMAT_ID: Final = 0x6F66
 """The XA format id of onceflow's transactions: "of" in ASCII.
@@ -373,9 +371,9 @@ class MySQL(Participant, SqlTableSink):
             return None  # The database was restored to a time before the sink's first start.
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
-    def _call_with_retries(
-        self, attempt: Callable[[], _T], incarnation: Incarnation | None = None
-    ) -> _T:
+    def _call_with_retries[T](
+        self, attempt: Callable[[], T], incarnation: Incarnation | None = None
+    ) -> T:
         """Call ``attempt``, and retry it after a lost connection until the timeout expires.
 
         Pass ``incarnation`` if the call acts on the transaction or marker row of one worker

@@ -105,7 +105,7 @@ def _parse(text: str, kind: ColumnTypeCategory) -> Any:
     """Return the Python value of a text, or the text itself if the agent yielded a string."""
     try:
         return _PARSERS.get(kind, str)(text)
-    except (ArithmeticError, ValueError):
+    except ArithmeticError, ValueError:
         return text
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import date, datetime, time
 from functools import lru_cache, partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from onceflow.columns import bulk_load_encoding
 from onceflow.columns.arrow_times import get_time_kind
@@ -126,7 +126,7 @@ class RowEncodingPlan:
         return tuple(changed)
 
 
-ShapedRow: TypeAlias = tuple[RowEncodingPlan, tuple[Any, ...]]
+type ShapedRow = tuple[RowEncodingPlan, tuple[Any, ...]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

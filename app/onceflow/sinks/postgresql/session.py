@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator, Mapping, Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import psycopg
 from psycopg import conninfo, pq
@@ -21,8 +21,7 @@ from onceflow.limits import CONNECT_S_MAX, SINK_OPEN_S_MAX
 from onceflow.observe.redaction import has_unescaped_url_credentials, redact_quoted_text
 from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
-_T = TypeVar("_T")
-_ResultRows: TypeAlias = "list[tuple[Any, ...]]"
+type _ResultRows = "list[tuple[Any, ...]]"
 
 _DATA_CLASSES: Final = ("20", "21", "22", "23", "38", "44", "45", "54", "P0")
 """The SQLSTATE classes that mean a row was rejected, by PostgreSQL or by a trigger.
@@ -129,12 +128,12 @@ class _DeadlineConnection(psycopg.Connection[tuple[Any, ...]]):
 
     deadline = 0.0
 
-    def wait(
+    def wait[T](
         self,
-        gen: Generator[Any, Any, _T],
+        gen: Generator[Any, Any, T],
         interval: float = _WAIT_S,
         timeout: float | None = None,
-    ) -> _T:
+    ) -> T:
         del interval, timeout  # psycopg's own timeouts are for each wait, not for a whole call
         try:
             return super().wait(self._run_until_deadline(gen), _WAIT_S)
@@ -143,7 +142,7 @@ class _DeadlineConnection(psycopg.Connection[tuple[Any, ...]]):
             self.pgconn.finish()
             raise
 
-    def _run_until_deadline(self, gen: Generator[Any, Any, _T]) -> Generator[Any, Any, _T]:
+    def _run_until_deadline[T](self, gen: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         try:
             wanted = next(gen)
             while True:

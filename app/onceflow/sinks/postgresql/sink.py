@@ -13,7 +13,7 @@ transaction in ``pg_stat_activity``, and terminate it. All settings are local to
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Self, TypeVar, cast
+from typing import Self, cast
 
 import psycopg
 from psycopg import errors as pg_errors
@@ -56,9 +56,6 @@ FENCE_ROW_LOCK_S = 0.25
 
 After that, the worker terminates the database session that holds the lock.
 """
-
-
-_T = TypeVar("_T")
 
 
 class PostgreSQL(Participant, SqlTableSink):
@@ -308,11 +305,11 @@ class PostgreSQL(Participant, SqlTableSink):
     def close(self) -> None:
         self._session.disconnect()
 
-    def _call_with_retries(
+    def _call_with_retries[T](
         self,
-        attempt: Callable[[], _T],
+        attempt: Callable[[], T],
         should_retry: Callable[[psycopg.Error], bool] = lambda _: False,
-    ) -> _T:
+    ) -> T:
         with self._session.time_limit(FINISH_S_MAX):
             return self._session.call_with_retries(attempt, should_retry)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TypeAlias, cast
+from typing import cast
 
 from onceflow_consensus.paxos.messages import PaxosKind
 from onceflow_consensus.paxos.node import PaxosNode
@@ -38,7 +38,7 @@ from onceflow_consensus.tracing.traced_replica_factory import start_traced_repli
 
 _MAX_INFLIGHT_BYTES = 10**7
 
-_EngineState: TypeAlias = "RaftState | PaxosState"
+type _EngineState = "RaftState | PaxosState"
 
 ENGINES = tuple(engine.value for engine in Engine)
 """The names of all engines."""

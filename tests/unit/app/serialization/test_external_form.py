@@ -11,7 +11,7 @@ import warnings
 from collections import deque
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
+from typing import Annotated, Any, Literal, NewType, TypeVar
 
 import attrs
 import faust
@@ -80,10 +80,10 @@ class Pathed(BaseModel):
 
 class Tree(BaseModel):
     euros: Decimal | None = None
-    below: "dict[str, Tree]" = {}
+    below: dict[str, Tree] = {}
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 
@@ -97,7 +97,7 @@ class Checked:
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
     raw: bytes = b""
 

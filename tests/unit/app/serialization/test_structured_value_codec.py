@@ -92,7 +92,7 @@ class Doubling:
 @dataclasses.dataclass
 class Box(Generic[T]):
     item: T
-    inner: "Box[T] | None" = None
+    inner: "Box[T] | None" = None  # noqa: UP037 - users also quote it
 
 
 @attrs.frozen(cache_hash=True)

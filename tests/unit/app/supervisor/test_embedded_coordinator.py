@@ -59,7 +59,7 @@ def pids_with(word):
     for process in Path("/proc").glob("[0-9]*"):
         try:
             words = (process / "cmdline").read_bytes().split(b"\0")
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         if word.encode() in words:
             found.append(int(process.name))

@@ -258,7 +258,7 @@ def test_any_falsified_value_of_a_line_is_reported(seed, traced):
         false = [*traced[:number], json.dumps(line) + "\n", *traced[number + 1 :]]
         try:
             judged(false)
-        except (ImpossibleTraceError, TraceFormatError):
+        except ImpossibleTraceError, TraceFormatError:
             continue
         pytest.fail(f"a false {path} passes in line {number}: {false[number]}")
 
