@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import MutableSet
 from contextlib import closing, redirect_stdout
+from fnmatch import fnmatchcase
 from importlib.util import find_spec
 from pathlib import Path
 from unittest import mock
@@ -38,19 +39,37 @@ Unlike a timeout, the count slows down with a busy machine.
 TICK_S = 0.01
 
 
-UPGRADE_STEPS = dict.fromkeys(
-    (
+UPGRADE_STEPS = {
+    "value_type_missing": (
         "entry.untyped-enum",
         "entry.untyped-dataclass",
         "entry.untyped-json-method",
         "model_entry.untyped-pydantic",
     ),
-    ("value_type_missing",),
-)
-"""The errors that the changelog tells a program to ignore, if it wants to keep its results."""
+    "table_key_split": (
+        "classes_in_event_time.*",
+        "count_by_ambiguous_key.*",
+        "keys_in_event_time.*",
+        "models_in_event_time.*",
+        "table_keys.*",
+        "timers",
+        "ttl_with_callback.*",
+        "ttl_without_callback",
+    ),
+    "sink_key_split": ("deleted_rows",),
+}
+"""The errors that these programs must ignore to keep their results, as the upgrade guide says."""
 
 IN_ARRIVAL_ORDER = {"quick_agent_beside_a_slow_one", "calls_of_several_agents"}
 """The Faust programs that the changelog tells to opt out of merging, for their former speed."""
+
+
+def list_ignored_errors(name):
+    return [
+        error
+        for error, patterns in UPGRADE_STEPS.items()
+        if any(fnmatchcase(name, each) for each in patterns)
+    ]
 
 
 def new_app(ignored=()):
@@ -224,7 +243,7 @@ def main(sources):
         name, part, is_faust, directory = json.loads(line)
         os.chdir(directory)
         if name in known:
-            job = run(known[name], Part[part], UPGRADE_STEPS.get(name, ()))
+            job = run(known[name], Part[part], list_ignored_errors(name))
         else:
             app_class = faust.App if is_faust else onceflow.App
             job = run_for_progress(progress_programs()[name], app_class)

@@ -106,7 +106,8 @@ def temporary_run_directory() -> Generator[Path]:
 def _start_fork_server(
     target: str, runs_per_child: int, environ: Mapping[str, str]
 ) -> Generator[subprocess.Popen[bytes]]:
-    path = os.pathsep.join(str(Path(each).resolve()) for each in sys.path)
+    # Symbolic links stay, or the files of libraries would no longer be in `LIBRARY_PATHS`.
+    path = os.pathsep.join(str(Path(each).absolute()) for each in sys.path)
     with subprocess.Popen(
         [sys.executable, "-m", __name__, target, str(runs_per_child)],
         stdin=subprocess.PIPE,
