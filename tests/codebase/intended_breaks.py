@@ -59,6 +59,7 @@ INTERNAL: tuple[str, ...] = (
     "onceflow.Agent.settle_key_order_by_history()",
     "onceflow.RecordEvent.table_reads",
     "onceflow.settings.KeptBehavior*",
+    "onceflow.testing.outbox_contract.E",
     "onceflow.settings.Settings.with_kept_defaults()",
     "onceflow.settings.resolve_aliases*",
     "onceflow.sinks.*.bind_compatibility()",

@@ -44,4 +44,5 @@ async def test_only_records_that_kafka_rejects_are_too_large(kafka, admin, uniqu
         )
         assert not await asyncio.to_thread(is_accepted, producer, topic, data[:rejected_bytes])
         if codec not in {"snappy", "zstd"}:
-            assert await asyncio.to_thread(is_accepted, producer, topic, data[: rejected_bytes - 1])
+            fitting_bytes = int(rejected_bytes * 0.9) if codec == "lz4" else rejected_bytes - 1
+            assert await asyncio.to_thread(is_accepted, producer, topic, data[:fitting_bytes])

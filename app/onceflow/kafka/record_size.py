@@ -8,7 +8,7 @@ that limit, so only a record that is alone in its batch can exceed it.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from typing import Final
 
 from onceflow.columns.lazy_pyarrow import pa
@@ -32,6 +32,9 @@ _LZ4_BLOCK_BYTES, _LZ4_BLOCK_HEADER_BYTES, _LZ4_FRAME_BYTES = 65_536, 4, 11
 """Kafka's LZ4 frames consist of blocks that are compressed independently."""
 
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
+
+_OTHER_LZ4_SHARE: Final = 0.97
+"""The share of a compressed LZ4 block that counts. Versions of LZ4 differ by about 0.3 %."""
 
 _OTHER_IMPLEMENTATION_SHARE: Final = 0.75
 """The share of a compressed size that counts if librdkafka's compressor may do better than ours."""
@@ -130,7 +133,7 @@ class RecordSizeLimit:
                 codec, starts = pa.Codec("lz4_raw", level), range(0, len(record), _LZ4_BLOCK_BYTES)
                 blocks = (record[start : start + _LZ4_BLOCK_BYTES] for start in starts)
                 return _LZ4_FRAME_BYTES + sum(
-                    _LZ4_BLOCK_HEADER_BYTES + min(len(block), len(codec.compress(block)))
+                    _LZ4_BLOCK_HEADER_BYTES + _estimate_lz4_block(block, codec.compress(block))
                     for block in blocks
                 )
             case _:  # Snappy's implementations differ widely, but none does better than Zstandard.
@@ -156,6 +159,11 @@ class RecordSizeLimits(dict[str, RecordSizeLimit]):
         return self.setdefault(
             topic, RecordSizeLimit(topic, self._options, is_enforced=self._is_enforced)
         )
+
+
+def _estimate_lz4_block(block: bytes, compressed: Sized) -> int:
+    """Return a lower bound of a block's size. A block that does not shrink is sent as it is."""
+    return len(block) if len(compressed) >= len(block) else int(len(compressed) * _OTHER_LZ4_SHARE)
 
 
 def _pack_bytes(data: bytes | None) -> bytes:

@@ -22,6 +22,7 @@ class Program:
         self.app = cls("shop", broker="onceflow://localhost:9092", topic_partitions=1, **settings)
         self.out = self.topic("out")
         self.calls, self.running, self.peak = [], 0, 0
+        self.fed = asyncio.Event()
 
     def topic(self, name):
         return self.app.topic(name, key_type=str, value_serializer="json")
@@ -49,6 +50,7 @@ class Program:
             for n, key in enumerate(keys):
                 at = {"key": None if key == "-" else key, "timestamp": T0 + n * step_s}
                 await driver.feed(topics[n % len(topics)], n, **at)
+            self.fed.set()
             await driver.settle()
             self.tables = {name: driver.table(name) for name in self.app.tables if name == "t"}
             self.failed = [e for topic, e in driver.arrived() if topic.endswith("dead-letter")]
@@ -81,6 +83,7 @@ async def test_an_agent_without_tables_keeps_the_order_of_a_key(tmp_path, keys, 
     program = Program()
 
     async def body(_, n):
+        await program.fed.wait()  # On a busy machine, a call could end before the next record.
         await program.out.send(key="all", value=await program.call(n))
 
     program.agent(body, concurrency=4, order=order)
