@@ -124,7 +124,7 @@ def grown_input(run: Run) -> None:
     run.plan_live(60)
     run.wait(15)
     run.grow(next(iter(run.application.INPUTS)), 6, 8)
-    run.true_warnings |= {"partitions_settling", "worker_failed"}
+    run.true_warnings |= {"epoch_aborted", "partitions_settling", "worker_failed"}
     run.follow_advice()
     if now_s() > end_s:  # On a busy machine. Without new records, the input would look delayed.
         run.plan_live(30)

@@ -54,6 +54,17 @@ INTENDED = [
         (OUTPUT,),
     ),
     Difference(
+        "Behind `group_by()`, `deduplicate()` and key order, `event.message.topic` was an internal",
+        ("0.6.0",),
+        {
+            "topic_pattern.group-by": (
+                "orders.totals:value shop-add-pattern-user-repartition:headers"
+            ),
+            "group_by_over_listed_topics": "shop-count-east-west-user-repartition:headers",
+        },
+        (OUTPUT,),
+    ),
+    Difference(
         "Values were stored as plain JSON, which does not show their types.",
         ("0.1.0",),
         each(("untyped", "record"), "seen:value", "entries_in_json_form."),

@@ -89,8 +89,9 @@ TARGETS: Final[dict[str, CallDescriber]] = {
     **_describe_functions_as(
         "access a database",
         "asyncpg.connection:Connection._check_open",
-        "psycopg._connection_base:BaseConnection._connect_gen",
         "psycopg._connection_base:BaseConnection._start_query",
+        "psycopg.connection:Connection._get_connection_params",
+        "psycopg.connection_async:AsyncConnection._get_connection_params",
         "psycopg2:_connect",
         *_build_qualified_method_names(
             "sqlalchemy.engine.base:Connection", "execute exec_driver_sql scalar"
