@@ -41,6 +41,7 @@ LATE_LINKS = {
     "SortKeyWriter.get_watermark_ms": "watermarks need the dataflow graph, which needs the sender",
     "GroupMembership.explain_assignment": "the guard of partition counts leaves the group",
     "GroupMembership.hooks": "Faust creates its consumer after the transport, which has the engine",
+    "PlacementRules.rule_out_growth": "the guard of partition counts needs the stores' intake",
     "UpgradeState.on_adopted": "components follow the role only once the worker has read it",
     "WorkerContext.declaration_checks": "each declaration of the application may add a check",
 }

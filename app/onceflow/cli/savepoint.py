@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from onceflow.operate.savepoint.manifest import Manifest, SavedInput
 
 app = typer.Typer(
-    description="Back up, inspect and restore an application's state. See 'onceflow docs "
-    "savepoints'.",
+    description="Back up, inspect and restore an application's state. "
+    "See 'onceflow docs savepoints'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka, a sink or the "
     "object store is unavailable, 4 the savepoint is damaged or the command is refused.",

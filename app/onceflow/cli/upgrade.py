@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     description="Replace a running application with a new version.\n\nA blue/green upgrade "
-    "carries the state over, and switches the output at exact input offsets. See 'onceflow docs "
-    "blue-green'.",
+    "carries the state over, and switches the output at exact input offsets. "
+    "See 'onceflow docs blue-green'.",
     no_args_is_help=True,
     rich_markup_mode=None,
     epilog="Exit codes: 0 ok, 1 a cutover timed out or was cancelled, 2 usage or configuration "

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Final
@@ -53,6 +53,7 @@ class MergedInputs:
         self._intake, self._graph, self.loads = intake, graph, loads
         self._context = intake.context
         self._merges: Mapping[str, frozenset[AgentInput]] = {}
+        self._peers: Mapping[str, Collection[str]] = {}
         self._inputs: dict[Partition, MergedInput | None] = {}
         self._readers: dict[tuple[SubscriptionCursor, Partition], MergeReader] = {}
         self._handoff = AgentHandoff()
@@ -76,7 +77,10 @@ class MergedInputs:
         for partition, offset in [*self.entry_waits]:
             if offset < self._intake.inbox.machine.committed_offsets.get(partition, math.inf):
                 del self.entry_waits[partition, offset]
-        self._merges = self._graph.order.merges
+        # The graph can change before the next reset, so both come from the same plan.
+        plan = self._graph.order
+        self._merges = plan.merges
+        self._peers = plan.graph.peers
         self._intake.gate.has_merges = bool(self._merges)
 
     def find_reader(self, cursor: SubscriptionCursor, partition: Partition) -> MergeReader | None:
@@ -118,7 +122,7 @@ class MergedInputs:
         readers = [cursor for each in inputs for cursor in self._intake.get_cursors(each.partition)]
         if sum([len(each.cursors) for each in inputs]) > 1:
             for rank, each in enumerate(inputs):
-                peers = self._graph.order.graph.peers[each.partition.topic]
+                peers = self._peers[each.partition.topic]
                 each.peers = [
                     (peer, n < rank)
                     for n, peer in enumerate(inputs)

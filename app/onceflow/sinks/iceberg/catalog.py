@@ -71,9 +71,10 @@ _S3_DENIALS: Final = ("ACCESS_DENIED", "INVALID_ACCESS_KEY_ID", "SIGNATURE_DOES_
 
 def is_misconfiguration(error: BaseException) -> bool:
     """Return whether waiting would not end an error of pyiceberg."""
-    return isinstance(error, _DENIALS + _MISTAKES) or any(
-        each in str(error) for each in _S3_DENIALS
-    )
+    # SQLAlchemy, which only SQL catalogs need, raises this for a malformed URI.
+    is_malformed = type(error).__name__ == "ArgumentError"
+    is_denied = any(each in str(error) for each in _S3_DENIALS)
+    return is_malformed or is_denied or isinstance(error, _DENIALS + _MISTAKES)
 
 
 def connect(properties: Mapping[str, Any], timeout_s: float) -> Catalog:

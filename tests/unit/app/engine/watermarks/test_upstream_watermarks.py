@@ -115,7 +115,7 @@ async def test_nothing_closes_while_the_source_watermarks_are_unavailable(tmp_pa
     async def look_in_vain(_):
         raise Unreachable("the leader of orders[1] does not answer")
 
-    app = make_app()
+    app = make_app(order="arrival")  # A sort would hold the record itself back.
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, (0, 1000.0), (1, 1000.0))
         await driver.advance(10)
@@ -129,7 +129,8 @@ async def test_nothing_closes_while_the_source_watermarks_are_unavailable(tmp_pa
 
 
 async def test_an_agent_that_begins_later_adds_sources(tmp_path):
-    app, begin = make_app(lambda stream: stream.through("all-orders")), asyncio.Event()
+    app = make_app(lambda s: s.through("all-orders"), ignore_diagnostics=["subscribed_late"])
+    begin = asyncio.Event()
 
     @app.agent("returns")
     async def read(stream):
@@ -169,7 +170,8 @@ async def test_an_empty_topic_holds_back_no_window_after_two_repartitions(tmp_pa
 
 async def test_windows_wait_for_an_agent_that_will_repartition(tmp_path):
     """Until it does, the engine does not know that the windows' topic has an upstream topic."""
-    app, is_loaded = make_app(lambda stream: stream), asyncio.Event()
+    app = make_app(lambda stream: stream, ignore_diagnostics=["subscribed_late"])
+    is_loaded = asyncio.Event()
 
     @app.agent("raw-orders")
     async def pass_on(stream):
@@ -217,7 +219,7 @@ async def test_time_before_an_agent_started_counts_even_if_the_next_epoch_is_abo
     async def fail_once():
         raise failures.pop()
 
-    bells = app.Timers("bells", on_due=lambda *_: fail_once(), clock="wall")
+    bells = app.Timers("bells", on_due=lambda *_: fail_once(), clock="wall", per_partition=True)
 
     @app.agent("returns")
     async def regroup(stream):
