@@ -80,31 +80,28 @@ class Step(NamedTuple):
 
 
 CALLS: Final = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
-RETURNS: Final = frozenset({"RETURN_VALUE", "RETURN_CONST"})
 
 _NULL: Final = Slot(("unknown",))
 _VARIABLE: Final = re.compile(r"(LOAD|STORE)_(?:FAST|DEREF|CLOSURE|NAME|GLOBAL)")
 _ONLY_POPS: Final = re.compile(
-    r"POP_|STORE_|DELETE_|JUMP|END_|NOP|NOT_TAKEN|RESUME|EXTENDED_ARG|KW_NAMES|MAKE_CELL|COPY_FREE"
-    r"|GET_(AWAITABLE|ITER|AITER|YIELD)|YIELD_|ASYNC_GEN_WRAP|SEND|CLEANUP_THROW|SETUP_"
-    r"|TO_BOOL"
+    r"POP_|STORE_|DELETE_|JUMP|END_|NOP|NOT_TAKEN|RESUME|EXTENDED_ARG|MAKE_CELL|COPY_FREE"
+    r"|GET_(AWAITABLE|ITER|AITER|YIELD)|YIELD_|SEND|CLEANUP_THROW|SETUP_|TO_BOOL"
 )
 _COMPUTES: Final = re.compile(
     r"BINARY_|UNARY_|BUILD_|COMPARE_OP|CONTAINS_OP|IS_OP|FORMAT_|CONVERT_VALUE|LIST_|DICT_|SET_"
-    r"|MAKE_FUNCTION|IMPORT_|MATCH_|GET_(ANEXT|LEN)|CHECK_E|BEFORE_|WITH_EXCEPT_START|PUSH_EXC_INFO"
-    r"|PREP_RERAISE_STAR|PRINT_EXPR|RETURN_GENERATOR|CALL_INTRINSIC_"
-    r"|LOAD_(ASSERTION|BUILD_CLASS|CLASSDEREF|COMMON_CONSTANT|FROM_DICT|LOCALS|SPECIAL|SUPER_ATTR)"
+    r"|MAKE_FUNCTION|IMPORT_|MATCH_|GET_(ANEXT|LEN)|CHECK_E|WITH_EXCEPT_START|PUSH_EXC_INFO"
+    r"|RETURN_GENERATOR|CALL_INTRINSIC_"
+    r"|LOAD_(BUILD_CLASS|COMMON_CONSTANT|FROM_DICT|LOCALS|SPECIAL|SUPER_ATTR)"
 )
 """The instructions that push new objects, or else replace their operands with one result."""
-_NEVER_CONTINUES: Final = re.compile(r"JUMP_(FORWARD|BACKWARD)|RETURN_(VALUE|CONST)|RAISE_|RERAISE")
+_NEVER_CONTINUES: Final = re.compile(r"JUMP_(FORWARD|BACKWARD)|RETURN_VALUE|RAISE_|RERAISE")
 _MAY_RAISE: Final = re.compile(r"CALL|SEND|BINARY_|COMPARE_OP|RAISE_|RERAISE")
-_COLLECTS: Final = re.compile(r"BUILD_(LIST|TUPLE|MAP|CONST_KEY_MAP)")
+_COLLECTS: Final = re.compile(r"BUILD_(LIST|TUPLE|MAP)")
 _ADDS_TO_COMPREHENSION: Final = frozenset({"LIST_APPEND", "SET_ADD", "MAP_ADD"})
 
 
 def is_subscript(instruction: dis.Instruction) -> bool:
-    name = instruction.opname
-    return name == "BINARY_SUBSCR" or (name == "BINARY_OP" and instruction.argrepr == "[]")
+    return instruction.opname == "BINARY_OP" and instruction.argrepr == "[]"
 
 
 def is_in_place(instruction: dis.Instruction) -> bool:
@@ -191,8 +188,7 @@ class Bytecode:
 
     def find_position(self, offset: int) -> int:
         """Return the position of a frame's ``f_lasti``, which may point into an inline cache."""
-        position = max(bisect_right(self._offsets, offset) - 1, 0)
-        return position + (self.instructions[position].opname == "PRECALL")
+        return max(bisect_right(self._offsets, offset) - 1, 0)
 
     def iter_steps(self, position: int, state: State, *, may_raise: bool = False) -> Iterator[Step]:
         """Yield what can follow an instruction. With ``may_raise``, even a load can raise."""
@@ -216,9 +212,6 @@ class Bytecode:
         keywords: tuple[str, ...] = ()
         if self.instructions[position].opname == "CALL_KW":
             keywords = slots.pop().expression[1]
-        for earlier in self.instructions[max(position - 2, 0) : position]:
-            if earlier.opname == "KW_NAMES":
-                keywords = self.code.co_consts[earlier.arg or 0]
         if slots[0] == slots[1]:
             del slots[0]  # A load has pushed its result twice, in place of NULL or self.
         callee, *arguments = [each for each in slots if each.expression != _NULL.expression]
@@ -244,7 +237,7 @@ class Bytecode:
             result = _derive(expression, _pop(stack, self._count_call_slots(position)))
             is_cast = call.name == "cast" and len(arguments) > 1
             stack.append(call.arguments[-1] if is_cast else result)
-        elif instruction.opname != "PRECALL" and not _move_slots(instruction, effect, stack):
+        elif not _move_slots(instruction, effect, stack):
             stack += _compute_results(instruction, effect, stack)
         return State(tuple(stack), names)
 
@@ -300,7 +293,7 @@ def _compute_results(instruction: dis.Instruction, effect: int, stack: list[Slot
     unknown = ("unknown", instruction.offset)
     if name in {"LOAD_CONST", "LOAD_SMALL_INT"}:
         return [Slot(("const", instruction.argval))]
-    if name in {"LOAD_ATTR", "LOAD_METHOD"}:
+    if name == "LOAD_ATTR":
         owner = stack.pop()
         return [_select(("attr", owner.expression, instruction.argval), [owner])] * (1 + effect)
     if name == "MATCH_KEYS":

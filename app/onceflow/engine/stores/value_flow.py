@@ -34,7 +34,6 @@ from onceflow.engine.stores.static_lookup import (
 )
 from onceflow.engine.stores.symbolic_stack import (
     CALLS,
-    RETURNS,
     Bytecode,
     Call,
     Expression,
@@ -348,10 +347,8 @@ class _Walk:
         node = self, lap, position
         state = self._states[lap, position]
         name = self._bytecode.instructions[position].opname
-        if name in RETURNS:
-            self._return(
-                node, Relation.NONE if name == "RETURN_CONST" else state.stack[-1].relation
-            )
+        if name == "RETURN_VALUE":
+            self._return(node, state.stack[-1].relation)
             return
         if self._site is not None:
             is_back = position == self._site.position and name not in {"FOR_ITER", "SEND"}

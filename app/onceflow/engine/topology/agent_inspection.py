@@ -36,11 +36,7 @@ _FUNCTIONS_MAX = 500
 If an agent seems to use more than this, the search has probably entered a library.
 """
 
-_LOADS_OF_NAMES = frozenset(
-    {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
-)
-_LOADS_OF_ATTRIBUTES = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
-"""The opcodes that load attributes, in all Python versions since 3.11."""
+_LOADS_OF_NAMES = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_FROM_DICT_OR_DEREF"})
 _DERIVING_METHODS = frozenset({"group_by", "through"})
 
 
@@ -221,10 +217,10 @@ def scan_bytecode(code: CodeType) -> BytecodeSummary:
         )
         if each.opname in _LOADS_OF_NAMES:
             found.loads.append(dotted := [each.argval])
-        elif "LOAD_FAST" in each.opname:  # Since Python 3.13, one may load two variables.
+        elif "LOAD_FAST" in each.opname:  # One instruction may load two variables.
             for name in [each.argval] if isinstance(each.argval, str) else each.argval:
                 found.local_loads.append(dotted := [name])
-        elif each.opname in _LOADS_OF_ATTRIBUTES or is_key:
+        elif each.opname == "LOAD_ATTR" or is_key:
             dotted.append(each.argval)
         elif (
             each.opname == "LOAD_CONST" and type(each.argval) is str and dotted[1:][-1:] == ["get"]
@@ -238,7 +234,7 @@ def scan_bytecode(code: CodeType) -> BytecodeSummary:
 
 
 def _is_subscript(instruction: dis.Instruction) -> bool:
-    return instruction.opname == "BINARY_SUBSCR" or instruction.argrepr == "[]"
+    return instruction.argrepr == "[]"
 
 
 def get_function_scope(function: FunctionType) -> dict[str, Any]:

@@ -46,7 +46,7 @@ def _iter_loaded_texts(code: CodeType, scope: Mapping[str, object]) -> Iterator[
         value = each.argval
         if each.opname in ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_NAME"):
             value = scope.get(value) if _is_field_name(steps, index) else None
-        elif each.opname not in ("LOAD_CONST", "LOAD_ATTR", "LOAD_METHOD"):
+        elif each.opname not in ("LOAD_CONST", "LOAD_ATTR"):
             continue
         if isinstance(value, CodeType):
             yield from _iter_loaded_texts(value, scope)
@@ -57,7 +57,7 @@ def _iter_loaded_texts(code: CodeType, scope: Mapping[str, object]) -> Iterator[
 def _is_field_name(steps: Sequence[dis.Instruction], index: int) -> bool:
     """Return whether a variable selects a field. Others may be secrets, or differ by worker."""
     following = steps[index + 1]
-    if following.opname == "BINARY_SUBSCR" or following.argrepr == "[]":
+    if following.argrepr == "[]":
         return True
     loaded = [str(each.argval) for each in steps[:index] if each.opname.startswith("LOAD_")]
     return not _ACCESSORS.isdisjoint(loaded[-1:]) or loaded[-2:-1] == ["getattr"]

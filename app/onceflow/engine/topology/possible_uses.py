@@ -61,7 +61,6 @@ _SPAWNING: Final = frozenset({
 """The calls with which code lets other code run after its own return."""
 
 _DATA: Final = frozenset({dict, list, tuple, set, str, bytes, int, float, bool, type(None)})
-_LOADS: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _MISSING: Final = object()
 
 
@@ -198,14 +197,14 @@ def _scan_effects(code: CodeType) -> _Effects:
             found.assigned.add(each.argval)
             if not _assigns_none(steps, index + 1):
                 found.stores.add(_Store(each.argval, code, each.offset))
-        elif each.opname in _LOADS and (
+        elif each.opname == "LOAD_ATTR" and (
             f"{before.argrepr}.{each.argval}".lower().endswith(
                 ("app.send", "app.topic", "event.send", ".forward", ".echo")
             )
         ):
             found.topic_prefixes.add(str(after.argval) if after.opname == "LOAD_CONST" else "")
-        if before.argval == "app" and each.opname in _LOADS:
-            found.app_paths.append([e.argval for e in (each, after) if e.opname in _LOADS])
+        if before.argval == "app" and each.opname == "LOAD_ATTR":
+            found.app_paths.append([e.argval for e in (each, after) if e.opname == "LOAD_ATTR"])
     read = {str(each.argval) for each in steps if not each.opname.startswith("STORE_")}
     found.only_stored.update(found.assigned - read)
     if "setattr" in code.co_names:

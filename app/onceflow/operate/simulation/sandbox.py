@@ -69,9 +69,7 @@ class Sandbox:
         sys.addaudithook(self._on_audit_event)
         start = threading.Thread.start
 
-        def report_and_start_thread(
-            thread: threading.Thread,
-        ) -> None:  # Python 3.11 has no audit event
+        def report_and_start_thread(thread: threading.Thread) -> None:
             if self.on_attempt is not None:
                 self.on_attempt(START_THREAD)
             start(thread)
