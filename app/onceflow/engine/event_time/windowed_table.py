@@ -411,10 +411,16 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
         table, back_s = wrapper.table, want_seconds(d)
         record: Any = event or self.event
         at_s = wrapper.get_timestamp(record) - back_s
-        is_closing = table.follows_clock and isinstance(wrapper, WindowWrapper)
-        if is_closing and record.__class__ is RecordEvent:
+        if record.__class__ is not RecordEvent:
+            return self._read(at_s, event)
+        if table.follows_clock and isinstance(wrapper, WindowWrapper):
             window_diagnostics.check_is_retained(table, record, wrapper.find_deletion_ms(at_s))
-        return self._read(at_s, event)
+        missed_lookups = record.missed_lookups
+        try:
+            return self._read(at_s, event)
+        finally:
+            # Newer records do not fill an earlier window, so they must not overtake a retry for it.
+            record.missed_lookups = missed_lookups
 
     def close(self) -> bool:
         """Close the record's session without waiting for its gap. The table must have sessions.

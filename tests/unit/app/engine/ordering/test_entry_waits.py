@@ -158,6 +158,20 @@ async def test_an_optional_entry_of_a_bad_record_does_not_bring_rows_from_the_fu
     assert await shop.run(tmp_path, FIRST + rows) == (["o2 Rome"], ["o1"])
 
 
+async def test_an_empty_earlier_window_lets_nothing_overtake_a_bad_record(tmp_path):
+    shop = Shop()
+    cities = shop.add_writer(shop.app.Table("cities", default=str).tumbling(100, grace=100))
+
+    def read(table, key):
+        return table[key].delta(100) + table[key].value() * int(key != "bad" or "x")
+
+    shop.add_reader(cities, read=read)
+    rows = [("customers", 1, "bad", "Bern"), ("customers", 1, "old", "Rome")]
+    rows += [("orders", 2, "bad", "o1"), ("orders", 2.01, "old", "o2")]
+    rows += [("customers", 2.02, "old", "Oslo")]
+    assert await shop.run(tmp_path, rows) == (["o2 Rome"], ["o1"])
+
+
 async def test_unlimited_retries_reach_an_entry_that_is_not_fetched_yet(tmp_path):
     shop = Shop(run_records=2, in_flight_records=2)
     shop.add_reader(shop.add_writer(shop.app.Table("cities")), on_error="wait")
