@@ -23,10 +23,10 @@ from simulation.plain.program import RESULTS
 from simulation.plain.verdict import Committed, Judge
 
 STEP_S = 0.25
-STALL_S = 90
+STALL_S = 120
 """How long after the last record and fault a result may come.
 
-Two crashes can delay the input by two session timeouts, and its idle timeout is twice that delay.
+A crash can delay the input by the transaction timeout, and its idle timeout is twice that delay.
 """
 AFTER_REFUSAL_S = 1.0
 """How long a run goes on after a refusal, in which workers restart and might commit."""
