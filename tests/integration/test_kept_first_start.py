@@ -350,7 +350,7 @@ def declare(agent):
             number = counts[event.key] + 1
             await asyncio.sleep(0.01)
             counts[event.key] = number
-            await results.send(key=event.key, value=[number, event.message.topic])
+            await results.send(key=event.key, value=[number, event.message.tp.topic])
 
 for agent in os.environ["AGENTS"].split():
     declare(agent)

@@ -148,7 +148,7 @@ class MaxEventTimeScanner:
     so its own timestamp can be later than those of the records behind it.
     """
 
-    __slots__ = ("_index", "_limit_ms", "_run", "_runs", "_times_ms")
+    __slots__ = ("_index", "_limit_ms", "_rises", "_run", "_runs", "_times_ms")
 
     def __init__(self, times: UncommittedEventTimes, limit_ms: int) -> None:
         """Start the scan at the first record of the current transaction.
@@ -159,6 +159,8 @@ class MaxEventTimeScanner:
         self._run = self._index = 0
         self._times_ms: list[int] = []
         """The times of the current run, once the scan has reached it."""
+        self._rises: list[tuple[int, int]] = []
+        """The offset of each record that raised the highest time, and that time before it."""
 
     def advance(self, position: int, latest_ms: int) -> int:
         """Continue the scan up to the offset ``position``, and return the highest event time.
@@ -174,6 +176,7 @@ class MaxEventTimeScanner:
             )
             while index < len(offsets) and offsets[index] < position:
                 if latest_ms < times_ms[index] <= self._limit_ms:
+                    self._rises.append((offsets[index], latest_ms))
                     latest_ms = times_ms[index]
                 index += 1
             if index < len(offsets):
@@ -181,6 +184,11 @@ class MaxEventTimeScanner:
             self._run, self._times_ms, index = self._run + 1, [], 0
         self._index = index
         return latest_ms
+
+    def look_back(self, position: int, latest_ms: int) -> int:
+        """Return what `advance` would have returned for an offset that the scan has passed."""
+        index = bisect_left(self._rises, (position,))
+        return self._rises[index][1] if index < len(self._rises) else latest_ms
 
     @property
     def next_ms(self) -> int:

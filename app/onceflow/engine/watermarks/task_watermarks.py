@@ -96,6 +96,7 @@ class _StreamTime:
 
     scanner: MaxEventTimeScanner | None
     time_ms: int
+    offset: int = 0
 
 
 class TaskWatermarks(EpochListener):
@@ -310,7 +311,11 @@ class TaskWatermarks(EpochListener):
                 latest = MaxEventTimeScanner(at.event_times, limit_ms)
             reader = self._stream_times[cursor, batch.partition] = _StreamTime(latest, start_ms)
         if reader.scanner is not None:
-            reader.time_ms = reader.scanner.advance(batch.run.offsets[record.index], reader.time_ms)
+            offset = batch.run.offsets[record.index]
+            if offset < reader.offset:  # With concurrency, a later record may have asked first.
+                return reader.scanner.look_back(offset, reader.time_ms)
+            reader.offset = offset
+            reader.time_ms = reader.scanner.advance(offset, reader.time_ms)
         return reader.time_ms
 
     def record_punctuation(self, table: StateSource, task: Task, watermark_ms: int) -> None:

@@ -60,6 +60,23 @@ class Program:
         return found
 
 
+async def test_a_later_record_does_not_move_the_ttl_time_of_one_that_it_overtakes(tmp_path):
+    program = Program()
+    table, is_overtaken = program.app.Table("t", ttl=1.5), asyncio.Event()
+
+    async def body(key, n):
+        if n == 1:
+            await is_overtaken.wait()
+        await program.out.send(key=key, value=table.get(key, -1))
+        table[key] = n
+        if n == 4:
+            is_overtaken.set()
+
+    program.agent(body, concurrency=8)
+    found = await program.run(tmp_path, "xxabcx")
+    assert found["x"] == [-1, 0, -1]
+
+
 async def test_keys_overlap_and_each_sees_its_earlier_records(tmp_path):
     program = Program()
     table = program.app.Table("t", default=list)
