@@ -130,11 +130,13 @@ class RowDispatcher(EpochListener):
     def _add_to_sink(
         self, sink: _Sink, value: object, reader: StreamReader, columns: ColumnKnowledge
     ) -> None:
+        if (watch := self.upserts[sink.name]) is not None:
+            watch.require_record_key(reader.get_in_flight())
         if isinstance(sink, Participant):
             records = self._participants.rows.add(sink, value, reader, columns)
         else:
             records = self._outboxes.send_rows(sink, value, reader, columns)
-        if (watch := self.upserts[sink.name]) is not None:
+        if watch is not None:
             watch.add(value, records)
 
     def _try_confirm(self, loader: ColumnLoader, reader: StreamReader, *, skips: bool) -> bool:

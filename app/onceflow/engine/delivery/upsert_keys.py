@@ -84,6 +84,21 @@ class UpsertKeyWatch:
             or not topology.patterns.keys().isdisjoint(inputs)
         )
 
+    def require_record_key(self, records: DeliveredRecords | None) -> None:
+        """Fail a record without a key, if the rows of this sink belong to their records' keys."""
+        if records is None or self._position is None:
+            return
+        run = records.batch.run
+        if run.keys[records.record.index] is not None or records.culprits.records > 1:
+            return
+        is_callback = isinstance(records.batch, CallbackRowBatch) or run.topic.endswith(ROWS_SUFFIX)
+        if not is_callback and self._context.topology.partition_counts.get(run.topic, 1) > 1:
+            raise SerializationError(
+                f"Sink {self._name}: a record of {run.topic} has no key, so another partition may "
+                "write the same row, and an older row could replace a newer one. The row was not "
+                f"written. Send the record again with its {self._columns[self._position]} as key."
+            )
+
     def add(self, value: Any, records: DeliveredRecords | None) -> None:
         """Note the keys of a value that has joined the transaction."""
         if records is None:

@@ -14,11 +14,18 @@ from onceflow.ids import Partition
 
 
 class MissedLookup(NamedTuple):
-    """A read that found no entry. ``is_missing`` tells whether that is still so."""
+    """A read that found no entry.
+
+    Fields:
+        is_missing: Tells whether that is still so, or might be.
+        is_table_written: For an entry of several rows, tells whether its attempt has gone on to
+            write the table, and so probably the entry.
+    """
 
     table: str
     key: Any
     is_missing: Callable[[], bool]
+    is_table_written: Callable[[], bool] = bool
 
 
 @dataclass(slots=True, eq=False)

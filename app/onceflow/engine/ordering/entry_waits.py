@@ -82,7 +82,10 @@ class EntryWaitPlanner:
     def _pair_with_suppliers(
         self, record: RecordEvent, failures: int
     ) -> list[tuple[MissedLookup, set[str]]]:
-        missed = [each for each in record.missed_lookups or () if each.is_missing()]
+        # A default that was changed in place would have become the entry.
+        written = record.held_values.find_changed_tables() if record.held_values else ()
+        lookups = [each for each in record.missed_lookups or () if not each.is_table_written()]
+        missed = [each for each in lookups if each.table not in written and each.is_missing()]
         if not missed:
             return []
         graph, topic = self._graph, record.batch.partition.topic

@@ -157,6 +157,11 @@ class HeldValues(dict[tuple["ValueTracker", object], HeldValue]):
 
     __slots__ = ()
 
+    def find_changed_tables(self) -> set[str]:
+        """Return the names of the tables with a value that was changed and is not stored yet."""
+        copies = (held for latest in self.values() for held in latest.list_copies())
+        return {each.tracker.table_name for each in copies if each.is_changed}
+
     def store_changes(self, record: RecordEvent, *, is_final: bool = True) -> None:
         """Store the changed values of a record, unless it has failed.
 
@@ -218,6 +223,10 @@ class ValueTracker:
         self._plans: dict[tuple[Site, ...], Plan] = {}
         self._kept: dict[tuple[int, object], tuple[HeldValue, ...]] = {}
         """By partition number and key, the oldest value that is referred to, and the newest."""
+
+    @property
+    def table_name(self) -> str:
+        return self._table.name
 
     def hold[T](
         self, key: object, value: T, entry: Entry | None = None, *, is_read: bool = True

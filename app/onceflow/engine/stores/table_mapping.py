@@ -68,7 +68,12 @@ class TableMapping(FaustTable[K, V]):
             may_expire = has_cell and part.is_plain and type(part) is not TablePartition
             expired_row = part.cell_to_read(key).row if may_expire else None
             is_missing = partial(self._is_missing, part.number, key, expired_row)
-            missed = MissedLookup(self.name, key, is_missing if has_cell else lambda: True)
+            missed = MissedLookup(self.name, key, is_missing)
+            if not has_cell:
+                size_bytes = part.changed_bytes
+                missed = MissedLookup(
+                    self.name, key, lambda: True, lambda: part.changed_bytes != size_bytes
+                )
             earlier = record.missed_lookups or []
             record.missed_lookups = [*earlier[1 - _MISSED_LOOKUPS_MAX :], missed]
 

@@ -199,6 +199,16 @@ async def test_the_record_key_is_not_tracked_nor_is_a_record_that_lacks_it(tmp_p
     assert not get_runtime(app).sink_rows.upserts["latest"].collect().pack()
 
 
+async def test_an_older_record_without_a_key_replaces_no_row(tmp_path, caplog):
+    app, orders, sink = create(tmp_path)
+    add_agent(app, orders, sink)
+    assert (
+        await run_steps(app, tmp_path, [order("c", "c", 2, 0), None, order(None, "c", 1, 1)]) == []
+    )
+    assert read_rows(tmp_path) == {"c": 2}
+    assert "has no key" in caplog.text
+
+
 @pytest.mark.parametrize(("key", "expected"), [("shop", []), (None, SPLIT)])
 async def test_a_missing_key_stops_the_worker_only_if_no_record_had_one(tmp_path, key, expected):
     app, orders, sink = create(tmp_path)

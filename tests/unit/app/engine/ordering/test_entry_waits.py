@@ -172,6 +172,55 @@ async def test_an_empty_earlier_window_lets_nothing_overtake_a_bad_record(tmp_pa
     assert await shop.run(tmp_path, rows) == (["o2 Rome"], ["o1"])
 
 
+@pytest.mark.parametrize("is_windowed", [False, True])
+async def test_a_default_that_is_changed_in_place_is_not_awaited(tmp_path, is_windowed):
+    shop = Shop()
+    carts = shop.app.Table("carts", default=list)
+    carts = carts.tumbling(100, grace=100) if is_windowed else carts
+
+    def add(table, key, item="order"):
+        cart = table[key].value() if is_windowed else table[key]
+        cart.append(item)
+        return ",".join(cart) * int(key != "bad" or "x")
+
+    shop.add_reader(shop.add_writer(carts, write=add), read=add)
+    rows = [("orders", 2, "bad", "o1"), ("orders", 2.01, "ann", "o2")]
+    rows += [("customers", 2.02, "ann", "return")]
+    assert await shop.run(tmp_path, rows) == (["o2 order"], ["o1"])
+
+
+def count_and_add_member(table, key):
+    count = len(table[key])
+    table[key].add(count)
+    return count
+
+
+def read_and_increment(table, key):
+    count = table[key].value()
+    table[key] += 1
+    return count
+
+
+@pytest.mark.parametrize("kind", ["set", "session", "sliding"])
+async def test_an_entry_of_several_rows_that_the_attempt_wrote_is_not_awaited(tmp_path, kind):
+    shop = Shop()
+    if kind == "set":
+        table, use = shop.app.SetTable("t"), count_and_add_member
+    else:
+        table, use = shop.app.Table("t", default=int), read_and_increment
+        is_session = kind == "session"
+        table = (
+            table.session(9, merge=operator.add, grace=9)
+            if is_session
+            else table.sliding(9, merge=operator.add, grace=9)
+        )
+    shop.add_writer(table, write=lambda table, key, _: use(table, key))
+    shop.add_reader(table, read=lambda table, key: use(table, key) * int(key != "bad" or "x"))
+    rows = [("orders", 2, "bad", "o1"), ("orders", 2.01, "ann", "o2")]
+    rows += [("customers", 2.02, "ann", "return")]
+    assert await shop.run(tmp_path, rows) == (["o2 0"], ["o1"])
+
+
 async def test_unlimited_retries_reach_an_entry_that_is_not_fetched_yet(tmp_path):
     shop = Shop(run_records=2, in_flight_records=2)
     shop.add_reader(shop.add_writer(shop.app.Table("cities")), on_error="wait")
