@@ -35,6 +35,7 @@ from pyiceberg.utils.concurrent import ExecutorFactory
 from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError
 from onceflow.gil_switch_interval import short_switch_interval
+from onceflow.public_names import get_public_name
 from onceflow.sinks.iceberg.commits import get_last_update_ms, install_commit_hooks, send_commit
 from onceflow.sinks.iceberg.data_files import plan_uploads
 from onceflow.sinks.iceberg.local_files import SyncedFileIO
@@ -72,7 +73,7 @@ _S3_DENIALS: Final = ("ACCESS_DENIED", "INVALID_ACCESS_KEY_ID", "SIGNATURE_DOES_
 def is_misconfiguration(error: BaseException) -> bool:
     """Return whether waiting would not end an error of pyiceberg."""
     # SQLAlchemy, which only SQL catalogs need, raises this for a malformed URI.
-    is_malformed = type(error).__name__ == "ArgumentError"
+    is_malformed = get_public_name(type(error)) == "ArgumentError"
     is_denied = any(each in str(error) for each in _S3_DENIALS)
     return is_malformed or is_denied or isinstance(error, _DENIALS + _MISTAKES)
 
