@@ -20,11 +20,10 @@ from onceflow.decisions.event_time.window_closing_rules import (
     NOTHING_LATE,
     LatenessCutoffs,
     WindowsWithGracePeriod,
-    build_late_headers,
     split_open_and_missed_windows,
 )
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
+from onceflow.engine.event_time.late_records import divert_late_record
 from onceflow.engine.event_time.window_values import store_window_changes
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
@@ -36,10 +35,8 @@ from onceflow.engine.execution.cross_thread_calls import WrongThreadError, calla
 from onceflow.engine.execution.record_event import (
     RecordEvent,
     current_record,
-    get_inherited_send_args,
     is_part_of_batch,
 )
-from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
@@ -267,34 +264,6 @@ class GraceWindowWrapper(WindowWrapper):
                 "a field, use app.topic(..., time='field'). See 'onceflow docs event-time'."
             )
         return handler
-
-
-def divert_late_record(
-    table: StoredTable, part: Any, event: RecordEvent, missed: list[WindowRange]
-) -> None:
-    """Count a late record, and forward it to the table's topic for late records, if any.
-
-    The forwarded record keeps its key and value, and gets extra headers that list the
-    ``missed`` windows. Calling this function again for the same record and table does nothing.
-    """
-    where = event.batch, event.index
-    if where in part.late_records:
-        return
-    admit_send_or_write(table.gate, event, LATE_RECORD, table.name)
-    part.late_records.add(where)
-    source = None if isinstance(event.batch, CallbackBatch) else event.batch.partition
-    limit_ms = event.batch.run.event_times[event.index] + part.close_grace_ms
-    table.context.count_late_records(table.name, 1, source, limit_ms)
-    if table.late is not None:
-        forwarded = get_inherited_send_args(event)
-        headers = [*(forwarded["headers"] or ()), *build_late_headers(table.name, missed)]
-        table.sender.send(
-            table.late,
-            forwarded["key"],
-            event.batch.run.values[event.index],
-            timestamp=forwarded["timestamp"],
-            headers=headers,
-        )
 
 
 def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> None:

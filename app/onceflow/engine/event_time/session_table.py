@@ -36,8 +36,8 @@ from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
     check_write_has_single_record,
-    divert_late_record,
 )
+from onceflow.engine.event_time.late_records import divert_late_record
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,

@@ -34,8 +34,8 @@ from onceflow.engine.event_time.grace_window_table import (
     GraceWindowPartition,
     GraceWindowWrapper,
     MergedWindowSet,
-    divert_late_record,
 )
+from onceflow.engine.event_time.late_records import divert_late_record
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,

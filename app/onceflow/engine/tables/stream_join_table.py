@@ -22,7 +22,7 @@ from faust.windows import TumblingWindow
 
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
 from onceflow.engine.context.component_registry import get_component_registry
-from onceflow.engine.event_time.grace_window_table import divert_late_record
+from onceflow.engine.event_time.late_records import divert_late_record
 from onceflow.engine.event_time.windowed_table import CLOSING_WINDOWED_KIND, WindowedCodec
 from onceflow.engine.execution.engine_faults import report_engine_fault
 from onceflow.engine.execution.record_event import RecordEvent
