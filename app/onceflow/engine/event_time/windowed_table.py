@@ -1,7 +1,6 @@
 """Windowed tables: onceflow's subclasses of Faust's `WindowWrapper` and `WindowSet`.
 
-A record's timestamp selects its window, unless the table uses ``relative_to_field``. A
-time without a time zone counts as UTC, so that all workers agree.
+A record's timestamp selects its window, unless the table uses ``relative_to_field``.
 
 Changelog keys contain the window's bounds, and must match the keys that Faust writes. So
 a window ends at ``start + size - 0.1``, as in Faust.
@@ -12,29 +11,22 @@ store.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, KeysView
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, cast
 
 from faust.tables.wrappers import WindowSet as FaustWindowSet
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 from faust.types import EventT
-from faust.utils import iso8601
 from mode.utils.times import want_seconds
 
-from onceflow.columns.timestamp_parsing import (
-    PLAUSIBLE_UNTIL_MS,
-    is_long_numeric_string,
-    is_plausible_time,
-    parse_timestamp_ms,
-)
 from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
 from onceflow.engine.event_time import window_diagnostics
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
 from onceflow.engine.event_time.grid_windows import GridWindow
+from onceflow.engine.event_time.time_arguments import read_window_time
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.window_values import (
     hold_window_value,
@@ -55,8 +47,7 @@ from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.value_operand import ValueOperand
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.errors import ConfigError, DeserializationError
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.errors import ConfigError
 from onceflow.serialization.tables.value_snapshots import SCALARS
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
@@ -642,7 +633,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             event = reference() if reference is not None else None
         relative: Any = self._get_relative_timestamp
         if relative is not None:
-            return self._parse_event_time(relative(event))
+            return read_window_time(self.table, relative(event))
         if event.__class__ is RecordEvent:
             return event.batch.run.event_times[event.index] / 1000.0
         return super().get_timestamp(event)
@@ -657,43 +648,6 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         if not self.is_by_record and handler != table._relative_now:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
             table.has_window_time_function = True
         return None if self.is_by_record else handler
-
-    def _parse_event_time(self, value: Any) -> float:
-        seconds = to_unix_seconds(value)
-        if abs(seconds) < PLAUSIBLE_UNTIL_MS / 1000:
-            return seconds
-        if not math.isfinite(seconds):
-            raise DeserializationError(
-                f"Table {self.name}: the record's event time, {value!r}, is not a valid time, so "
-                "the record cannot be assigned to a window. Use a Unix timestamp in seconds, a "
-                "datetime or an ISO 8601 string, and filter out records that have none. For other "
-                "units, declare the topic with time= instead."
-            )
-        if not isinstance(value, str | datetime):
-            self._check_time_in_other_unit(seconds)
-        return seconds
-
-    def _check_time_in_other_unit(self, number: float) -> None:
-        """Warn of a number that is too large for seconds. The window size may have its unit.
-
-        Raise `DeserializationError` if it would expire windows that do have times in seconds.
-        """
-        table = self.table
-        part = table.part_for_read() if isinstance(table.kind.grace, ExpiringWindows) else None
-        if part is not None and number > 0 and is_plausible_time(part.newest_ms):
-            raise DeserializationError(
-                f"Table {self.name}: the record's event time, {number:.0f}, is not a valid time in "
-                "seconds, unlike those of earlier records. It was not assigned to a window, "
-                "because all other windows would expire. Use one unit, or declare the topic with "
-                "time= instead."
-            )
-        if table.context.diagnostics.is_wanted(DiagnosticKind.IMPLAUSIBLE_WINDOW_TIME, self.name):
-            table.context.diagnostics.report(
-                DiagnosticKind.IMPLAUSIBLE_WINDOW_TIME,
-                table=self.name,
-                value=number,
-                meaning="the number is too large for seconds since 1970, and is used unconverted",
-            )
 
     def __contains__(self, key: Any) -> bool:
         return (key, self.find_window_of_key(key, self.get_timestamp())) in self.table
@@ -780,26 +734,6 @@ def _share_pane(
         part.panes = {}
     part.panes[number] = part.panes[first] = shared
     return shared
-
-
-def to_unix_seconds(value: Any) -> float:
-    """Convert a time to seconds since 1970.
-
-    ``value`` may be a number, a datetime or an ISO 8601 string. A time without a zone is
-    in UTC. An invalid string raises ValueError. Any other value that is not a time gives NaN.
-    """
-    if value.__class__ is bool:
-        return math.nan
-    if isinstance(value, str) and is_long_numeric_string(value):
-        return parse_timestamp_ms(value) / 1000
-    found = iso8601.parse(value) if isinstance(value, str) else value
-    if isinstance(found, datetime):
-        is_naive = found.utcoffset() is None
-        return (found.replace(tzinfo=UTC) if is_naive else found).timestamp()
-    try:
-        return float(found)
-    except TypeError:
-        return math.nan
 
 
 _CACHED_PANES_MAX = 1024

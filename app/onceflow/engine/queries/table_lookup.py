@@ -8,7 +8,8 @@ from functools import partial
 from typing import Any
 
 from onceflow.decisions.query_routing import ReadConsistency
-from onceflow.engine.event_time.windowed_table import WindowedCodec, to_unix_seconds
+from onceflow.engine.event_time.time_arguments import to_unix_seconds
+from onceflow.engine.event_time.windowed_table import WindowedCodec
 from onceflow.engine.execution.external_call_guard import unguarded
 from onceflow.engine.execution.uncommitted_writes import UncommittedRows, UncommittedWrites
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec

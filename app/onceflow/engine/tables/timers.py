@@ -14,6 +14,7 @@ from faust.types import AppT
 from onceflow.decisions.event_time.timer_index import TimerOrSession, timer_due_ms
 from onceflow.engine.api_types import Clock, Duration, Instant, K, V, V_co
 from onceflow.engine.event_time.callback_order_warnings import FiredEntries
+from onceflow.engine.event_time.time_arguments import to_unix_seconds
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
@@ -23,7 +24,6 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
     WindowOrTimerCallbackArgs,
     get_input_time_ms,
 )
-from onceflow.engine.event_time.windowed_table import to_unix_seconds
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.stores.cache_entry import TableCacheEntry

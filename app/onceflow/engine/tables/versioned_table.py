@@ -33,11 +33,11 @@ from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.context.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
+from onceflow.engine.event_time.time_arguments import to_unix_seconds
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
-    to_unix_seconds,
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.record_event import current_record, is_part_of_batch
