@@ -22,7 +22,14 @@ from harness.programs.prerequisites import find
 from shop_check.judge import judged, records_of
 
 SHOP = TESTS.parent / "examples" / "shop"
-COMMAND = ("-c", "from onceflow.cli import main; main()", "worker", "shop:app", "--until-end")
+COMMAND = (
+    "-c",
+    "from onceflow.cli import main; main()",
+    "worker",
+    "shop:app",
+    "--until-end",
+    "--close-all",
+)
 
 
 class Pipeline:

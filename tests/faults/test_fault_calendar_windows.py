@@ -161,7 +161,7 @@ def test_flights_per_local_day_and_month_equal_duckdb_under_kills(kafka, unique,
     program = Program(tmp_path, source, bootstrap=kafka.bootstrap, app_id=name)
     try:
         lags = publish_and_kill(program, admin)
-        assert program.run("last").wait() == 0, program.tails()  # It closes the last windows.
+        assert program.run("last", OPTIONS="--close-all").wait() == 0, program.tails()
     finally:
         program.stop_all()
     print(f"{FLIGHTS} flights, {KILLS} kills with the lags {lags}")

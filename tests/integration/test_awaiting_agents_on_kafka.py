@@ -119,7 +119,10 @@ def test_a_row_before_a_slow_call_is_written_once(program_of, tmp_path, request,
     worker = program.start("one", **environ)
     until((tmp_path / "tried-3").exists)
     worker.kill()
-    assert program.run("one", **environ).wait() == 0
+    run = program.run("one", **environ)
+    # The dead letter is committed either before the kill or by this run.
+    assert run.wait() == ("record_dead_lettered" in run.log())
+    assert "run_over" in run.log()
     assert sorted(database.sql("SELECT id FROM t")) == [(0,), (1,), (3,)]
     assert values(program, "dead-letter") == [2]
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import random
+import time
 from collections import Counter
 
 import pytest
@@ -126,3 +127,34 @@ def test_several_workers_read_and_one_closes_the_windows(program):
     assert program.run("all", OPTIONS="--processes 2").wait() == 0, program.tails()
     assert orders.told("totals") == orders.counts
     assert orders.told("best") == orders.per_hour()
+
+
+def test_the_present_stays_open_until_close_all(program):
+    orders = Orders(program)
+    now_s = int(time.time()) - AT_S
+    orders.send(0, 100, 10)
+    past = dict(orders.counts)
+    orders.send(now_s + 1800, now_s + 1801, 4)
+    run = program.run("all", OPTIONS="--processes 2")
+    assert run.wait() == 0, program.tails()
+    assert orders.told("totals") == past
+    assert "minute (next due " in run.log()
+    orders.send(now_s + 1800, now_s + 1801, 4)
+    assert program.run("all", OPTIONS="--close-all").wait() == 0, program.tails()
+    assert orders.told("totals") == orders.counts
+    assert orders.told("best") == orders.per_hour()
+
+
+def test_dead_letters_fail_the_run_that_wrote_them_unless_they_are_accepted(program):
+    def fail_in_both_partitions():
+        rows = [(b"", b'"never"', number, AT_S * 1000) for number in (0, 1)]
+        program.send(f"{program.app_id}-orders", rows)
+
+    fail_in_both_partitions()
+    run = program.run("all", OPTIONS="--processes 2", ONCEFLOW_RETRIES_MAX="0")
+    assert run.wait() == 1, program.tails()
+    assert "run_dead_lettered" in run.log()
+    assert "restarted" not in run.log()
+    assert program.run("all").wait() == 0, program.tails()
+    fail_in_both_partitions()
+    assert program.run("all", ONCEFLOW_ON_ERROR="dead_letter").wait() == 0, program.tails()

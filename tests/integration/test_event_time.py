@@ -428,7 +428,8 @@ def test_historical_records_are_counted_in_their_event_time_windows(kafka, uniqu
     try:
         program.send(rides, rows)
         worker = program.run("one")
-        assert worker.wait() == 0, worker.tail()
+        assert worker.wait() == 1, worker.tail()  # The untimed record is dead-lettered.
+        assert "run_over" in worker.log()
         told = Counter()
         for _, key, value in program.read(f"{app_id}-hours", 2):
             start_s, metres = json.loads(value)

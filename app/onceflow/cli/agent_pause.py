@@ -36,7 +36,7 @@ def pause(
     these topics feed. The records stay in Kafka until retention deletes them.
 
     A worker with --until-end waits for these records. If there are none, it
-    closes the open windows as usual.
+    closes the due windows as usual.
 
     Example: onceflow agent pause shop:app add
     """

@@ -140,8 +140,17 @@ def worker(
         typer.Option(
             "--until-end",
             description="Bounded run (backfill): process the input up to its current end, "
-            "including the records that this produces, close all windows that have a grace "
-            "period, commit and exit. The exit code is 0 only if all of that succeeded.",
+            "including the records that this produces, close the windows that are due by the "
+            "wall clock, commit and exit. The exit code is 1 if any of that failed, or if records "
+            "were dead-lettered without on_error='dead_letter'.",
+        ),
+    ] = False,
+    close_all: Annotated[
+        bool,
+        typer.Option(
+            "--close-all",
+            description="With --until-end: also close the windows that are not due yet. Records "
+            "that arrive for them afterwards are late.",
         ),
     ] = False,
     log_level: LogLevelOption = "info",
@@ -166,7 +175,17 @@ def worker(
 
     Example: onceflow worker shop:app --processes 4
     """
-    run = partial(_run_workers, beside, app_path, processes, log_level, until_end=until_end)
+    if close_all and not until_end:
+        raise typer.BadParameter("--close-all applies only to a bounded run. Add --until-end.")
+    run = partial(
+        _run_workers,
+        beside,
+        app_path,
+        processes,
+        log_level,
+        until_end=until_end,
+        close_all=close_all,
+    )
     if metrics is None:
         raise typer.Exit(run())
 
@@ -182,21 +201,26 @@ def _run_workers(
     log_level: str,
     *,
     until_end: bool,
+    close_all: bool,
 ) -> int:
+    from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
+    from onceflow.environment import env
+
+    closing = WorkerExitCondition.CLOSED if close_all else WorkerExitCondition.PRESENT
+    until = closing if until_end else WorkerExitCondition.STOPPED
     os.environ.update(
         beside.to_environment()
     )  # The application's module reads its settings itself.
     settings = load_effective_settings(processes=processes)
     if settings.processes == 1:
-        from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
-        from onceflow.environment import env
         from onceflow.supervisor.embedded_coordinator import run_single_worker
 
         env.worker_processes = 1
-        until = WorkerExitCondition.CLOSED if until_end else WorkerExitCondition.STOPPED
         return run_single_worker(app_path, log_level, until)
 
     from onceflow.supervisor.worker_supervisor import WorkerPoolConfig, supervise_with_coordinator
 
-    pool_config = WorkerPoolConfig(app_path, log_level, settings, os.environ, is_bounded=until_end)
+    pool_config = WorkerPoolConfig(
+        app_path, log_level, settings, os.environ, until=until, started_ms=int(env.time() * 1000)
+    )
     return supervise_with_coordinator(pool_config)

@@ -95,6 +95,16 @@ class LogEvent(StrEnum):
     RUN_OVER = "run_over"
     """info: A bounded run (``--until-end``) has processed and committed all of its input."""
 
+    RUN_LEFT_OPEN = "run_left_open"
+    """info: A bounded run leaves windows, sessions, timers or unmatched records open, because they
+    are not due yet. ``tables`` lists their tables, each with its next due time."""
+
+    RUN_DEAD_LETTERED = "run_dead_lettered"
+    """error: A bounded run has finished, but exits with code 1 because it has dead-lettered
+    ``records`` records.
+
+    Action: Fix the cause and replay the records, or accept them with ``on_error="dead_letter"``."""
+
     MARKERS_NOT_PASSED = "markers_not_passed"
     """warning: A bounded run ended before its offsets were committed past the last transaction
     markers of its input. Once retention has deleted them, they look like lost records.

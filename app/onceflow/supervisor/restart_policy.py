@@ -39,6 +39,9 @@ uses this longer window.
 
 EXIT_FAILURE = 1
 EXIT_DATA_AT_RISK = 4
+DONE_WITH_DEAD_LETTERS = 5
+"""Tells the supervisor that a bounded run is complete, but must end with `EXIT_FAILURE`."""
+
 ENDED_BY_SIGTERM = -15
 """The exit code of a worker that got SIGTERM before it had installed its handler.
 
@@ -85,7 +88,11 @@ REACTIONS: dict[int, WorkerExitReaction] = {
 The reaction is ``RESTART`` if the code is not listed, or if a signal ended the worker.
 """
 
-BOUNDED_REACTIONS = {**REACTIONS, 0: WorkerExitReaction.MARK_DONE}
+BOUNDED_REACTIONS = {
+    **REACTIONS,
+    0: WorkerExitReaction.MARK_DONE,
+    DONE_WITH_DEAD_LETTERS: WorkerExitReaction.MARK_DONE,
+}
 """The supervisor's reaction to each exit code in a bounded run (``--until-end``).
 
 In such a run, exit code 0 means that the worker has processed all of its input.
@@ -259,6 +266,7 @@ class RestartPolicy:
         reaction = self._reactions.get(exited.code, WorkerExitReaction.RESTART)
         if reaction is WorkerExitReaction.MARK_DONE:
             self._unfinished_workers -= 1
+            self.exit_code = EXIT_FAILURE if exited.code else self.exit_code
             return [] if self._unfinished_workers else self._finish_if_no_workers()
         if reaction is WorkerExitReaction.STOP_ALL:
             return self._stop_all_workers(

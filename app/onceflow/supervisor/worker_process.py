@@ -23,6 +23,7 @@ from onceflow.observe.redaction import redact_text
 from onceflow.state.store_directory import require_writable_directory
 from onceflow.supervisor.fork_server import CONTROL_OPTION, run_fork_server
 from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
+from onceflow.supervisor.restart_policy import DONE_WITH_DEAD_LETTERS, EXIT_FAILURE
 
 
 class _WorkerArguments(argparse.Namespace):
@@ -35,6 +36,7 @@ class _WorkerArguments(argparse.Namespace):
     coordinator: str | None
     broker: str | None
     until: WorkerExitCondition
+    started_ms: int | None
     restarted: bool
 
 
@@ -50,6 +52,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--coordinator")
     parser.add_argument("--broker")
     parser.add_argument("--until", type=WorkerExitCondition, default=WorkerExitCondition.STOPPED)
+    parser.add_argument("--started-ms", type=int)
     parser.add_argument("--restarted", action="store_true")
     arguments = parser.parse_args(argv, _WorkerArguments())
     env.was_restarted = arguments.restarted
@@ -63,6 +66,7 @@ def main(argv: Sequence[str]) -> int:
         resolve_repartition_topic_names,
         run,
     )
+    from onceflow.engine.runtime.runtime import get_runtime  # noqa: PLC0415
 
     gc.freeze()  # the garbage collector need not scan the modules imported so far
     try:
@@ -73,17 +77,21 @@ def main(argv: Sequence[str]) -> int:
         reinitialize_after_fork(app)
         datadir = assign_worker_port_and_datadir(app, arguments.part)
         require_writable_directory(datadir, "APP_DATADIR")
-        return run(
+        code = run(
             arguments.app_path,
             datadir=datadir,
             loglevel=arguments.log_level,
             coordinator=arguments.coordinator,
             broker=arguments.broker,
             until=arguments.until,
+            started_ms=arguments.started_ms,
         )
     except (OnceflowError, InvariantViolation) as error:
         sys.stderr.write(f"onceflow worker {arguments.part}: {redact_text(str(error))}\n")
         return error.exit_code
+    is_checked = arguments.until.closes_windows and code == EXIT_FAILURE
+    has_dead_letters = is_checked and get_runtime(app).bounded_run.has_dead_letters
+    return DONE_WITH_DEAD_LETTERS if has_dead_letters else code
 
 
 def assign_worker_port_and_datadir(app: Any, part: int) -> Path:

@@ -84,11 +84,16 @@ class WorkerPoolConfig:
     With None, the workers use the application's broker setting.
     """
 
-    is_bounded: bool = False
-    """Whether the workers exit once they have read all input.
+    until: WorkerExitCondition = WorkerExitCondition.STOPPED
+    """When worker 0 exits. In a bounded run, the others exit once they have read all input."""
 
-    In that case, worker 0 also closes the open windows before it exits.
-    """
+    started_ms: int = 0
+    """The Unix time at which a bounded run began."""
+
+    @property
+    def is_bounded(self) -> bool:
+        """Whether the workers exit by themselves."""
+        return self.until is not WorkerExitCondition.STOPPED
 
     @property
     def drain_timeout_s(self) -> float:
@@ -112,7 +117,10 @@ def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> 
         *([] if config.coordinator is None else [f"--coordinator={config.coordinator}"]),
         *([] if config.broker is None else [f"--broker={config.broker}"]),
         *(
-            [f"--until={WorkerExitCondition.READ if part else WorkerExitCondition.CLOSED}"]
+            [
+                f"--started-ms={config.started_ms}",
+                f"--until={WorkerExitCondition.READ if part else config.until}",
+            ]
             if config.is_bounded
             else []
         ),

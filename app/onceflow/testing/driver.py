@@ -424,7 +424,7 @@ class TopologyDriver:
         await self.settle()
 
     async def finish(self) -> None:
-        """Simulate the end of the input, as `worker --until-end` does.
+        """Simulate the end of the input, as `worker --until-end --close-all` does.
 
         This delivers the incomplete lists of `Stream.take`, closes all windows of tables that have
         a grace period, and fires timers.

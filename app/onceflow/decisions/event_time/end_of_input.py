@@ -1,6 +1,6 @@
 """Decides when a worker that was started with ``--until-end`` has finished its input.
 
-Such a *bounded run* is complete when all input is read, and no window or timer is pending.
+Such a *bounded run* is complete when all input is read, and no window or timer is due.
 
 The application may write to its own input topics, so the end offsets can advance while
 the worker reads. The worker therefore reads in rounds. Each round reads up to the end
@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.decisions.dataflow import Dataflow
 from onceflow.decisions.event_time.watermarks import FeedingTopics
 from onceflow.decisions.event_time.window_grid import FixedGrid, WindowGrid
 from onceflow.ids import Partition
@@ -38,8 +39,15 @@ class WorkerExitCondition(StrEnum):
 
     Windows that are still open stay open, and another worker can close them later.
     """
+    PRESENT = "present"
+    """Exit when all input is read, and the windows that are due by the wall clock are closed."""
     CLOSED = "closed"
     """Exit when all input is read and all windows are closed."""
+
+    @property
+    def closes_windows(self) -> bool:
+        """Whether the worker advances its watermarks at the end of the input."""
+        return self in (WorkerExitCondition.PRESENT, WorkerExitCondition.CLOSED)
 
 
 class BoundedRunTracker:
@@ -84,6 +92,21 @@ class DueTimeRange(NamedTuple):
 
     first_ms: int
     last_ms: int
+
+
+def compute_topic_lag_ms(flow: Dataflow, topics: Iterable[str], seen: AbstractSet[str]) -> int:
+    """Return how far the watermark of ``topics`` stays behind that of the external input.
+
+    A topic with the results of an aggregate, for example, lags by the aggregate's grace period.
+    ``seen`` has the topics that were passed on the way, which ends a cycle.
+    """
+    lags_ms = [0]
+    for topic in set(topics) - seen:
+        source = flow.sources.get(topic)
+        earlier = [*flow.origins.get(topic, ()), *(source.topics if source else ())]
+        own_ms = source.later_ms if source else 0
+        lags_ms.append(own_ms + compute_topic_lag_ms(flow, earlier, {topic, *seen}))
+    return max(lags_ms)
 
 
 _SECOND_MS = 1_000

@@ -27,10 +27,12 @@ from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.faust_settings import is_setting_explicit, set_without_warning
 from onceflow.engine.adapter.transport import load_settings
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.repartition_topic_names import (
     adopt_repartition_names,
     may_need_other_repartition_names,
 )
+from onceflow.engine.runtime.run_dead_letters import RunDeadLetters
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
@@ -196,7 +198,7 @@ class Worker(faust.Worker):
         super().stop_and_shutdown()
         runtime = get_runtime(self.app)
         if runtime.lifespan.was_interrupted:
-            env.exit(int(runtime.bounded_run.is_unfinished))
+            env.exit(int(runtime.bounded_run.has_failed))
 
     # Faust would write "-INT- -INT- -INT-"; the runtime logs that the worker stops.
 
@@ -351,6 +353,7 @@ def run(
     coordinator: str | None = None,
     broker: str | None = None,
     until: WorkerExitCondition = WorkerExitCondition.STOPPED,
+    started_ms: int | None = None,
 ) -> int:
     """Import an app, run one worker until it stops, and return the exit code.
 
@@ -363,6 +366,7 @@ def run(
         broker: The Kafka broker as ``host:port``. None uses the app's broker.
         until: The condition under which the worker exits by itself, such as the end of the input.
             If the worker is stopped earlier, the exit code is 1.
+        started_ms: The Unix time at which a supervisor began the bounded run. None means now.
     """
     app = import_app(app_path)
     scheme = app.conf.broker[0].scheme
@@ -374,6 +378,9 @@ def run(
     runtime = get_runtime(app)
     bounded_run = runtime.bounded_run
     bounded_run.until = until
+    if until.closes_windows:
+        since_ms = started_ms or wall_ms()
+        bounded_run.dead_letters = RunDeadLetters(runtime.context, runtime.clients, since_ms)
     if broker is not None:
         runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
     if coordinator is not None and needs_coordinator(app) and app.conf.version > 1:
@@ -383,7 +390,7 @@ def run(
         set_without_warning(app.conf, "datadir", datadir)
     if coordinator is not None and needs_coordinator(app):
         use_hosted_coordinator(app, coordinator)
-    return _execute_worker(app.Worker(loglevel=loglevel)) or int(bounded_run.is_unfinished)
+    return _execute_worker(app.Worker(loglevel=loglevel)) or int(bounded_run.has_failed)
 
 
 def _execute_worker(worker: Any) -> int:

@@ -200,6 +200,13 @@ def is_shadow_dead_letter(topic: str, readers: bytes | str | None) -> bool:
     )
 
 
+def list_failed_agents(headers: Headers) -> list[str]:
+    """Return the agents that failed on a dead letter's record; none if it comes from a sink."""
+    own = split_dead_letter_headers(headers)[0]
+    named = _parse_readers_header_value(own.get(TOPIC, ""), own.get(READERS))
+    return _split_agent_names_and_fields(named)[0]
+
+
 def iter_agent_dead_letters(
     version: str, queue_id: str, run: RecordRun
 ) -> Iterator[DeadLetterLocation]:

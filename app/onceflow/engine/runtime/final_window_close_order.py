@@ -61,7 +61,7 @@ class DownstreamWatermarkLimiter:
         return any(self._receivers.values())
 
     def iter_first_due_times(self) -> Iterator[tuple[Any, FeedingTopics, int]]:
-        """Yield the next closing time of each table partition that has open windows or timers.
+        """Yield the next closing time of each table partition with windows or timers to close.
 
         A table is left out if closing its windows runs no callback and emits no result.
 
@@ -70,15 +70,10 @@ class DownstreamWatermarkLimiter:
         closes or its earliest timer fires.
         """
         watermarks = self._watermarks
-        limit_ms = watermarks.get_latest_valid_ms()
-        for task in watermarks.tasks_with_watermarks():
-            for table, part in watermarks.event_time_tables(task):
-                if (
-                    table.closes_windows()
-                    and (due_range := part.due_time_range(limit_ms)) is not None
-                ):
-                    due_ms = watermarks.stages.get_hold(table).to_input_ms(due_range.first_ms)
-                    yield table, watermarks.feeding_topics(table, task), due_ms
+        for table, feeds, dues in watermarks.final.iter_closable(
+            watermarks.tasks_with_watermarks()
+        ):
+            yield table, feeds, dues.first_ms
 
     def compute_watermark_limits_ms(self) -> dict[FeedingTopics, int]:
         """Return how far the watermarks of downstream tables may advance.

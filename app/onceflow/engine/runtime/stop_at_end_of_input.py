@@ -2,8 +2,8 @@
 
 Bounded runs are used for backfills and tests. `decisions.event_time.end_of_input` decides
 when the input is exhausted. A record counts as processed once a worker has committed it
-and its rows are in the sinks. At the end of the input, all remaining windows, sessions
-and timers are closed.
+and its rows are in the sinks. At the end of the input, the remaining windows, sessions
+and timers are closed; `watermarks.final_due_times` says which.
 
 The results of these windows may go to topics that the application reads. If agents only
 forward the results, for example to sinks, all windows can close together. But a second
@@ -23,12 +23,14 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.event_time.end_of_input import (
     EACH_SECOND,
     BoundedRunTracker,
+    DueTimeRange,
     WindowClosingSchedule,
     WindowClosingTargetWatermark,
     WorkerExitCondition,
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.execution.cursor import SubscriptionCursor
+    from onceflow.engine.runtime.run_dead_letters import RunDeadLetters
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -177,7 +180,7 @@ def _list_closing_schedules(table: StoredTable | WindowedAggregate) -> list[Wind
 
 @dataclass(eq=False, kw_only=True)
 class BoundedRunDriver:
-    """Drives a bounded run, until all input is processed and all windows are closed.
+    """Drives a bounded run, until all input is processed and the due windows are closed.
 
     Fields:
         produced: the topics that the worker has recently written to. `StatusCollector` adds to this
@@ -202,12 +205,20 @@ class BoundedRunDriver:
     def __post_init__(self) -> None:
         self.until = WorkerExitCondition.STOPPED
         self.is_over = False
+        self.dead_letters: RunDeadLetters | None = None
+        """The dead letters to check at the end, if this worker decides the run's exit code."""
+        self.has_dead_letters = False
         self._ends = EndOffsetTracker(self.clients)
         self._offsets: dict[Partition, int] = {}
         """The group's committed offsets, as `_count_unread_records` has last read them."""
         self._last_progress: object = None
         self._open_windows = 0
         self._progressed_s = self._logged_s = env.monotonic()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the worker must exit with code 1."""
+        return self.is_unfinished or self.has_dead_letters
 
     @property
     def is_unfinished(self) -> bool:
@@ -222,15 +233,37 @@ class BoundedRunDriver:
         may_close = (
             self.context.topology.has_event_time and not self.context.upgrade_policy.is_shadow
         )
-        if self.until is WorkerExitCondition.CLOSED and may_close:
+        if self.until.closes_windows and may_close:
             await self._close_all_windows()
+            self._report_open_tables()
         while left := await self._find_pending_sinks():
             await self._wait_for_progress(left)
         while self.has_unstored_facts():
             await self._wait_for_progress({"the first claim after an upgrade": 1})
         await self._wait_until_markers_are_passed()
+        if self.dead_letters is not None:
+            self.has_dead_letters = await self.dead_letters.report_unaccepted()
         self.is_over, self.context.is_bounded = True, False
         log.info(LogEvent.RUN_OVER)
+
+    def _find_due_times(self) -> DueTimeRange | None:
+        watermarks = self.tasks.watermarks
+        return watermarks.final.due_time_range(*watermarks.tasks_with_watermarks())
+
+    def _report_open_tables(self) -> None:
+        watermarks = self.tasks.watermarks
+        if not (found := watermarks.final.find_open_tables(watermarks.tasks_with_watermarks())):
+            return
+        times = {name: datetime.fromtimestamp(at_ms // 1000, UTC) for name, at_ms in found.items()}
+        option = ". If no more records will arrive, pass --close-all"
+        log.info(
+            LogEvent.RUN_LEFT_OPEN,
+            tables=", ".join(f"{e} (next due {at.isoformat()})" for e, at in sorted(times.items())),
+            meaning="these tables have windows, sessions, timers or unmatched records that are not "
+            "due yet, so later records may still change their results",
+            action="run the application again after these times"
+            + (option if self.until is WorkerExitCondition.PRESENT else ""),
+        )
 
     async def _wait_until_input_is_read(self, topics: Collection[str] | None = None) -> None:
         """Wait until all input is processed, including records that the app sends to itself.
@@ -361,6 +394,10 @@ class BoundedRunDriver:
         is_whole = False
         while not is_whole:
             await self._wait_for_all_partitions()
+            # Records that are produced from now on may remain unread, however long closing takes.
+            now_ms = self.context.mode.clock.wall_ms()
+            is_limited = self.until is WorkerExitCondition.PRESENT
+            self.tasks.watermarks.final.present_ms = now_ms if is_limited else None
             await self._wait_until_input_is_read()  # records that came while other workers left
             await self._wait_for_ttl_expiry()
             await self._close_local_windows()
@@ -409,7 +446,7 @@ class BoundedRunDriver:
         )
 
     async def _close_local_windows(self) -> None:
-        """Close all of this worker's windows at the end of a bounded run.
+        """Close this worker's due windows at the end of a bounded run.
 
         The result of a closed window may open another window, which is closed too. A timer that
         keeps rescheduling itself fires only a limited number of times.
@@ -418,7 +455,7 @@ class BoundedRunDriver:
         # Windows that the input has passed close together; stepwise would take much longer.
         until_s, was_behind = env.monotonic() + _WATERMARK_WAIT_S, False
         while (
-            watermarks.due_time_range(*watermarks.tasks_with_watermarks())
+            self._find_due_times()
             and watermarks.is_propagation_pending()
             and env.monotonic() < until_s
         ):
@@ -444,7 +481,7 @@ class BoundedRunDriver:
                 + len(self.state_registry.list_tables())
             )
         ):
-            last = watermarks.due_time_range(*watermarks.tasks_with_watermarks())
+            last = self._find_due_times()
             if last is None:
                 if is_read:
                     return
@@ -454,11 +491,7 @@ class BoundedRunDriver:
             await self._wait_for_all_partitions()
             while last and not watermarks.stages.is_known:
                 await self._wait_for_progress({"the first transaction": 1})
-            while (
-                last
-                and (due_range := watermarks.due_time_range(*watermarks.tasks_with_watermarks()))
-                and due_range.first_ms <= last_ms
-            ):
+            while last and (due_range := self._find_due_times()) and due_range.first_ms <= last_ms:
                 flow, own = self.graph.flow, self.context.topology.partition_counts.keys()
                 chained = DownstreamWatermarkLimiter(self.context, watermarks, self.graph)
                 awaited = downstream.find_closing_schedules(

@@ -20,7 +20,7 @@ from msgspec import structs
 
 from onceflow.decisions.commit.offset_metadata_codec import MarkerWatermark, OffsetBackupRecord
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
-from onceflow.decisions.event_time.end_of_input import DueTimeRange, WindowClosingTargetWatermark
+from onceflow.decisions.event_time.end_of_input import WindowClosingTargetWatermark
 from onceflow.decisions.event_time.watermarks import (
     HOLD_MS_MAX,
     FeedingTopics,
@@ -41,6 +41,7 @@ from onceflow.engine.stores.watermark_floors import WatermarkFloors
 from onceflow.engine.watermarks.chained_stages import ChainedStages
 from onceflow.engine.watermarks.commit_scope import CommitScope
 from onceflow.engine.watermarks.fed_tables import FedTable, FedTableCache
+from onceflow.engine.watermarks.final_due_times import FinalDueTimes
 from onceflow.engine.watermarks.history_readers import iter_reader_times_ms
 from onceflow.engine.watermarks.idle_mode import IDLE_PROPAGATION_MS, IdleMode
 from onceflow.engine.watermarks.idle_timeout import get_inherited_idle_timeout
@@ -125,6 +126,7 @@ class TaskWatermarks(EpochListener):
         self.tasks = tasks
         self.progress = progress
         self.closing: WindowClosingTargetWatermark | None = None
+        self.final = FinalDueTimes(self)
         self.context = context
         self._state = state
         self._graph = graph
@@ -521,9 +523,10 @@ class TaskWatermarks(EpochListener):
         self, task: Task, feeds: Iterable[FeedingTopics], closing: WindowClosingTargetWatermark
     ) -> None:
         # No further than to the last stored row: later runs continue from there.
-        if (dues := self.due_time_range(task)) is not None:
+        if (dues := self.final.due_time_range(task)) is not None:
+            limits_ms = {e: min(closing.get_watermark_limit_ms(e), dues.last_ms) for e in feeds}
             task.pending = task.read.with_final_watermarks(
-                {each: min(closing.get_watermark_limit_ms(each), dues.last_ms) for each in feeds}
+                {each: self.final.cap_ms(each, at_ms) for each, at_ms in limits_ms.items()}
             )
 
     def _hold_idle_inputs_for_merges(
@@ -625,25 +628,6 @@ class TaskWatermarks(EpochListener):
         for task in self.tasks.values():
             if task.pending is not None:
                 task.pending = task.pending.with_tables_capped(watermark_ms, task.read)
-
-    def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
-        """Return the input watermarks at which the first and last entry of these tasks is due.
-
-        Only timers and windows that run a callback or emit output count. Return None if there
-        are none.
-        """
-        # Ignore entries that begin after this limit, because their timestamps must be wrong.
-        limit_ms = self.context.mode.clock.wall_ms() + self.context.settings.clock_ahead_ms
-        # Rows without a callback stay: later runs may still need them.
-        dues = [
-            DueTimeRange(*map(self.stages.get_hold(table).to_input_ms, found))
-            for task in tasks
-            for table, part in self.event_time_tables(task)
-            if table.closes_windows() and (found := part.due_time_range(limit_ms)) is not None
-        ]
-        if not dues:
-            return None
-        return DueTimeRange(min(each.first_ms for each in dues), max(each.last_ms for each in dues))
 
     def _compute_partition_progress(
         self,

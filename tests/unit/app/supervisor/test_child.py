@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.settings import Settings
 from onceflow.supervisor.worker_supervisor import (
     WORKER_PROGRAM,
@@ -42,9 +43,9 @@ def test_a_worker_is_passed_the_kafka_that_was_started_for_it():
 
 
 def test_the_first_worker_of_a_bounded_run_closes_the_windows():
-    bounded = replace(fleet({}), is_bounded=True)
+    bounded = replace(fleet({}), until=WorkerExitCondition.PRESENT)
     assert [build_worker_command(bounded, part, 7).command[-1] for part in (0, 1, 2)] == [
-        "--until=closed",
+        "--until=present",
         "--until=read",
         "--until=read",
     ]
