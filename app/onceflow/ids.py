@@ -59,6 +59,9 @@ The topic has one partition. The worker to which Kafka assigns that partition is
 EMPTY_TOPIC_SUFFIXES = (LEADER_SUFFIX, PATTERN_SUFFIX)
 """The name suffixes of the topics that workers subscribe to, but that never have records."""
 
+LATE_SUFFIX = "-late"
+"""Follows the application's id in the name of its default late topic."""
+
 POSITIONS_SUFFIX = "-onceflow-positions"
 """The name suffix of the topic in which an application backs up its committed offsets.
 

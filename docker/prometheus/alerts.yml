@@ -87,6 +87,17 @@ groups:
           summary: "{{ $labels.app }}: {{ $value }} dead-letter records have not been replayed"
           runbook_url: app/docs/alerts.md#onceflowdeadletterswaiting
 
+      # Results lack late records until someone corrects them from the late topic.
+      - alert: OnceflowLateRecords
+        expr: >-
+          sum by (app, store) (
+            increase(onceflow_late_records_total[15m])
+            * on (job, instance) group_left (app) onceflow_build_info) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.app }}: records arrived too late for {{ $labels.store }}"
+          runbook_url: app/docs/alerts.md#onceflowlaterecords
+
       # Rejected rows are not retried, so each of them is missing from the database.
       - alert: OnceflowOutboxRefused
         expr: sum by (job, instance, sink) (increase(onceflow_outbox_refused_total[15m])) > 0

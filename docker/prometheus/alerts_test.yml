@@ -29,20 +29,20 @@ tests:
   - name: "OnceflowDiagnostic fires: the series appears with its first count"
     interval: 1m
     input_series:
-      - series: 'onceflow_diagnostics_total{job="w", instance="a:1", name="late_records_dropped", subject="hourly"}'
+      - series: 'onceflow_diagnostics_total{job="w", instance="a:1", name="field_dropped", subject="hourly"}'
         values: "_x5 1x30"
     alert_rule_test:
       - eval_time: 10m
         alertname: OnceflowDiagnostic
         exp_alerts:
-          - exp_labels: {severity: "warning", job: "w", instance: "a:1", name: "late_records_dropped", subject: "hourly"}
+          - exp_labels: {severity: "warning", job: "w", instance: "a:1", name: "field_dropped", subject: "hourly"}
             exp_annotations:
-              summary: "a:1: the application has the diagnostic late_records_dropped hourly"
+              summary: "a:1: the application has the diagnostic field_dropped hourly"
               runbook_url: "app/docs/alerts.md#onceflowdiagnostic"
   - name: "OnceflowDiagnostic is silent: the worker has restarted with a fix"
     interval: 1m
     input_series:
-      - series: 'onceflow_diagnostics_total{job="w", instance="a:1", name="late_records_dropped", subject="hourly"}'
+      - series: 'onceflow_diagnostics_total{job="w", instance="a:1", name="field_dropped", subject="hourly"}'
         values: "1x5 stale"
     alert_rule_test:
       - eval_time: 10m
@@ -225,6 +225,32 @@ tests:
         exp_alerts: []
       - eval_time: 25m
         alertname: OnceflowDeadLettersWaiting
+        exp_alerts: []
+  - name: "OnceflowLateRecords fires: the first one after the start"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_build_info{job="w", instance="a:1", app="shop", worker=""}'
+        values: "1x200"
+      - series: 'onceflow_late_records_total{job="w", instance="a:1", store="hourly"}'
+        values: "0x3 1x20"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OnceflowLateRecords
+        exp_alerts:
+          - exp_labels: {severity: "warning", app: "shop", store: "hourly"}
+            exp_annotations:
+              summary: "shop: records arrived too late for hourly"
+              runbook_url: "app/docs/alerts.md#onceflowlaterecords"
+  - name: "OnceflowLateRecords is silent: old ones only"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_build_info{job="w", instance="a:1", app="shop", worker=""}'
+        values: "1x200"
+      - series: 'onceflow_late_records_total{job="w", instance="a:1", store="hourly"}'
+        values: "7x60"
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: OnceflowLateRecords
         exp_alerts: []
   - name: "OnceflowOutboxRefused fires: a row is refused"
     interval: 1m

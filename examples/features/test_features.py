@@ -73,7 +73,9 @@ async def test_tumbling_window(tmp_path: Path) -> None:
             ("vienna", {"start": NOON, "cents": 300}),
             ("vienna", {"start": NOON + 60, "cents": 400}),
         ]
-        assert output(driver, "sales-late") == [("vienna", {"at": NOON + 55, "cents": 800})]
+        assert output(driver, "tumbling-window-late") == [
+            ("vienna", {"at": NOON + 55, "cents": 800})
+        ]
 
 
 async def test_hopping_window(tmp_path: Path) -> None:

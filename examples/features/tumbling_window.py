@@ -1,7 +1,7 @@
 """Tumbling window: the revenue of each store per minute of event time.
 
 Each window emits one final result when stream time reaches the end of the window plus the grace
-period. A record that arrives after that is late and goes to the topic `sales-late`.
+period. A record that arrives after that is late and goes to `tumbling-window-late`.
 """
 
 from __future__ import annotations
@@ -21,9 +21,7 @@ async def emit(window: tuple[str, tuple[float, float]], cents: int) -> None:
     await per_minute.send(key=store, value={"start": start, "cents": cents})
 
 
-revenue = app.Table("revenue", default=int, on_window_close=emit, late="sales-late").tumbling(
-    60, grace=10
-)
+revenue = app.Table("revenue", default=int, on_window_close=emit).tumbling(60, grace=10)
 
 
 @app.agent(sales)

@@ -100,7 +100,6 @@ sales = app.Table(
     default=int,
     on_window_close=sales_end,
     sink=table("sales", country="text", start="timestamptz", cents="bigint"),
-    late="web-orders-late",
 ).tumbling(300, grace=30)
 
 
@@ -143,7 +142,6 @@ visits = app.Table(
     default=int,
     on_window_close=visit_ends,
     sink=table("visits", customer="text", start="timestamptz", clicks="bigint"),
-    late="web-clicks-late",
 ).session(gap=1800, grace=30, merge=add)
 
 
@@ -158,9 +156,7 @@ async def visit(stream: onceflow.Stream[Click]) -> None:
 
 letters = SQLite("shop.db", table="reminders", create_table={"order_id": "TEXT", "about": "TEXT"})
 
-paid = app.join(
-    orders, payments, within=(0, PAID_WITHIN_S), grace=30, how="left", late="web-payments-late"
-)
+paid = app.join(orders, payments, within=(0, PAID_WITHIN_S), grace=30, how="left")
 
 
 @app.agent(paid, sink=[table("settled", order_id="text", customer="text", cents="bigint")])

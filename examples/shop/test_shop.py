@@ -64,4 +64,4 @@ async def test_an_order_that_comes_after_its_window_is_kept(shop: TopologyDriver
     await order(shop, "o2", NOON + 1)
     await shop.advance(400)
     assert [row[-1] for row in rows(shop, "sink-sales")] == [500]
-    assert len(shop.outputs("web-orders-late")) == 1
+    assert len(shop.outputs("webshop-late")) == 1

@@ -14,6 +14,7 @@ _EVENTS = (
     "entry_used_as_value",
     "global_lookup_stale",
     "expiry_undid_write",
+    "late_records_dropped",
     "grace_shortened",
     "key_order_ignored",
     "local_time_guessed",

@@ -16,6 +16,7 @@ from onceflow.engine.clients import topic_creation
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_topic_name
 from onceflow.engine.context import worker_context
+from onceflow.engine.event_time import late_records
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME
 from onceflow.engine.execution.record_event import DELIVERY_HEADER
 from onceflow.engine.failures.dead_letters import HEADERS
@@ -64,7 +65,8 @@ def test_the_example_of_a_standby_hint_is_what_workers_write():
 
 def test_record_headers_are_listed():
     others = LATE_TABLE_HEADER, LATE_WINDOWS_HEADER, EVENT_TIME, DELIVERY_HEADER, REPLAY_HEADER
-    expect_none(name for name in (*HEADERS, *others) if f"`{name}`" not in PAGE)
+    late = [value for name, value in vars(late_records).items() if name.endswith("_HEADER")]
+    expect_none(name for name in (*HEADERS, *others, *late) if f"`{name}`" not in PAGE)
 
 
 def test_optional_features_are_listed_with_their_requests():

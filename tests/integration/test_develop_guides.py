@@ -40,11 +40,9 @@ async def test_a_window_closes_after_its_grace_period_and_later_records_are_late
         assert values(driver, "totals") == []
         await feed(driver, "orders", ("a", 10, 70), ("a", 4, 20))
         assert values(driver, "totals") == [{"from": NOON, "cents": 3}]
-        [late] = driver.outputs("orders-late")
-        assert dict(late.headers) == {
-            "onceflow-late-table": b"minute",
-            "onceflow-late-windows": b"[[1767182400.0,1767182459.9]]",
-        }
+        [late] = driver.outputs("shop-late")
+        assert dict(late.headers)["onceflow-late-table"] == b"minute"
+        assert dict(late.headers)["onceflow-late-windows"] == b"[[1767182400.0,1767182459.9]]"
 
 
 async def test_a_sliding_window_includes_both_ends(tmp_path):
@@ -170,7 +168,7 @@ async def test_early_results_precede_the_final_one_and_none_follows_it(tmp_path,
             {"from": NOON, "orders": 3, "final": True},
             {"from": NOON + 3600, "orders": 1, "final": False},
         ]
-        assert len(driver.outputs("orders-late")) == 1
+        assert len(driver.outputs("shop-late")) == 1
         assert driver.diagnostics == driver.advice == []
 
 
@@ -188,7 +186,7 @@ async def test_a_straggler_corrects_its_window_until_that_closes(tmp_path, is_ba
         await feed_orders(driver, [3659, 59.999, 3900, 30], is_backlog)
         await driver.finish()
         assert get_counts_of_noon() == [(1, False), (2, False), (3, False), (3, True)]
-        assert len(driver.outputs("orders-late")) == 1
+        assert len(driver.outputs("shop-late")) == 1
         assert driver.diagnostics == driver.advice == []
 
 

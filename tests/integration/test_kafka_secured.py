@@ -267,6 +267,38 @@ def test_a_topic_joins_its_pattern_when_it_may_be_read(place, unique, tmp_path):
         program.stop_all()
 
 
+@pytest.mark.long
+def test_a_late_record_waits_for_the_rights_on_its_topic(place, unique, tmp_path):
+    admin, app_id = AdminClient({"bootstrap.servers": place[0]}), unique("late")
+
+    def grant(kind, name):
+        right = {"resource": kind, "name": name, "pattern": "prefixed", "operations": ["ALL"]}
+        allow(admin, "clerk", [right])
+
+    for kind in ("group", "transactional-id"):
+        grant(kind, app_id)
+    for name in ("in", "sums", "totals", "dead-letter", "onceflow", "__assignor"):
+        grant("topic", f"{app_id}-{name}")
+    source = SOURCE.replace("default=int)", "default=int).tumbling(60, grace=0)")
+    source = source.replace("value=totals[key]", "value=value")
+    program = Program(tmp_path, source, bootstrap=place[0], app_id=app_id)
+    orders, sums, now_ms = f"{app_id}-in", f"{app_id}-sums", int(time.time() * 1000)
+    admin.create_topics([NewTopic(orders, 1, 1)])[orders].result()
+    program.send(orders, [(b"a", b"1", 0, now_ms)])
+    environ = {"IN": orders, "OUT": sums, "ONCEFLOW_KAFKA__SASL_USERNAME": "clerk"}
+    try:
+        worker = start(program, place[1], PASSWORD, **environ)
+        program.wait_values(sums, 1)
+        program.send(orders, [(b"a", b"2", 0, now_ms - 3_600_000)])
+        worker.wait_log(f"A record is late.*kafka-topics.sh --create --topic {app_id}-late")
+        grant("topic", f"{app_id}-late")
+        assert [value for *_, value in program.wait_values(f"{app_id}-late", 1)] == [b"2"]
+        assert [value for *_, value in program.wait_values(sums, 2)] == [b"1", b"2"]
+        assert worker.stop() == 0, worker.tail()
+    finally:
+        program.stop_all()
+
+
 def settled_document(worker) -> dict:
     """Return what the worker shows once its statistics tell that nothing waits."""
     listening = re.search(r'"url":"(http://[^"]+)"', worker.log())

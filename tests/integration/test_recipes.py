@@ -35,6 +35,18 @@ async def test_a_logout_or_the_hundredth_click_ends_a_visit(tmp_path):
         assert values(driver, "visits-done") == [2, 100, 1]
 
 
+async def test_late_orders_correct_their_windows(tmp_path):
+    async with TopologyDriver(app_of("recipes.md", "add_cents"), tmp_path) as driver:
+        await feed(driver, "orders", ("a", 300, 5))
+        await driver.advance(120)
+        await feed(driver, "orders", ("a", 40, 30))
+        assert values(driver, "totals") == [
+            {"from": NOON, "cents": 300},
+            {"from": NOON, "add_cents": 40},
+        ]
+        assert driver.diagnostics == []
+
+
 async def test_empty_minutes_are_reported_while_the_topic_is_quiet(tmp_path):
     async with TopologyDriver(app_of("recipes.md", "open_minute"), tmp_path) as driver:
         await feed(driver, "orders", ("a", {}, 5), ("a", {}, 40), ("a", {}, 150))
@@ -45,7 +57,7 @@ async def test_empty_minutes_are_reported_while_the_topic_is_quiet(tmp_path):
             {"from": NOON + 60 * minute, "orders": count}
             for minute, count in enumerate([2, 0, 1] + [0] * 60)
         ]
-        assert len(driver.outputs("orders-late")) == 1
+        assert len(driver.outputs("shop-late")) == 1
 
 
 async def test_a_bounded_run_reports_the_empty_minutes_of_its_input(tmp_path):
@@ -72,7 +84,7 @@ async def test_every_minute_within_an_hour_of_an_order_has_one_result(tmp_path, 
         await driver.settle()
         await driver.advance(3700)
         found = [(shop, e["from"], e["orders"]) for shop, e in list_results(driver, "counts")]
-        assert driver.outputs("orders-late") == driver.diagnostics == driver.advice == []
+        assert driver.outputs("shop-late") == driver.diagnostics == driver.advice == []
     minutes = {(shop, start_s + 60 * n) for shop, start_s in counts for n in range(61)}
     assert sorted(found) == sorted((*each, counts[each]) for each in minutes)
 

@@ -22,10 +22,11 @@ def test_the_steps_without_kafka_print_what_the_tutorial_shows(tmp_path):
 @pytest.mark.long
 def test_the_last_step_prints_what_the_tutorial_shows(tmp_path, kafka, unique):
     app_id = unique("stores")
-    topics = "orders|payments|revenue|large-orders|orders-late|unpaid|review-requests"
+    topics = "orders|payments|revenue|large-orders|unpaid|review-requests"
 
     def renamed(text):
         text = text.replace("localhost:9092", kafka.bootstrap).replace('"stores"', f'"{app_id}"')
+        text = text.replace("stores-late", f"{app_id}-late")
         return re.sub(rf'("|:app |sent to )({topics})(?=[" :\n])', rf"\1{app_id}-\2", text)
 
     write_files(WITHOUT_KAFKA, tmp_path, renamed)

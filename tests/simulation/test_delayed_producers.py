@@ -6,8 +6,7 @@ import json
 
 from onceflow.simulation.runner import run_in_subprocesses
 
-DROPPED = {"late_records_dropped": "lengthen grace="}
-SILENCE = {**DROPPED, "late_after_silence": "set idle_after= on orders to"}
+SILENCE = {"late_after_silence": "set idle_after= on orders to"}
 EARLY = {"callback_before_record": "lengthen grace="}
 
 EXPECTED = {
@@ -15,14 +14,14 @@ EXPECTED = {
     "pause direct orders=30": (22, {}),
     "pause group_by": (21, SILENCE),
     "pause group_by orders=30": (22, {}),
-    "pause send": (21, {**DROPPED, "late_after_silence": "set idle_after= on parsed to"}),
+    "pause send": (21, {"late_after_silence": "set idle_after= on parsed to"}),
     "pause send parsed=30": (22, {}),
     "first_record group_by": (15, SILENCE),
     "first_record group_by orders=30": (16, {}),
     "hiccup sorted": (10, SILENCE),
     "hiccup sorted orders=30": (11, {}),
-    "disorder direct": (21, DROPPED),
-    "disorder group_by": (21, DROPPED),
+    "disorder direct": (21, {}),
+    "disorder group_by": (21, {}),
     "slow_payments other_keys payments=30": (2, EARLY),
     "slow_payments other_keys grace=10": (0, {}),
     "slow_payments own_keys": (5, EARLY),

@@ -45,7 +45,8 @@ class AppTopology:
             processed.
         original_topics: The topic that the records of an internal topic were first read from. It
             is None if there are several; see `original_topics`.
-        late_topics: The topics that get late records.
+        late_topics: The topics that a ``late=`` argument names.
+        uses_default_late_topic: Whether a table, aggregate or join has the default ``late=``.
         idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
         selectively_timed_topics: The topics in which only selected records have an event time.
         other_names: An `App.group_by` topic has two possible names. This dict maps the name
@@ -78,6 +79,7 @@ class AppTopology:
         self.repartition_topics: set[str] = set()
         self.original_topics: dict[str, str | None] = {}
         self.late_topics: set[str] = set()
+        self.uses_default_late_topic = False
         self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
         self.selectively_timed_topics: set[str] = set()
         self.other_names: dict[str, str] = {}

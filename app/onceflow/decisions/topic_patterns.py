@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 from zlib import crc32
 
-from onceflow.ids import LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX
+from onceflow.ids import LATE_SUFFIX, LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX
 
 _GENERATED_SUFFIXES: Final = (LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX, "-repartition")
 _SUFFIXES_AFTER_ID: Final = re.compile(
@@ -65,6 +65,11 @@ def matches_any(patterns: Iterable[tuple[str, int]] | None, name: str) -> bool:
 def find_app_ids(topics: Iterable[str]) -> set[str]:
     """Return the onceflow applications that have run on a cluster with these topics."""
     return {e.removesuffix(POSITIONS_SUFFIX) for e in topics if e.endswith(POSITIONS_SUFFIX)}
+
+
+def is_late_topic(name: str, app_ids: Collection[str]) -> bool:
+    """Return whether a topic has the name of an application's default late topic."""
+    return name.endswith(LATE_SUFFIX) and name.removesuffix(LATE_SUFFIX) in app_ids
 
 
 def is_internal_topic(name: str, app_ids: Collection[str]) -> bool:

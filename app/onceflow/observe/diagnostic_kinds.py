@@ -273,15 +273,6 @@ class DiagnosticKind(StrEnum):
     """A windowed table was written while processing a list or batch whose records belong to
     different windows. They would all count in the windows of one record."""
 
-    LATE_RECORDS_DROPPED = _row(
-        "late_records_dropped",
-        Severity.WARNING,
-        "Pass ``late=`` to keep them in a topic, or lengthen ``grace=``. If the log has "
-        "``late_after_silence``, set ``idle_after=`` on the topics that it names.",
-    )
-    """Records arrived after the grace period of a table, aggregate or join that has no ``late=``,
-    so results lack them. ``onceflow_late_records_total`` counts them."""
-
     LATE_AFTER_SILENCE = _row(
         "late_after_silence",
         Severity.ADVICE,

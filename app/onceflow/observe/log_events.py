@@ -449,7 +449,8 @@ class LogEvent(StrEnum):
     """warning or error: A topic does not exist. This is a warning if the worker is not
     allowed to create topics, and an error if creating or writing to it failed. If the line has
     ``unread``, the agents that need the missing topic are stalled. Their input topics, listed
-    in ``unread``, are not consumed until the problem is fixed.
+    in ``unread``, are not consumed until the problem is fixed. A missing late topic stalls only
+    the inputs that have a late record, and they resume as soon as it exists.
 
     Action: Create the topic, or correct its name and restart the worker.
     """

@@ -122,7 +122,13 @@ class KafkaResources:
 
 
 _SIZED_ROLES = frozenset(
-    {TopicRole.CHANGELOG, TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER}
+    {
+        TopicRole.CHANGELOG,
+        TopicRole.REPARTITION,
+        TopicRole.OUTBOX,
+        TopicRole.DEAD_LETTER,
+        TopicRole.LATE,
+    }
 )
 """The topics that must accept the largest record that the application can send."""
 
@@ -196,6 +202,7 @@ _OPERATIONS: _OperationsByRole = {
     ),
     TopicRole.OUTBOX: (("READ", "WRITE", "DELETE"), "outbox of a sink; delivered rows are deleted"),
     TopicRole.DEAD_LETTER: (("READ", "WRITE"), "writing and reading dead-letter records"),
+    TopicRole.LATE: (("READ", "WRITE"), "writing and reading late records"),
     TopicRole.POSITIONS: (("READ", "WRITE"), "offset backup and metadata records"),
     TopicRole.MOMENTS: (("READ", "WRITE", "ALTER_CONFIGS"), "state history for 'onceflow replay'"),
     TopicRole.LEADER: (("READ",), "leader election; not needed with topic_disable_leader"),

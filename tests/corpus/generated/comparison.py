@@ -27,7 +27,7 @@ TIMED_HEADERS = {"onceflow-order", "onceflow-offset", "onceflow-log-offset"}
 """The values of these headers have offsets, which depend on where commits fall."""
 IDENTIFYING_FIELD = re.compile(r'"(n|user|start|last)": ?([^,}]+)')
 
-WRONG_RESULTS = {"late_records_dropped", "field_dropped", "records_left_behind", "update_lost"}
+WRONG_RESULTS = {"field_dropped", "records_left_behind", "update_lost"}
 """The diagnostics that a release reports only after a record, an update or a field was lost."""
 
 ONLY_LOGGED = {

@@ -248,7 +248,8 @@ class Run:
 
     def check_results(self) -> None:
         report = self.simulation.report_problem
-        for record in self.simulation.kafka.records("late")[:1]:
+        late = [each for each in self.simulation.kafka.topics() if each.endswith("late")]
+        for record in [e for topic in late for e in self.simulation.kafka.records(topic)][:1]:
             table = dict(record.headers)["onceflow-late-table"].decode()
             at_s = (record.timestamp_ms - self.origin_ms) / 1000
             report("late", f"{record.key.decode()}@{at_s} {record.value.decode()} for {table}")

@@ -495,7 +495,8 @@ class App(faust.App):
             on_window_close: A function that is called with `(key, (start, end))` and the value when
                 a window closes.
             uses: The tables and topics that the callback uses; see `App.agent`.
-            late: The topic for late records of windows with a grace period.
+            late: The topic for records that arrive after their window has closed. The default is
+                `<app>-late`. False drops them.
             ttl: How long an entry lives after its last write, in seconds or as a `timedelta`. With
                 None, entries never expire.
             ttl_clock: `"event"` measures `ttl` in event time, and `"wall"` in processing time.
@@ -565,7 +566,7 @@ class App(faust.App):
                 partition then has entries of its own.
             on_window_close: A function that is called when a window expires; see `App.Table`.
             uses: The tables and topics that the callback uses; see `App.agent`.
-            late: Not supported, because the windows of a global table have no grace period.
+            late: As for `Table`.
             **options: Other arguments of `faust.App.GlobalTable`.
         """
         return cast("global_table.GlobalTable", super().GlobalTable(name, **options))
@@ -815,7 +816,7 @@ class App(faust.App):
         within: tuple[Duration, Duration],
         grace: Duration = 0,
         how: JoinType = "inner",
-        late: SubscribedTopic | str | None = None,
+        late: SubscribedTopic | str | Literal[False] | None = None,
         name: str | None = None,
         partitions: int | None = None,
     ) -> joins.Pairs:
@@ -834,8 +835,8 @@ class App(faust.App):
             how: `"inner"` emits only pairs. `"left"`, `"right"` and `"outer"` also emit the
                 unmatched records of that side, or of both sides, once no match can arrive. The
                 missing side is None.
-            late: The topic for records that arrive after the grace period. With None, late records
-                are counted and dropped.
+            late: The topic for records that arrive after the grace period. The default is
+                `<app>-late`. False drops them.
             name: The name of the join's state and internal topics. None derives it from the names
                 of the input topics.
             partitions: The partition count of both inputs. None uses the count that they have.

@@ -146,7 +146,7 @@ class TableOptions(RareTableOptions, Generic[K, V], total=False):
     per_partition: bool
     on_window_close: WindowCloseCallback[K, V] | None
     uses: Iterable[object] | None
-    late: SubscribedTopic | str | None
+    late: SubscribedTopic | str | Literal[False] | None
 
 
 class PlainTableOptions(TableOptions[K, V], total=False):
@@ -164,6 +164,6 @@ class JoinOptions(TypedDict, total=False):
     """The optional arguments of `App.join`, except ``how``."""
 
     grace: Duration
-    late: SubscribedTopic | str | None
+    late: SubscribedTopic | str | Literal[False] | None
     name: str | None
     partitions: int | None

@@ -166,6 +166,13 @@ def clear_declared_partition_counts(
 
 
 DEAD_LETTER_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
+LATE_TOPIC_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
+
+
+def format_create_command(name: str, partitions: int, config: Mapping[str, str]) -> str:
+    """Return the command of Kafka's own tools that creates a topic, for a message."""
+    options = "".join(f" --config {key}={value}" for key, value in config.items())
+    return f"kafka-topics.sh --create --topic {name} --partitions {partitions}{options}"
 
 
 def outbox_topic_name(app_id: str, sink: str) -> str:
@@ -404,11 +411,52 @@ class TopicCreator:
             raise TopologyError(
                 f"The dead-letter topic {name} does not exist and was not created, because "
                 "topic_allow_declare is off. Without it, a failed record would block all commits. "
-                "No records were processed. Create it with 'kafka-topics.sh --create --topic "
-                f"{name} --partitions 1 --config cleanup.policy=delete --config retention.ms=-1 "
-                "--config retention.bytes=-1', or use on_error='skip' or 'stop' for all agents. "
-                "See 'onceflow docs error-handling'."
+                "No records were processed. Create it with "
+                f"'{format_create_command(name, 1, DEAD_LETTER_PLAN.config)}', or use "
+                "on_error='skip' or 'stop' for all agents. See 'onceflow docs error-handling'."
             )
+
+    async def declare_default_late_topic(self) -> None:
+        """Create the default late topic, or warn: only a late record needs it."""
+        name = self._context.own_late_topic
+        if name is not None and (reason := await self.try_late_topic(name)):
+            log.warning(
+                LogEvent.TOPIC_MISSING,
+                topic=name,
+                error=reason,
+                meaning="an input with a late record will wait until the late topic exists",
+                action=self.describe_late_topic_remedy(name),
+            )
+
+    async def try_late_topic(self, name: str) -> str | None:
+        """Look up a late topic, and create it if allowed. Return why it is missing, if it is."""
+        reason = "topic_allow_declare is off"
+        try:
+            if self._app.conf.topic_allow_declare or await self._clients.admin.describe_topics(
+                [name]
+            ):
+                await self.require_topics([name])
+        except ConfigError as error:
+            reason = str(error.__cause__ if isinstance(error.__cause__, ConfigError) else error)
+        return None if name in self.existing else reason
+
+    def describe_late_topic_remedy(self, name: str) -> str:
+        """Return what an operator must do about a missing late topic."""
+        plan = self.find_plan(name) or LATE_TOPIC_PLAN
+        command = format_create_command(name, self.planned_partition_count(name), plan.config)
+        return (
+            f"create the topic with '{command}', and grant the workers DESCRIBE, DESCRIBE_CONFIGS "
+            "and WRITE on it; they need no restart"
+        )
+
+    def find_plan(self, name: str) -> TopicCreationPlan | None:
+        """Return the settings with which a topic is created; None if it is not declared."""
+        plan = self.plans.get(name)
+        if name != self._context.default_late_topic:
+            return plan
+        if plan is None:
+            return LATE_TOPIC_PLAN
+        return plan._replace(config={**LATE_TOPIC_PLAN.config, **plan.config})
 
     async def _describe_or_create(self, names: Iterable[str]) -> None:
         """Look up topics, create the missing topics if allowed, and cache their config limits."""
@@ -611,7 +659,7 @@ class TopicCreator:
 
         If the app declares no count for an existing topic, return the topic's current count.
         """
-        plan = self.plans.get(name)
+        plan = self.find_plan(name)
         if self.earlier_counts and (kept := self.find_kept_count(name, plan.like if plan else ())):
             return kept
         if plan and plan.like:
@@ -657,7 +705,7 @@ class TopicCreator:
 
     async def _create_topic(self, name: str) -> None:
         """Create a topic with the highest useful size limit that the brokers accept."""
-        plan = self.plans.get(name)
+        plan = self.find_plan(name)
         declared = plan.config if plan else {}
         limits: list[int] = []
         if TOPIC_LIMIT_CONFIG not in declared:
@@ -684,7 +732,7 @@ class TopicCreator:
 
         Which of them feed it is not always known before the agents run.
         """
-        late = self._context.topology.late_topics
+        late = {*self._context.topology.late_topics, self._context.default_late_topic}
         carriers = late.union(
             each
             for each, plan in self.plans.items()

@@ -20,12 +20,10 @@ from onceflow.engine.punctuation.window_closing import (
 )
 from onceflow.engine.stores.changelog_flush import EpochStoreChanges, produce_epoch_changelogs
 from onceflow.engine.stores.table_partition import trim_partition_caches
-from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.engine.watermarks.upstream_close_times import record_upstream_close_times
 from onceflow.errors import ProcessingError, invariant
 from onceflow.ids import AttemptId, Offset, Partition, TaskId
 from onceflow.observe import metric_definitions
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.health import WorkerState
 
 if TYPE_CHECKING:
@@ -193,22 +191,8 @@ class OpenEpoch:
             )
             written = (store_key for store_key, row in change.rows if row is not None)
             self.tasks.record_if_keys_misplaced(by_name[name], task, written)
-        self._report_dropped_late_records(by_name)
         self.context.diagnostics.raise_if_refused()
         return self.sealed.records
-
-    def _report_dropped_late_records(
-        self, sources: Mapping[str, StoredTable | WindowedAggregate]
-    ) -> None:
-        for name in sorted(self.context.tables_with_late_records):
-            # Deduplication passes its late records on.
-            if sources[name].late is None and not isinstance(sources[name], DeduplicationTable):
-                self.context.diagnostics.report(
-                    DiagnosticKind.LATE_RECORDS_DROPPED,
-                    table=name,
-                    meaning="records arrived after the grace period, and results lack them; "
-                    "onceflow_late_records_total counts them",
-                )
 
     def apply(self, held: frozenset[Partition]) -> int:
         """After the commit, write the transaction's table changes to the state stores.

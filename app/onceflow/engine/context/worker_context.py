@@ -27,7 +27,13 @@ from onceflow.errors import (
     OnceflowError,
     Unreachable,
 )
-from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition, new_worker_instance_id
+from onceflow.ids import (
+    LATE_SUFFIX,
+    POSITIONS_SUFFIX,
+    Incarnation,
+    Partition,
+    new_worker_instance_id,
+)
 from onceflow.observe import metric_definitions
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.health import WorkerHealth, WorkerState
@@ -71,6 +77,11 @@ def wall_ms() -> int:
 def dead_letter_topic_name(app_id: str) -> str:
     """Return the name of an application's dead-letter topic."""
     return f"{app_id}-dead-letter"
+
+
+def late_topic_name(app_id: str) -> str:
+    """Return the name of an application's default late topic."""
+    return app_id + LATE_SUFFIX
 
 
 def offset_backup_topic_name(app_id: str) -> str:
@@ -343,6 +354,21 @@ class WorkerContext:
         return dead_letter_topic_name(self.app.conf.id)
 
     @property
+    def default_late_topic(self) -> str | None:
+        """The topic for late records without ``late=``; None if nothing sends there."""
+        is_used = self.topology.uses_default_late_topic
+        return late_topic_name(self.app.conf.id) if is_used else None
+
+    @property
+    def own_late_topic(self) -> str | None:
+        """The default late topic, unless the program declares it, as it does to read it.
+
+        Like the dead-letter topic, it is then no part of the dataflow.
+        """
+        name = self.default_late_topic
+        return None if name in self.described else name
+
+    @property
     def accepted_app_ids(self) -> tuple[str, ...]:
         """The ids that count as this application when a record names its recipient.
 
@@ -356,7 +382,8 @@ class WorkerContext:
     def own_topics(self) -> frozenset[str]:
         """The topics that only this application writes to and reads."""
         changelogs = self._changelog_topics()
-        others = self.dead_letter_topic, offset_backup_topic_name(self.app.conf.id)
+        backup = offset_backup_topic_name(self.app.conf.id)
+        others = filter(None, [self.dead_letter_topic, self.own_late_topic, backup])
         return frozenset(
             {*self.topology.repartition_topics, *self.upgrade.private_topics, *changelogs, *others}
         )

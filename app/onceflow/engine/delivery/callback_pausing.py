@@ -86,16 +86,23 @@ class CallbackPauser(EpochListener):
         return {each.rows.get_topic_name(): each.name for each in tables if each.rows is not None}
 
     def _find_part(self, rows_topic: str) -> Part:
+        return self._find_part_of_table(self._map_rows_topics()[rows_topic])
+
+    def _find_part_of_table(self, table: str) -> Part:
         agents: dict[str, Any] = dict(self.context.app.agents)
         sink_ids = {AGENT + name: each.sink_ids for name, each in agents.items()}
         first = {sink: name for name, own in sink_ids.items() for sink in own}
         links = [(name, first[sink]) for name, own in sink_ids.items() for sink in own]
-        return self.graph.flow.find_part(self._map_rows_topics()[rows_topic], links)
+        return self.graph.flow.find_part(table, links)
 
     def build_pause(self, task: TaskId, rows_topic: str) -> Pause:
         """Return the callbacks and inputs of a task that pause for the rows of one table."""
+        return self.build_table_pause(task, self._map_rows_topics()[rows_topic])
+
+    def build_table_pause(self, task: TaskId, name: str) -> Pause:
+        """Return the callbacks and inputs of a task that pause with the callback of a table."""
         agents: dict[str, Any] = dict(self.context.app.agents)
-        part = self._find_part(rows_topic)
+        part = self._find_part_of_table(name)
         rows_topics = self._map_rows_topics().keys() & part.topics
         writers = [({*get_topic_names(e.channel)}, e.sink_ids) for e in agents.values()]
         sinks = {sink for read, own in writers if read & rows_topics for sink in own}

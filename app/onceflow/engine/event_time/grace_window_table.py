@@ -23,7 +23,7 @@ from onceflow.decisions.event_time.window_closing_rules import (
     split_open_and_missed_windows,
 )
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.engine.event_time.late_records import divert_late_record
+from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
 from onceflow.engine.event_time.window_values import store_window_changes
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
@@ -139,7 +139,7 @@ class GraceWindowSet(WindowSet):
             return wrong.loop.call(self.apply, op, value, event)
         if (held := wrapper.table.held).is_used:
             store_window_changes(wrapper, self.key, event or self.event, held.outdate)
-        for cell in wrapper.select_open_cells(part, self.key, event or self.event):
+        for cell in wrapper.select_open_cells(part, self.key, event or self.event, op, value):
             present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
                 present = wrapper.table.__missing__(self.key)
@@ -186,11 +186,12 @@ class GraceWindowWrapper(WindowWrapper):
     ValueType = GraceWindowSet
 
     def select_open_cells(
-        self, part: TablePartition, key: Any, event: Any
+        self, part: TablePartition, key: Any, event: Any, op: Any, operand: Any
     ) -> Iterable[TableCacheEntry]:
         """Return the cache entries to update when the record ``event`` writes to ``key``.
 
-        There is one entry for each open window that contains the record's event time.
+        There is one entry for each open window that contains the record's event time. ``op`` and
+        ``operand`` describe the write, as in `LateWrite`.
         """
         if (
             self.is_tumbling
@@ -206,10 +207,12 @@ class GraceWindowWrapper(WindowWrapper):
                 return (pane.get(key) if pane else None) or self.get_window_cells(
                     part, key, timestamp
                 )
-        windows = self.select_open_windows(part, event)
+        windows = self.select_open_windows(part, event, LateWrite(key, op, operand))
         return map(part.cell_to_write, zip(repeat(key), windows))
 
-    def select_open_windows(self, part: TablePartition, event: Any) -> list[WindowRange]:
+    def select_open_windows(
+        self, part: TablePartition, event: Any, write: LateWrite
+    ) -> list[WindowRange]:
         """Return the open windows that contain a record, oldest first.
 
         If the record also falls into a closed window, report the record as late.
@@ -220,7 +223,7 @@ class GraceWindowWrapper(WindowWrapper):
             return ranges
         found = split_open_and_missed_windows(ranges, late)
         if found.missed:
-            divert_late_record(self.table, part, event, found.missed)
+            divert_late_record(self.table, part, event, found.missed, write)
         return found.open
 
     def get_lateness_cutoffs(self, part: TablePartition, event: Any) -> LatenessCutoffs:
@@ -244,7 +247,7 @@ class GraceWindowWrapper(WindowWrapper):
     @callable_from_any_thread
     def _write_open_windows(self, key: Any, value: Any) -> None:
         part = self.table.part_for_write(key)
-        for cell in self.select_open_cells(part, key, current_record()):
+        for cell in self.select_open_cells(part, key, current_record(), None, value):
             part.write(cell, value)
 
     @callable_from_any_thread
@@ -252,7 +255,7 @@ class GraceWindowWrapper(WindowWrapper):
         table = self.table
         part = cast("GraceWindowPartition", table.part_for_write(key))
         store_window_changes(self, key, then=table.held.release)
-        for window_range in self.select_open_windows(part, current_record()):
+        for window_range in self.select_open_windows(part, current_record(), LateWrite(key)):
             del table[(key, window_range)]
 
     def _relative_handler(self, relative_to: Any) -> Any:

@@ -1,42 +1,178 @@
-"""Sends records that arrive too late for a table to the table's late topic."""
+"""Sends records that arrive too late for a table or aggregate to its late topic."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from onceflow.decisions.event_time.window_closing_rules import build_late_headers
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
+from onceflow.engine.execution.original_topics import find_original_topic
 from onceflow.engine.execution.record_event import RecordEvent, get_inherited_send_args
-from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
+from onceflow.engine.execution.side_effect_guard import (
+    LATE_RECORD,
+    admit_send_or_write,
+    mark_attempt_uncommittable,
+)
+from onceflow.engine.output.oversized_records import RecordTooLarge
+from onceflow.engine.serde.table_codec import UnwindowedTableCodec
+from onceflow.engine.stores.oversized_results import PART_HEADER
+from onceflow.errors import SerializationError, StaleAttempt
+from onceflow.ids import Partition
+from onceflow.kafka.backlog import find_origin
+from onceflow.text_sanitizing import encode_utf8
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
+    from onceflow.engine.context.worker_context import WorkerContext
+    from onceflow.engine.execution.stream_reader import InFlightBatch
+    from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.kafka.records import Headers
+
+TOPIC_HEADER: Final = "onceflow-late-topic"
+PARTITION_HEADER: Final = "onceflow-late-partition"
+OFFSET_HEADER: Final = "onceflow-late-offset"
+CALLBACK_HEADER: Final = "onceflow-late-callback"
+OPERATION_HEADER: Final = "onceflow-late-operation"
+SHADOW_HEADER: Final = "onceflow-late-shadow"
+
+
+class LateWrite(NamedTuple):
+    """A write that missed its windows: ``op(old value, operand)``, or ``operand`` without ``op``.
+
+    A deletion has neither.
+    """
+
+    key: Any
+    op: Callable[[Any, Any], Any] | None = None
+    operand: Any = None
+
+
+class LateRecord(NamedTuple):
+    """A record for a late topic. ``timestamp`` is its event time in seconds."""
+
+    key: bytes | None
+    value: bytes | None
+    timestamp: float | None
+    headers: Headers
+
+
+class LateTopicMissing(StaleAttempt):
+    """A late record of ``batch`` has no topic yet. Its input waits until the topic exists."""
+
+    def __init__(self, topic: str, batch: InFlightBatch) -> None:
+        super().__init__(
+            f"A record is late, and the late topic {topic} does not exist, or this worker may not "
+            "use it. The record was not committed, and its input waits for the topic. See "
+            "'onceflow docs event-time#late-records'."
+        )
+        self.topic = topic
+        self.batch = batch
 
 
 def divert_late_record(
-    table: StoredTable, part: Any, event: RecordEvent, missed: list[WindowRange]
+    table: StoredTable,
+    part: Any,
+    event: RecordEvent,
+    missed: list[WindowRange],
+    write: LateWrite | None = None,
 ) -> None:
-    """Count a late record, and forward it to the table's topic for late records, if any.
+    """Count a late record, and send it to the table's late topic, unless it has ``late=False``.
 
-    The forwarded record keeps its key and value, and gets extra headers that list the
-    ``missed`` windows. Calling this function again for the same record and table does nothing.
+    The record keeps its key and value, and gets headers with its origin and the ``missed``
+    windows. Calling this function again for the same record and table does nothing.
+
+    A callback has no input record from which its writes could be repeated. So each ``write`` of a
+    callback becomes a late record. Without ``write``, the callback's own key and value are sent.
     """
-    where = event.batch, event.index
-    if where in part.late_records:
+    batch, index = where = event.batch, event.index
+    callback = batch if isinstance(batch, CallbackBatch) else None
+    if where in part.late_records and (callback is None or write is None):
         return
     admit_send_or_write(table.gate, event, LATE_RECORD, table.name)
-    part.late_records.add(where)
-    source = None if isinstance(event.batch, CallbackBatch) else event.batch.partition
-    limit_ms = event.batch.run.event_times[event.index] + part.close_grace_ms
+    limit_ms = batch.run.event_times[index] + part.close_grace_ms
+    source = batch.partition if callback is None else None
     table.context.count_late_records(table.name, 1, source, limit_ms)
-    if table.late is not None:
-        forwarded = get_inherited_send_args(event)
-        headers = [*(forwarded["headers"] or ()), *build_late_headers(table.name, missed)]
-        table.sender.send(
-            table.late,
-            forwarded["key"],
-            event.batch.run.values[event.index],
-            timestamp=forwarded["timestamp"],
-            headers=headers,
-        )
+    topic = table.late
+    # A record that was read from the late topic is kept there already, and would circle forever.
+    if topic and (source is None or find_original_topic(table.app, batch.run, index) != topic):
+        inherited = get_inherited_send_args(event)
+        key, value = inherited["key"], batch.run.values[index]
+        headers: Headers = [*(inherited["headers"] or ()), *build_late_headers(table.name, missed)]
+        if callback is None:
+            number, offset = find_origin(batch.run, index)
+            headers += build_origin_headers(Partition(batch.run.topic, number), offset)
+        else:
+            headers.append((CALLBACK_HEADER, encode_utf8(callback.table.name)))
+        if callback is not None and write is not None:
+            key, value, operation = _encode_write(table, write, value)
+            headers.append((OPERATION_HEADER, encode_utf8(operation)))
+        record = LateRecord(key, value, inherited["timestamp"], headers)
+        send_late_record(table.context, table.sender, topic, batch, record)
+    part.late_records.add(where)
+
+
+def _encode_write(
+    table: StoredTable, write: LateWrite, callback_value: bytes | None
+) -> tuple[bytes, bytes | None, str]:
+    """Return the key, the value and the name of the operation of a callback's late write."""
+    codec = UnwindowedTableCodec(table)
+    key = codec.encode_inner_key(write.key)
+    if write.op is None:
+        operation = "delete" if write.operand is None else "set"
+    else:
+        operation = getattr(write.op, "__name__", type(write.op).__name__)
+    if write.operand is None:  # A function of the program can only have used the callback's value.
+        return key, None if write.op is None else callback_value, operation
+    try:
+        return key, codec.encode_value(write.operand), operation
+    except SerializationError:  # An operand need not have the type of the table's values.
+        return key, encode_utf8(repr(write.operand)), operation
+
+
+def build_origin_headers(source: Partition, offset: int) -> Headers:
+    """Return the headers that say where a late record was read."""
+    return [
+        (TOPIC_HEADER, source.topic.encode()),
+        (PARTITION_HEADER, b"%d" % source.number),
+        (OFFSET_HEADER, b"%d" % offset),
+    ]
+
+
+def send_late_record(
+    context: WorkerContext,
+    sender: OutputRecordSender,
+    topic: str,
+    batch: InFlightBatch,
+    record: LateRecord,
+) -> None:
+    """Send a late record of ``batch`` in the current transaction.
+
+    The headers may make a record too large. The default late topic then gets its value in parts.
+
+    Raises:
+        LateTopicMissing: the topic does not exist. The transaction cannot commit.
+    """
+    if topic not in sender.existing:
+        missing = LateTopicMissing(topic, batch)
+        mark_attempt_uncommittable(sender.gate, missing)
+        raise missing
+    key, value, timestamp, headers = record
+    if context.upgrade_policy.is_shadow:
+        headers = [*headers, (SHADOW_HEADER, b"true")]
+    try:
+        sender.send(topic, key, value, timestamp=timestamp, headers=headers)
+    except RecordTooLarge:
+        if topic != context.default_late_topic or not value:
+            raise
+        part_bytes = max(sender.size_limits[topic].safe_bytes, _PART_BYTES_MIN)
+        starts = range(0, len(value), part_bytes)
+        for number, start in enumerate(starts, 1):
+            numbered = [*headers, (PART_HEADER, b"%d/%d" % (number, len(starts)))]
+            piece = value[start : start + part_bytes]
+            sender.send(topic, key, piece, timestamp=timestamp, headers=numbered)
+
+
+_PART_BYTES_MIN: Final = 1_000
+"""The size of a value's parts while a topic has no ``safe_bytes``."""

@@ -37,7 +37,7 @@ from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
     check_write_has_single_record,
 )
-from onceflow.engine.event_time.late_records import divert_late_record
+from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
@@ -587,7 +587,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
             part.floors is not None
             and at_ms <= part.windows.closed_until_ms(part.floors.find_for_event(event))
         ):
-            divert_late_record(table, part, event, [part.session_window(at_ms, at_ms)])
+            missed = [part.session_window(at_ms, at_ms)]
+            divert_late_record(table, part, event, missed, LateWrite(key, op, operand))
             return
         value = operand
         if op is not None:

@@ -35,7 +35,7 @@ from onceflow.engine.event_time.grace_window_table import (
     GraceWindowWrapper,
     MergedWindowSet,
 )
-from onceflow.engine.event_time.late_records import divert_late_record
+from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
@@ -408,9 +408,8 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         timestamp = self.get_timestamp(event)
         at_ms = round(timestamp * 1000)
         if timestamp < self.get_lateness_cutoffs(part, event).late_before_s:
-            divert_late_record(
-                table, part, event, [((at_ms - part.windows.size_ms) / 1000, timestamp)]
-            )
+            missed = [((at_ms - part.windows.size_ms) / 1000, timestamp)]
+            divert_late_record(table, part, event, missed, LateWrite(key, op, operand))
             return
 
         def apply_change(present: Any) -> Any:

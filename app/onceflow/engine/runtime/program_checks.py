@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.decisions.dataflow import AGENT
+from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, STANDALONE_ROLE
 from onceflow.decisions.upgrade.table_manifest import is_rollback_of_added_tables
@@ -49,6 +49,7 @@ def check_declarations(components: EngineComponents) -> None:
     context.diagnostics.warn_of_unknown_ignored_names()
     for check in context.declaration_checks:
         check()
+    _check_late_topic_is_no_output(components)
     for table in components.state_registry.list_tables():
         if (
             table.closes_windows()
@@ -67,6 +68,22 @@ def check_declarations(components: EngineComponents) -> None:
             spec = source.spec
             if spec.grace_ms is None and spec.expires_ms is None:
                 _report_unclosed_windows(context.diagnostics, source.name)
+
+
+def _check_late_topic_is_no_output(components: EngineComponents) -> None:
+    """Refuse to mix late records into an output that happens to have the default topic's name."""
+    context, name = components.context, components.context.default_late_topic
+    if name is None or name in context.topology.late_topics:
+        return
+    if any(
+        e.access is Access.SENDS and e.target == name for e in components.graph.expected.origins
+    ):
+        raise ConfigError(
+            f"The application sends to {name}, which is also its default topic for late records. "
+            "No records were processed. Give each windowed table, aggregate and join another topic "
+            f"with late=, or pass late={name!r} to share it. See 'onceflow docs "
+            "event-time#late-records'."
+        )
 
 
 def _report_unclosed_windows(diagnostics: DiagnosticReporter, name: str) -> None:

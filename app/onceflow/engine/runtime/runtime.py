@@ -546,10 +546,12 @@ class EngineRuntime(EngineComponents):
                 *map(topic_creator.declare_internal_topic, self._leader_topics),
                 declare_changelogs(),
                 topic_creator.create_declared_topics(),
+                topic_creator.declare_default_late_topic(),
                 self.offset_backup.declare_topic(),
             )
         else:
             await declare_changelogs()
+            await topic_creator.declare_default_late_topic()
 
     async def describe_topics(self, names: list[str]) -> list[str]:
         """Prepare topics, producers and outbox sinks before the worker subscribes to ``names``.
@@ -580,6 +582,9 @@ class EngineRuntime(EngineComponents):
             self.context.topology.set_partition_count(name, topic_creator.partition_counts[name])
             self.context.metrics.update(metric_definitions.RECORD_FAILURES, 0, name)
             self.context.metrics.update(metric_definitions.DEAD_LETTERS, 0, name)
+        for source in self.state_registry.list_state_sources():
+            if source.can_have_late_records:  # An alert needs the sample before the first one.
+                self.context.metrics.update(metric_definitions.LATE_RECORDS, 0, source.name)
         self.intake.waits.check_copartitioning(self.context.topology.partition_counts)
         check_partition_counts(self)
         outboxes = await self.outbox_sinks.create_topics()

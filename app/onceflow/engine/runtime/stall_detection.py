@@ -27,6 +27,7 @@ from onceflow.decisions.stall_detection import (
     WaitingItemStatus,
     compute_stall_timeout_s,
 )
+from onceflow.engine.event_time.late_records import LateTopicMissing
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.errors import OnceflowError, StandsStill, Unreachable
@@ -231,7 +232,8 @@ class WorkerStallMonitor:
             what = f"{what.topic}[{what.number}] {place}"
         cause = self._describe_last_error()
         held = self.get_epochs().paused.partitions
-        if isinstance(stall.item, Partition) and stall.item in held:
+        lacks_topic = isinstance(self.context.transient_errors.get_recent_error(), LateTopicMissing)
+        if isinstance(stall.item, Partition) and stall.item in held and not lacks_topic:
             cause = "a sink is not accepting its rows"
         return f"{what} for {stall.stalled_s:.0f} s; {cause}"
 

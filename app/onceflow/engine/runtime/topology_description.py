@@ -66,6 +66,8 @@ class TopicRole(StrEnum):
     REPARTITION = "repartition"
     OUTBOX = "outbox"
     DEAD_LETTER = "dead_letter"
+    LATE = "late"
+    """The default topic for late records, unless the application declares it."""
     POSITIONS = "positions"
     """The topic that backs up the group's committed offsets, in case Kafka deletes them."""
     MOMENTS = "moments"
@@ -93,6 +95,7 @@ OWN_ROLES = frozenset(
         TopicRole.REPARTITION,
         TopicRole.OUTBOX,
         TopicRole.DEAD_LETTER,
+        TopicRole.LATE,
         TopicRole.POSITIONS,
         TopicRole.MOMENTS,
         TopicRole.LEADER,
@@ -364,20 +367,7 @@ class _TopologyBuilder:
         tables = [self._add_table(source) for source in self._sources]
         agents = [self._add_agent(agent) for agent in self._app.agents.values()]
         self._add_outbox_topics()
-        dead_letters = self._runtime.context.dead_letter_topic
-        self._add_topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTER_PLAN)
-        self._add_topic(self._runtime.offset_backup.topic, TopicRole.POSITIONS, OFFSET_BACKUP_PLAN)
-        if keep_ms := self._runtime.context.settings.state_history_ms:
-            self._add_topic(
-                self._runtime.replay_checkpointer.topic,
-                TopicRole.MOMENTS,
-                plan_checkpoint_topic(keep_ms),
-            )
-        if not self._app.conf.topic_disable_leader:
-            leader_topic = f"{self._app.conf.id}{LEADER_SUFFIX}"
-            self._add_topic(
-                leader_topic, TopicRole.LEADER, TopicCreationPlan(1, None, {}, is_internal=True)
-            )
+        self._add_engine_topics()
         for name in self._runtime.context.topology.repartition_topics:
             self._add_topic(name, TopicRole.REPARTITION)
         patterns = self._runtime.context.topology.patterns
@@ -388,8 +378,7 @@ class _TopologyBuilder:
                 self._edges.add(
                     TopologyEdge(f"table:{table.name}", f"topic:{join.pairs}", EdgeKind.SENDS)
                 )
-        for name, plan in self._runtime.topic_creator.plans.items():
-            self._plans.setdefault(name, plan)
+        for name in self._runtime.topic_creator.plans:
             self._roles.setdefault(name, {TopicRole.NAMED})
         return Topology(
             self._app.conf.id,
@@ -405,6 +394,25 @@ class _TopologyBuilder:
                 for name, each in patterns.items()
             ),
         )
+
+    def _add_engine_topics(self) -> None:
+        """Add the internal topics that no edge leads to."""
+        dead_letters = self._runtime.context.dead_letter_topic
+        self._add_topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTER_PLAN)
+        if late := self._runtime.context.own_late_topic:
+            self._add_topic(late, TopicRole.LATE)
+        self._add_topic(self._runtime.offset_backup.topic, TopicRole.POSITIONS, OFFSET_BACKUP_PLAN)
+        if keep_ms := self._runtime.context.settings.state_history_ms:
+            self._add_topic(
+                self._runtime.replay_checkpointer.topic,
+                TopicRole.MOMENTS,
+                plan_checkpoint_topic(keep_ms),
+            )
+        if not self._app.conf.topic_disable_leader:
+            leader_topic = f"{self._app.conf.id}{LEADER_SUFFIX}"
+            self._add_topic(
+                leader_topic, TopicRole.LEADER, TopicCreationPlan(1, None, {}, is_internal=True)
+            )
 
     def _add_edge(self, edge: Edge, origin: EdgeOrigin) -> None:
         node, access, target = edge
@@ -436,7 +444,7 @@ class _TopologyBuilder:
         return f"topic:{name}"
 
     def _build_topic_node(self, name: str) -> TopicNode:
-        plan = self._plans.get(name) or self._runtime.topic_creator.plans.get(name)
+        plan = self._plans.get(name) or self._runtime.topic_creator.find_plan(name)
         roles, config = self._roles[name], dict(plan.config) if plan else {}
         keep_ms = self._runtime.context.settings.state_history_ms
         if (

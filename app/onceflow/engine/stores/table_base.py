@@ -110,14 +110,19 @@ def check_merge_is_callable(table: str, merge: Any) -> None:
         )
 
 
-def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
-    """Return the name of the topic for late records, given the ``late=`` argument."""
+def resolve_late_topic(app: AppT, late: Any, table: str) -> str | None:
+    """Return the topic for a ``late=`` argument: the default for None, and no topic for False."""
+    if late is False:
+        return None
+    if late is None:
+        get_context(app).topology.uses_default_late_topic = True
+        return get_context(app).default_late_topic
     try:
         name: str = (app.topic(late) if isinstance(late, str) else late).get_topic_name()
     except (AttributeError, NotImplementedError, TypeError, ValueError) as error:
         raise ConfigError(
             f"Table {table}: late={late!r} is not a single topic. No records were processed. Pass "
-            "a topic name, or app.topic(...) with one name."
+            "a topic name, app.topic(...) with one name, or False to drop late records."
         ) from error
     get_context(app).topology.late_topics.add(name)
     return name
@@ -203,7 +208,7 @@ class StoredTable(TableMapping[K, V]):
             False for a global set table.
         placement: checks that keys belong to their records; None if any key is right.
         indexed_table: the windowed table whose key index this is, if any.
-        late: the topic that receives late records; None if late records are only counted.
+        late: the topic that receives late records; None with ``late=False``, or if none can occur.
         callback: the name of the window or timer callback, for error messages.
         alike: the topics that are created with the same partition count as the table.
         rows: the callback may yield rows for sinks. They reach the sinks through this
@@ -295,7 +300,8 @@ class StoredTable(TableMapping[K, V]):
         )
         self.per_partition = per_partition
         self._async_read_guard = AsyncCallTableReadGuard(self.name, diagnostics)
-        self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
+        self._has_default_late = late is None
+        self.late = None if late is None else resolve_late_topic(app, late, str(name))
 
     def set_kind(self, kind: TableKindBehavior) -> None:
         """Change the kind of this table, for example from plain to windowed."""
@@ -307,6 +313,16 @@ class StoredTable(TableMapping[K, V]):
             )
         self.kind = kind
         self.context.topology.has_event_time |= self.follows_clock
+        self._resolve_default_late_topic()
+
+    @property
+    def can_have_late_records(self) -> bool:
+        """Whether the table refuses the writes of records that are too old."""
+        return self.kind.grace is not None
+
+    def _resolve_default_late_topic(self) -> None:
+        if self._has_default_late and self.can_have_late_records:
+            self.late = resolve_late_topic(self.app, None, self.name)
 
     def validate_declaration(self) -> None:
         """Validate the options that can be checked only after the whole application is declared."""
@@ -337,10 +353,11 @@ class StoredTable(TableMapping[K, V]):
                 "table with ttl= cannot be materialized from a topic. No records were processed. "
                 "Write the table from an agent instead. See 'onceflow docs state-ttl'."
             )
-        if self.late is not None and not self.follows_clock:
+        self._resolve_default_late_topic()  # The application's id may have been configured since.
+        if self.late is not None and not (self.follows_clock or self.can_have_late_records):
             raise ConfigError(
-                f"Table {self.name}: late= requires windows with a grace period, and this table "
-                "has none. No records were processed. Add windows with grace=, or remove late=."
+                f"Table {self.name}: late= requires windows that close, and this table has none. "
+                "No records were processed. Add windows with grace=, or remove late=."
             )
 
     def reset_state(self) -> None:

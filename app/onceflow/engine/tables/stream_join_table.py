@@ -228,8 +228,7 @@ class StreamJoinBufferTable(Table):
         before the index ``stop``. It ends earlier if it reaches its limit on records or on
         results.
 
-        Late records are not joined, and go to the late topic if there is one. Tombstones are
-        ignored.
+        Late records are not joined, and go to the late topic. Tombstones are ignored.
 
         Returns:
             The batch index of the first record that was not processed, and the join results.

@@ -271,7 +271,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
 
     def _create_window_wrapper(self, window: WindowT, grace: Any, *, key_index: bool) -> Any:
         if grace is None:
-            if self.late is not None:
+            if self.late is not None and not window.expires:
                 raise ConfigError(
                     f"Table {self.name}: late= requires a grace period. No records were processed. "
                     "Set grace= to the time that a window stays open for out-of-order records, or "

@@ -448,6 +448,11 @@ class VersionedTable(Table[K, V]):
         )
 
     @property
+    def can_have_late_records(self) -> bool:
+        """False: a version of any age is stored."""
+        return False
+
+    @property
     def has_comparable_keys(self) -> bool:
         """False: the rows are tree nodes, not values."""
         return False

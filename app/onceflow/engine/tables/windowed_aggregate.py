@@ -43,10 +43,19 @@ from onceflow.engine.api_types import CalendarUnit, Duration
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.event_time import grid_windows
+from onceflow.engine.event_time.late_records import (
+    LateRecord,
+    build_origin_headers,
+    send_late_record,
+)
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.execution.gate import get_delivery_gate
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
-from onceflow.engine.execution.record_event import current_record, filter_inherited_headers
+from onceflow.engine.execution.record_event import (
+    RecordEvent,
+    current_record,
+    filter_inherited_headers,
+)
 from onceflow.engine.execution.side_effect_guard import AGGREGATE_UPDATE, admit_send_or_write
 from onceflow.engine.output.oversized_records import build_size_error, find_large_records
 from onceflow.engine.output.sender import get_sender
@@ -98,8 +107,8 @@ class Windows:
         grace: The grace period. A window closes permanently when stream time reaches its end plus
             `grace`. It cannot be combined with `expires` or `timestamp`; use `time=` of `App.topic`
             to extract the event time.
-        late: The topic for records that arrive after the grace period. With None, late records are
-            counted and dropped.
+        late: The topic for records that arrive after their window has closed. The default is
+            `<app>-late`. False drops them.
         zone: The time zone of calendar windows, as for `Table.tumbling`.
         offset: Shifts the window boundaries, as for `Table.tumbling`.
     """
@@ -122,8 +131,8 @@ class Sessions:
         gap: The inactivity gap: the greatest distance between neighbouring records of a session.
         grace: The grace period. A session closes permanently when stream time reaches its last
             record plus `gap` plus `grace`.
-        late: The topic for records that arrive after the grace period. With None, late records are
-            counted and dropped.
+        late: The topic for records that arrive after their window has closed. The default is
+            `<app>-late`. False drops them.
     """
 
     gap: Duration
@@ -212,7 +221,11 @@ class WindowedAggregate(LookupMixin):
         if isinstance(windows, Sessions) and final is not None and final.keys is key_at_start:
             self.outputs[Emit.FINAL] = replace(final, keys=format_session_keys)
         self.spec = _build_aggregate_spec(name, windows, key, value, aggregates)
-        if self.spec.grace_ms is None and (windows.late is not None or Emit.FINAL in self.outputs):
+        can_be_late = self.can_have_late_records
+        needs_grace = Emit.FINAL in self.outputs or not (
+            can_be_late or windows.late in (None, False)
+        )
+        if self.spec.grace_ms is None and needs_grace:
             raise ConfigError(
                 f"Aggregate {name}: late= and final results require a grace period. No records "
                 "were processed. Set grace= to the time that a window stays open for out-of-order "
@@ -220,7 +233,7 @@ class WindowedAggregate(LookupMixin):
             )
         self.fed_by, self.materialized_topics = None, frozenset[str]()
         self.pairs_topics = frozenset[str]()
-        self.late = None if windows.late is None else resolve_late_topic(app, windows.late, name)
+        self.late = resolve_late_topic(app, windows.late, name) if can_be_late else None
         self._new_part = self._partition_factory(self.spec)
         self.changelog_topic = app.topic(
             f"{app.conf.id}-{name}-changelog",
@@ -314,7 +327,7 @@ class WindowedAggregate(LookupMixin):
                 meaning="the number is too large for milliseconds, and is used unconverted",
             )
         if late:
-            self._divert_late_records(batch, late, part)
+            self._divert_late_records(record, batch, late, part)
 
     def _check_keys(self, placement: KeyPlacement, batch: RecordBatch, keys: list[Any]) -> None:
         """Refuse the grouping keys that do not belong to the keys of the batch's records."""
@@ -347,6 +360,7 @@ class WindowedAggregate(LookupMixin):
 
     def _divert_late_records(
         self,
+        record: RecordEvent,
         batch: RecordBatch,
         late: list[int],
         part: FixedWindowPartition | SessionAggregatePartition,
@@ -355,19 +369,24 @@ class WindowedAggregate(LookupMixin):
         source = Partition(batch.topic, batch.partition)
         limit_ms = max(batch.timestamps[index] for index in late) + part.close_grace_ms
         self._context.count_late_records(self.name, len(late), source, limit_ms)
-        if self.late is None:
+        original = self._context.topology.original_topics.get(batch.topic, batch.topic)
+        if self.late is None or self.late == original:  # They are there already, and would circle.
             return
-        send = self._sender.send
         for index in late:
             at_ms = batch.timestamps[index]
-            own = None if batch.headers is None else batch.headers[index]
-            send(
-                self.late,
-                batch.keys[index],
-                batch.values[index],
-                timestamp=InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None,
-                headers=[*filter_inherited_headers(own), *part.build_late_headers(batch, index)],
-            )
+            headers = [
+                *filter_inherited_headers(None if batch.headers is None else batch.headers[index]),
+                *part.build_late_headers(batch, index),
+                *build_origin_headers(source, batch.offsets[index]),
+            ]
+            at_s = InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None
+            diverted = LateRecord(batch.keys[index], batch.values[index], at_s, headers)
+            send_late_record(self._context, self._sender, self.late, record.batch, diverted)
+
+    @property
+    def can_have_late_records(self) -> bool:
+        """Whether windows close or expire, so that records can miss them."""
+        return self.spec.grace_ms is not None or self.spec.expires_ms is not None
 
     @property
     def follows_clock(self) -> bool:

@@ -157,14 +157,16 @@ class DataflowGraph:
     def get_output_topics(self, source: TableDeclaration) -> list[str]:
         """Return the topics to which a table or aggregate sends results or late records.
 
-        A table sends its results from its window-close or timer callback.
+        A table sends its results from its window-close or timer callback. The default late topic
+        counts only if the program declares it.
         """
         sent_to = (
             self._list_result_topics(source)
             if source in self._state.aggregates
             else find_callback_topics(source)
         )
-        return [*sent_to, *filter(None, [source.late])]
+        late = None if source.late == self._context.own_late_topic else source.late
+        return [*sent_to, *filter(None, [late])]
 
     def get_all_output_topics(self) -> set[str]:
         """Return the topics that the application is expected to send to."""

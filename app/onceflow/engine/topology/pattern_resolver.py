@@ -17,6 +17,7 @@ from onceflow.decisions.topic_patterns import (
     MatchedTopics,
     find_app_ids,
     is_internal_topic,
+    is_late_topic,
     matches_any,
 )
 from onceflow.decisions.upgrade.cutover import STANDALONE_ROLE, UpgradeStage
@@ -27,7 +28,7 @@ from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_role, find_stored_edges, find_version_info
 from onceflow.engine.metadata.values import PatternTopic
 from onceflow.errors import ConfigError
-from onceflow.ids import is_same_topic
+from onceflow.ids import LATE_SUFFIX, is_same_topic
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.output_name_suffix import iter_names_in_copy, list_name_suffixes, remove_name_suffix
 
@@ -145,10 +146,17 @@ class PatternResolver:
                 for name in names - self.context.own_topics
                 if self._topology.find_patterns(name)
                 and not (is_internal_topic(name, app_ids) or name.startswith(conf.reply_to_prefix))
+                and not self._is_unwanted_late_topic(name, app_ids)
             )
             if all(_has(found, *each) for each in expected):
                 break
         return found, app_ids, names
+
+    def _is_unwanted_late_topic(self, name: str, app_ids: set[str]) -> bool:
+        """A late topic repeats input records, so only a pattern that spells its suffix reads it."""
+        return is_late_topic(name, app_ids) and not all(
+            LATE_SUFFIX in each.regex.pattern for each in self._topology.find_patterns(name)
+        )
 
     async def _read_peer(
         self, metadata: MetadataRecords, app_ids: Collection[str], *, is_start: bool

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.clients.standby_topic import standby_topic_name
-from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG
+from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG, format_create_command
 from onceflow.engine.runtime.topology_description import TableNode, TopicNode, TopicRole, Topology
 from onceflow.engine.stores.topic_materialization import materializer_agent_name
 from onceflow.errors import ConfigError, Unreachable
@@ -444,7 +444,9 @@ class AppKafkaState:
     timed: frozenset[str] = frozenset()
 
 
-_RETAINED_TOPIC_ROLES = frozenset({TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER})
+_RETAINED_TOPIC_ROLES = frozenset(
+    {TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER, TopicRole.LATE}
+)
 """The kinds of internal topics that need unlimited retention.
 
 Only the application or an operator may delete their records.
@@ -487,9 +489,17 @@ def _check_app_topic_layout(facts: AppKafkaState, topic: TopicNode) -> Iterator[
         yield _check_missing_topic(facts, topic)
         return
     if topic_facts.is_denied:
+        if TopicRole.LATE in topic.roles:
+            yield CheckFindingFactory("topics", topic.name).warning(
+                "this principal has no ACLs on the late topic: workers start, but an input with a "
+                "late record waits until they may use the topic",
+                f"{format_create_command(topic.name, topic.partitions, topic.config)}; then grant "
+                f"the ACLs, for which '{_TOPOLOGY_COMMAND}' prints the commands.",
+            )
         return
     # A rescale stores its state in a second partition of the offset backup topic.
-    is_counted = topic.is_own and topic.roles[0] not in {TopicRole.DEAD_LETTER, TopicRole.POSITIONS}
+    any_count = {TopicRole.DEAD_LETTER, TopicRole.LATE, TopicRole.POSITIONS}
+    is_counted = topic.is_own and topic.roles[0] not in any_count
     report = CheckFindingFactory("topics", topic.name)
     if is_counted and topic_facts.partition_count != topic.partitions:
         yield report.failure(
@@ -531,6 +541,14 @@ def format_alter_command(topic: str, settings: Mapping[str, str]) -> str:
 
 def _check_missing_topic(facts: AppKafkaState, topic: TopicNode) -> Finding:
     report = CheckFindingFactory("topics", topic.name)
+    if TopicRole.LATE in topic.roles and (
+        topic.name in facts.forbidden or not facts.may_make_topics
+    ):
+        return report.warning(
+            "the late topic does not exist, and workers may not create it: they start, but an "
+            "input with a late record waits until the topic exists",
+            format_create_command(topic.name, topic.partitions, topic.config),
+        )
     if not facts.may_make_topics:
         return report.failure(
             "the topic does not exist, and topic_allow_declare is off",
@@ -726,8 +744,11 @@ def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
     # `check_optional_broker_features` reports these.
     optional = {feature.operation for feature in BrokerFeature}
     lacking: list[str] = []
-    hints = standby_topic_name(facts.topology.app)  # It has its own check.
-    for acl in [each for each in facts.resources.rights if each.name != hints]:
+    reported = {standby_topic_name(facts.topology.app)}  # These have checks of their own.
+    for topic in [each.name for each in facts.topology.topics if TopicRole.LATE in each.roles]:
+        if topic in facts.topics and facts.topics[topic].is_denied:
+            reported.add(topic)
+    for acl in [each for each in facts.resources.rights if each.name not in reported]:
         known = granted.get((acl.resource, acl.name))
         missing = [] if known is None else sorted(set(acl.operations) - known - optional)
         if missing and acl.needed_by is user:

@@ -20,6 +20,9 @@ from onceflow.operate.check.rules import (
     format_alter_command,
 )
 
+_SHARED_ROLES = frozenset({TopicRole.DEAD_LETTER, TopicRole.LATE})
+"""The roles of the topics that may get the records of any input."""
+
 
 def check_size_limits(
     facts: AppKafkaState,
@@ -55,8 +58,8 @@ def check_size_limits(
                 f"from {source}, which accepts {raised[source]}: larger records are rejected",
                 format_alter_command(name, {TOPIC_LIMIT_CONFIG: str(raised[source])}),
             )
-        # A dead-letter record that is too large refers to the original, so nothing fails.
-        if _is_above(raised[source], producer_bytes) and not _is_dead_letter_topic(facts, name):
+        # A dead letter that is too large refers to the original, and a late record is split.
+        if _is_above(raised[source], producer_bytes) and not _is_shared_topic(facts, name):
             above_producer.add(source)
     for source in sorted(above_producer):
         yield CheckFindingFactory("size-limits", source).warning(
@@ -72,8 +75,8 @@ def _is_above(topic_bytes: int, producer_bytes: int) -> bool:
     return topic_bytes > producer_bytes * 1.05
 
 
-def _is_dead_letter_topic(facts: AppKafkaState, name: str) -> bool:
-    return any(e.name == name and TopicRole.DEAD_LETTER in e.roles for e in facts.topology.topics)
+def _is_shared_topic(facts: AppKafkaState, name: str) -> bool:
+    return any(e.name == name and e.roles[0] in _SHARED_ROLES for e in facts.topology.topics)
 
 
 def _map_carriers_to_sources(topology: Topology, late: Collection[str]) -> dict[str, set[str]]:
@@ -91,7 +94,7 @@ def _map_carriers_to_sources(topology: Topology, late: Collection[str]) -> dict[
             sources[table.changelog] = inputs[node]
     carriers = {*late}
     for topic in topology.topics:
-        if TopicRole.DEAD_LETTER in topic.roles:
+        if _SHARED_ROLES.intersection(topic.roles):
             sources[topic.name] = {*topology.read_topics}
         elif topic.is_own and not topic.name.endswith(ROWS_SUFFIX):
             carriers.add(topic.name)

@@ -106,7 +106,9 @@ class InMemoryAppRun:
         """Whether the app is strict. The run is not, so that it finds all diagnostics."""
         self._app = app
         self._line_format = line_format
-        self._hidden_topics = {topic.name for topic in topology.topics if topic.is_own}
+        self._hidden_topics = {
+            e.name for e in topology.topics if e.is_own and TopicRole.LATE not in e.roles
+        }
         self._driver = _TryDriver(app, directory, settle_s=_SETTLE_TIMEOUT_S)
         self._exit_stack = AsyncExitStack()
         self._fed: set[str] = set()

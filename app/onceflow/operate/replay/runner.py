@@ -582,7 +582,8 @@ class ReplayRunner:
         """
         dead_letters = get_runtime(self._app).context.dead_letter_topic
         sent, self.log.sent = self.log.sent, []
-        own = get_runtime(self._app).context.own_topics - {dead_letters}
+        context = get_runtime(self._app).context
+        own = context.own_topics - {dead_letters, context.own_late_topic}
         return [
             decode_produced_record(each.topic, each, dead_letters)
             for each in sent

@@ -65,7 +65,8 @@ class RunResultCollector:
 
     def exclude_own_topics(self, runtime: EngineRuntime) -> None:
         """Note a worker's internal topics. One that has just started may not know them all."""
-        self._internal |= {*runtime.context.own_topics, standby_topic_name(runtime.app.conf.id)}
+        own = runtime.context.own_topics - {runtime.context.own_late_topic}
+        self._internal |= {*own, standby_topic_name(runtime.app.conf.id)}
         for topic in self._internal:
             self.results.pop(f"topic {topic}", None)
 

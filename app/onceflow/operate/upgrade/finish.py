@@ -34,6 +34,7 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer
 from onceflow.engine.context.worker_context import (
     dead_letter_topic_name,
+    late_topic_name,
     offset_backup_topic_name,
     replay_checkpoint_topic,
 )
@@ -108,7 +109,7 @@ class VersionRemovalPlan:
         version: The version's application id, which is also the name of its consumer group.
         topics: The version's internal topics, which are deleted.
         kept_topics: Other unused topics whose names begin with the version's id. They are not
-            deleted, because onceflow may not have created them.
+            deleted, because they hold late records, or onceflow may not have created them.
         dead_letters: The number of the version's dead-letter records that were never replayed, and
             will be lost.
         is_resumed: Whether an earlier, interrupted command has already begun to remove the version.
@@ -173,6 +174,9 @@ async def _build_finish_plan(
         topics = (
             _list_internal_topics(runtime, version, family.notes[version]) & existing
         ) - in_use
+        topics |= await _find_unused_late_topic(
+            runtime, version, family.notes[version], existing - in_use
+        )
         is_resumed = version in family.inherited_metadata.scan(kinds.RETIRED_VERSION)
         unreplayed = (
             0 if is_resumed else await _count_unreplayed_dead_letters(runtime, family, version)
@@ -296,6 +300,19 @@ def _list_internal_topics(
     }
 
 
+async def _find_unused_late_topic(
+    runtime: EngineRuntime, version: str, metadata: MetadataRecords, existing: Collection[str]
+) -> set[str]:
+    """Return a version's default late topic if it has no records. They would be the only copy."""
+    name, admin = late_topic_name(version), runtime.clients.admin
+    declared = metadata.scan(kinds.TOPIC).keys() | find_version_info(metadata).sends
+    if name not in existing or name in declared or runtime.context.own_late_topic is None:
+        return set()
+    partitions = [each for each in await admin.list_partitions() if each.topic == name]
+    ends = await admin.fetch_end_offsets(partitions)
+    return {name} if ends == await admin.fetch_start_offsets(partitions) else set()
+
+
 def _is_generated_topic(version: str, topic: str) -> bool:
     is_result = topic.startswith(f"{version}-") and topic.endswith((PAIRS_SUFFIX, ROWS_SUFFIX))
     return is_result or topic.endswith(REPARTITION_SUFFIX)
@@ -385,8 +402,10 @@ def _describe_resources_not_removed(removal: VersionRemovalPlan, active: str) ->
         f"the data directories of the workers of {version} on their machines, its ACLs, and its "
         "bookkeeping in sinks that this code does not declare"
     )
-    if removal.kept_topics:
-        yield f"topics that onceflow may not have created: {', '.join(removal.kept_topics)}"
+    if (late := late_topic_name(version)) in removal.kept_topics:
+        yield f"the late topic {late}: delete it when you have dealt with its records"
+    if others := [each for each in removal.kept_topics if each != late]:
+        yield f"topics that onceflow may not have created: {', '.join(others)}"
     if strip_version_suffix(version) != strip_version_suffix(active):
         yield (
             f"the deployment of {version}: its name differs from that of {active}, so a worker "

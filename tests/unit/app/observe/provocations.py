@@ -132,8 +132,6 @@ SUSPICIONS = {
     "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
 }
 
-WARNINGS = {"late_records_dropped": Program(TUMBLING, "t[k] += x", at(0, 200, 1))}
-
 ADVICE = {
     "order_not_guaranteed": Program(SEND_LISTS, "t[k] += x"),
     "table_read_ahead": Program(
@@ -210,7 +208,7 @@ ADVICE = {
     ),
 }
 
-PROGRAMS = {"error": ERRORS, "suspicion": SUSPICIONS, "warning": WARNINGS, "advice": ADVICE}
+PROGRAMS = {"error": ERRORS, "suspicion": SUSPICIONS, "advice": ADVICE}
 
 ELSEWHERE = {
     "error": {

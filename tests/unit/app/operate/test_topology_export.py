@@ -63,6 +63,7 @@ def test_each_topic_has_its_roles_and_creation_settings(topology):
         "shop-sums-changelog": TopicRole.CHANGELOG,
         "shop-rows-outbox": TopicRole.OUTBOX,
         "shop-dead-letter": TopicRole.DEAD_LETTER,
+        "shop-late": TopicRole.LATE,
         "shop-onceflow-positions": TopicRole.POSITIONS,
         "shop-__assignor-__leader": TopicRole.LEADER,
         regrouped: TopicRole.REPARTITION,
@@ -130,7 +131,7 @@ def test_the_diagram_shows_every_component_once_and_connects_them(topology):
     for each in (*topology.topics, *topology.agents, *topology.tables):
         assert f'"{each.name}"' in drawn
     assert '"rows (SQLite rows.db)"' in drawn
-    assert len(drawn.splitlines()) == 1 + 11 + 3 + 4 + 1 + len(topology.edges)
+    assert len(drawn.splitlines()) == 1 + 12 + 3 + 4 + 1 + len(topology.edges)
 
 
 def test_acls_are_the_minimum_that_a_worker_needs(shop, topology):

@@ -148,6 +148,9 @@ async def test_results_and_late_topic_together_account_for_all_input(tmp_path):
             "who": b"me",
             "onceflow-late-table": b"minute",
             "onceflow-late-windows": b"[[930.0,989.9]]",
+            "onceflow-late-topic": b"orders",
+            "onceflow-late-partition": b"0",
+            "onceflow-late-offset": b"2",
         }
 
 

@@ -76,6 +76,9 @@ async def test_a_record_is_late_only_if_it_touches_no_open_session(tmp_path):
         assert dict(late.headers) == {
             "onceflow-late-table": b"visits",
             "onceflow-late-windows": b"[[989.0,999.0]]",
+            "onceflow-late-topic": b"clicks",
+            "onceflow-late-partition": b"0",
+            "onceflow-late-offset": b"4",
         }
 
 

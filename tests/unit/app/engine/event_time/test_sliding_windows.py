@@ -57,6 +57,9 @@ async def test_a_late_record_changes_nothing_and_is_set_aside(tmp_path):
         assert dict(late.headers) == {
             "onceflow-late-table": b"spent",
             "onceflow-late-windows": b"[[987.999,997.999]]",
+            "onceflow-late-topic": b"payments",
+            "onceflow-late-partition": b"0",
+            "onceflow-late-offset": b"2",
         }
 
 

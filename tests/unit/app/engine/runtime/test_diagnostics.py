@@ -199,20 +199,6 @@ async def test_an_unknown_name_to_ignore_only_causes_a_warning(tmp_path):
             pass
 
 
-@pytest.mark.parametrize("late", [None, "late"])
-async def test_dropped_late_records_are_shown_but_stop_nothing(tmp_path, caplog, late):
-    table = f"app.Table('t', default=int, late={late!r}).tumbling(60, grace=1)"
-    app = create(tmp_path, table, "t[k] += x", strict=True)
-    async with TopologyDriver(app, tmp_path) as driver:
-        for _ in range(3):
-            await feed(driver)
-        page = render_status_page(get_context(app).status_board.build_document())
-        metrics = get_context(app).metrics.render_prometheus().decode()
-    assert caplog.text.count("late_records_dropped") == (late is None)
-    assert ("late_records_dropped:t" in page) == (late is None)
-    assert ('{name="late_records_dropped",subject="t"} 1.0' in metrics) == (late is None)
-
-
 @pytest.mark.parametrize("windows", ["tumbling(600)", "session(600, merge=operator.add)"])
 async def test_a_window_equals_its_value(tmp_path, windows):
     app = create(tmp_path, f"{COUNTS}.{windows}", "t[k] += x\nawait out.send(value=t[k] == 12)")

@@ -76,12 +76,10 @@ async def test_a_record_that_is_late_for_some_windows_counts_in_the_others(tmp_p
         ]
         late = driver.outputs("orders-late")
         assert [json.loads(each.value)["cents"] for each in late] == [4, 8]
-        assert [dict(each.headers) for each in late] == [
-            {"onceflow-late-table": b"totals", "onceflow-late-windows": b"[[930.0,989.999]]"},
-            {
-                "onceflow-late-table": b"totals",
-                "onceflow-late-windows": b"[[870.0,929.999],[900.0,959.999]]",
-            },
+        names = "table", "offset", "windows"
+        assert [[dict(e.headers)[f"onceflow-late-{name}"] for name in names] for e in late] == [
+            [b"totals", b"2", b"[[930.0,989.999]]"],
+            [b"totals", b"3", b"[[870.0,929.999],[900.0,959.999]]"],
         ]
         get_runtime(app).measure()
         metrics = get_runtime(app).context.metrics.render_prometheus().decode()

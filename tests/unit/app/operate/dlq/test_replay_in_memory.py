@@ -168,11 +168,11 @@ async def test_dead_letters_that_would_be_late_are_reported_with_a_way_to_count_
     else:
         assert [*late.tables] == [
             LateDeadLetterSummary("alarms", 1, LateRecordOutcome.FIRES_AT_ONCE, None),
-            LateDeadLetterSummary("grouped", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            LateDeadLetterSummary("grouped", 1, LateRecordOutcome.LATE_TOPIC, "shop-late"),
             LateDeadLetterSummary("minute", 1, LateRecordOutcome.LATE_TOPIC, "too-late"),
-            LateDeadLetterSummary("pairs", 1, LateRecordOutcome.ONLY_COUNTED, None),
-            LateDeadLetterSummary("spent", 1, LateRecordOutcome.ONLY_COUNTED, None),
-            LateDeadLetterSummary("visits", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            LateDeadLetterSummary("pairs", 1, LateRecordOutcome.LATE_TOPIC, "shop-late"),
+            LateDeadLetterSummary("spent", 1, LateRecordOutcome.LATE_TOPIC, "shop-late"),
+            LateDeadLetterSummary("visits", 1, LateRecordOutcome.LATE_TOPIC, "shop-late"),
         ]
     assert world.replay(time_ms)
     await world.live(advance=200)
