@@ -355,15 +355,6 @@ class DiagnosticKind(StrEnum):
     Its results have the time of the partition's newest record at the commit, so in a backlog they
     count for later windows."""
 
-    EARLIER_RECORDS_SKIPPED = _row(
-        "earlier_records_skipped",
-        Severity.WARNING,
-        "If the table needs their keys, send these changes again.",
-    )
-    """A table was added for a topic that the application had already consumed, and some of the
-    earlier records cannot be deserialized, or fail in ``time=`` or ``select=``. The table lacks
-    them."""
-
     TABLE_WAIT_OVER = _row(
         "table_wait_over",
         Severity.ADVICE,

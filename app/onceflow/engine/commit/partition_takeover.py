@@ -333,7 +333,7 @@ class PartitionTakeoverDriver:
             if tables := self.tasks.find_tables_to_backfill(partition, complete):
                 sort = self._markers[partition].sort_state  # Later offsets may be done too.
                 offsets = range(marks[partition].low, sort.end if sort else start.offset)
-                missed[partition] = BackfillRange(tables, offsets, sort)
+                missed[partition] = BackfillRange(tables, offsets, sort, complete or ())
         await self.tasks.backfill.take_over(missed)
 
     async def _read_offset_backups(

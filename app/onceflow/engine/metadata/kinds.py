@@ -247,6 +247,15 @@ CLOSE_DELAY = Kind(
 )
 """How long a table partition delays the results that another table gets; see `chained_stages`."""
 
+BACKFILL_FAILURE = Kind(
+    "manifest backfill failure ", keys.ENTRY, values.json(tuple[str, int]),
+    Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.DELETED,
+)
+"""The last record of a partition that a table's backfill could not read; see `unreadable_records`.
+
+The key has the table, and ``<partition> <topic>``.
+"""
+
 OTHER_KEYS = Kind(
     "manifest other keys ", keys.NAME, values.json(int),
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_table,

@@ -90,6 +90,7 @@ from onceflow.engine.stores.placement_rules import PlacementRules
 from onceflow.engine.stores.store_manager import StoreManager
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tasks.task_manager import TaskManager
+from onceflow.engine.tasks.unreadable_records import UnreadableRecordHandler
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.engine.topology.edge_observer import EdgeObserver
 from onceflow.engine.topology.partition_dependence import PartitionDependence
@@ -353,6 +354,9 @@ class EngineComponents:
             sorts=self.intake.sorted,
             poller=self.intake.poller,
             loads=self.intake.merged.loads,
+            unreadable=UnreadableRecordHandler(
+                self.failures.policy, self.failures.dead_letters, self.offset_backup.store
+            ),
         )
         self._paused = SinkPausedPartitions(self.intake.inputs, self.inbox.awake.set)
         self.punctuator = DueCallbackPunctuator(

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.ordering.initial_loads import InitialLoads
     from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.engine.tasks.unreadable_records import UnreadableRecordHandler
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 STEP_RECORDS_MAX: Final = 200_000
@@ -58,11 +59,13 @@ class BackfillRange(NamedTuple):
 
     Fields:
         sort_state: Says which of the ``offsets`` were consumed, if the partition is sorted.
+        followed: The names of the tables that followed the partition when it was last owned.
     """
 
     tables: list[StoredTable]
     offsets: range
     sort_state: SortState | None
+    followed: Collection[str]
 
 
 @dataclass(eq=False, kw_only=True)
@@ -80,6 +83,7 @@ class TableBackfill(EpochListener):
     graph: DataflowGraph
     inbox: CommitEventInbox
     loads: InitialLoads
+    unreadable: UnreadableRecordHandler
     list_tables: Callable[[Partition], list[StoredTable]]
     get_sort_state: Callable[[Partition], SortState | None]
 
@@ -102,6 +106,8 @@ class TableBackfill(EpochListener):
                 unread=each.offsets,
                 includes=each.sort_state.is_done if each.sort_state else lambda *_: True,
                 buffer=self._create_buffer(partition),
+                unreadable=self.unreadable,
+                followed=each.followed,
             )
             for partition, each in missed.items()
         ]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, cast
 
@@ -27,7 +27,6 @@ from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.joined_partition import JoinedTablePartition
 from onceflow.engine.stores.topic_materialization import decode_change_key
 from onceflow.errors import DeserializationError, SerializationError
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
@@ -35,9 +34,16 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.topic_subscription import SubscribedTopic
     from onceflow.engine.ordering.sort_buffer import SortBuffer
     from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.engine.tasks.unreadable_records import UnreadableRecordHandler
     from onceflow.kafka.records import RecordRun
 
 _UNREADABLE: Final = (DecodeError, DeserializationError, SerializationError, TypeError, ValueError)
+
+type _Errors = dict[int, Exception]
+"""The errors of unreadable records, by offset."""
+
+type _Failures = dict[int, list[tuple[StoredTable, Exception]]]
+"""The tables that cannot read a record, each with its error, by offset."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -69,19 +75,20 @@ class TablePass(ABC):
     def write(self, run: RecordRun) -> None:
         """Give each table the records that the agent which fills it would get."""
         self.written.append(run)
+        failed: _Failures = {}
         for recipients, batch, untimed in self._split(run):
             for table in self.tables:
                 if recipients and table.follower not in recipients:
                     continue
-                channel = cast("SubscribedTopic", table.app.agents[table.follower].channel)
-                selected, others = batch, 0
-                if (selection := channel.selection) is not None:
-                    selected = selection.filter_batch(batch)
-                    others = sum(selection.excludes(batch, index) for index in range(len(batch)))
-                self._write_batch(table, selected, untimed + len(batch) - len(selected) - others)
+                selected, errors = _select_records(table, batch)
+                errors |= untimed | self._write_batch(table, selected)
+                for offset, error in errors.items():
+                    failed.setdefault(offset, []).append((table, error))
+        if failed:
+            self._handle_failures(run, failed)
 
-    def _split(self, whole: RecordRun) -> Iterator[tuple[frozenset[str], RecordBatch, int]]:
-        """Yield batches with their recipients, if any, and the number of records without a time."""
+    def _split(self, whole: RecordRun) -> Iterator[tuple[frozenset[str], RecordBatch, _Errors]]:
+        """Yield batches with their recipients, if any, and the records without a time."""
         # A copy keeps the headers for the case that an abort makes the pass write the run again.
         rest: RecordRun | None = slice_record_run(whole, 0, len(whole))
         while rest is not None:
@@ -98,41 +105,64 @@ class TablePass(ABC):
                 [run.event_times[index] for index in timed],
                 run.headers and [run.headers[index] for index in timed],
             )
-            yield pop_readers_header(run), batch, len(own) - len(timed)
+            untimed = {at: run.untimed[at] for at in run.offsets if at in run.untimed}
+            yield pop_readers_header(run), batch, untimed
 
     def _list_own_indexes(self, run: RecordRun) -> list[int]:
         return [*range(len(run))]
 
     @abstractmethod
-    def _write_batch(self, table: StoredTable, batch: RecordBatch, failed: int) -> None:
-        """``failed`` counts the records that ``time=`` or ``select=`` has failed on."""
+    def _write_batch(self, table: StoredTable, batch: RecordBatch) -> _Errors:
+        """Write the readable records, and return the errors of the others."""
+
+    @abstractmethod
+    def _handle_failures(self, run: RecordRun, failed: _Failures) -> None: ...
 
 
+def _select_records(table: StoredTable, batch: RecordBatch) -> tuple[RecordBatch, _Errors]:
+    """Return the records that ``select=`` passes, and its errors."""
+    channel = cast("SubscribedTopic", table.app.agents[str(table.follower)].channel)
+    if (selection := channel.selection) is None:
+        return batch, {}
+    errors: _Errors = {}
+    for index, offset in enumerate(batch.offsets):
+        try:
+            selection.selects(batch, index)
+        except DeserializationError as error:
+            errors[offset] = error
+    return selection.filter_batch(batch), errors
+
+
+@dataclass(eq=False, kw_only=True)
 class MissedRecordsPass(TablePass):
-    """Applies the records that the application had consumed before a table followed the topic."""
+    """Applies the records that the application had consumed before a table followed the topic.
 
-    def _write_batch(self, table: StoredTable, batch: RecordBatch, failed: int) -> None:
-        if failed + _apply_readable_changes(table, batch):
-            self.context.diagnostics.report(
-                DiagnosticKind.EARLIER_RECORDS_SKIPPED,
-                table=table.name,
-                meaning=f"some records that were consumed from {batch.topic}-{batch.partition} "
-                "before the table followed that topic cannot be read, so the table lacks them",
-            )
+    Fields:
+        followed: The names of the tables that have already had these records, and are only rebuilt.
+    """
 
+    unreadable: UnreadableRecordHandler
+    followed: Collection[str]
 
-def _apply_readable_changes(table: StoredTable, batch: RecordBatch) -> int:
-    """Return the number of records that were skipped."""
-    if not len(batch):
-        return 0
-    try:
-        table.apply_changes(table.parts[batch.partition], batch)
-    except _UNREADABLE:
-        if len(batch) == 1:
-            return 1
-        halves = batch[: len(batch) // 2], batch[len(batch) // 2 :]
-        return sum([_apply_readable_changes(table, each) for each in halves])
-    return 0
+    def _write_batch(self, table: StoredTable, batch: RecordBatch) -> _Errors:
+        if not len(batch):
+            return {}
+        try:
+            table.apply_changes(table.parts[batch.partition], batch)
+        except _UNREADABLE as error:
+            if len(batch) == 1:
+                return {batch.offsets[0]: error}
+            middle = len(batch) // 2
+            errors = self._write_batch(table, batch[:middle])
+            return errors | self._write_batch(table, batch[middle:])
+        return {}
+
+    def _handle_failures(self, run: RecordRun, failed: _Failures) -> None:
+        sort_keys = None if self.buffer is None else run.sort_keys
+        for index, offset in enumerate(run.offsets):
+            if offset in failed:
+                place = sort_keys[index].hex() if sort_keys else "", offset
+                self.unreadable.handle(run, index, place, failed[offset], self.followed)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -158,12 +188,15 @@ class FirstValuesPass(TablePass):
             return found
         return [index for index in found if not is_misrouted(self.context, run, index)]
 
-    def _write_batch(self, table: StoredTable, batch: RecordBatch, failed: int) -> None:
-        del failed
+    def _write_batch(self, table: StoredTable, batch: RecordBatch) -> _Errors:
         known: set[bytes | None] = set()
         for key, row, at_ms in zip(batch.keys, batch.values, batch.timestamps, strict=True):
             if key not in known and self._try_write(table, key, row, at_ms):
                 known.add(key)
+        return {}
+
+    def _handle_failures(self, run: RecordRun, failed: _Failures) -> None:
+        """Do nothing, because these records fail again in their turn."""
 
     def _try_write(
         self, table: StoredTable, key: bytes | None, row: bytes | None, at_ms: int

@@ -23,6 +23,7 @@ from onceflow.engine.tasks.restore import RestoringStore, StoreRestorer
 from onceflow.engine.tasks.standby_stores import StandbyStores
 from onceflow.engine.tasks.suspended_tasks import SuspendedTasks
 from onceflow.engine.tasks.table_backfill import TableBackfill
+from onceflow.engine.tasks.unreadable_records import UnreadableRecordHandler
 from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
 from onceflow.engine.watermarks.upstream_watermarks import UpstreamWatermarks
 from onceflow.environment import env
@@ -92,6 +93,7 @@ class TaskManager:
         sorts: SortedInputs,
         poller: ProgressPoller,
         loads: InitialLoads,
+        unreadable: UnreadableRecordHandler,
     ) -> None:
         self._context = context
         self._state_registry = state_registry
@@ -113,6 +115,7 @@ class TaskManager:
             graph=graph,
             inbox=inbox,
             loads=loads,
+            unreadable=unreadable,
             list_tables=self._get_materialized_tables,
             get_sort_state=sorts.committed.get,
         )

@@ -225,7 +225,6 @@ ELSEWHERE = {
         "records_left_behind": "simulation/workers/directed_subscriptions.py",
     },
     "warning": {
-        "earlier_records_skipped": "unit/app/engine/stores/test_topic_materialization.py",
         "field_removed": "simulation/test_redeployments.py",
         "field_dropped": "simulation/test_redeployments.py",
     },

@@ -77,6 +77,7 @@ EXAMPLES = {
     "EDGE": (EDGE.key, EDGE),
     "HORIZON": ((WatermarkLink("my table", "a"), 3), 5),
     "CLOSE_DELAY": (("t", 1), CloseDelay(2, 1, 500, 9)),
+    "BACKFILL_FAILURE": (("my table", b"1 changes"), ("0a", 7)),
     "SIGHTINGS": (("a sink rows", 1), values.PublishedSightings("i", "ab", 5, bytes(16))),
     "OTHER_KEYS": ("t", 1),
     "CLOSED_ON_REQUEST": ("t", 1),
@@ -210,7 +211,14 @@ def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
         EVERYTHING, empties_tables=empties_tables, is_standby=is_standby
     )
     deleted = list_kinds(EVERYTHING) - list_kinds(EVERYTHING.with_records(tombstones))
-    assert deleted == {"TOPIC", "FIRST_OFFSET", "SINK_COMMITS", "SIGHTINGS", *also.split()}
+    assert deleted == {
+        "TOPIC",
+        "FIRST_OFFSET",
+        "SINK_COMMITS",
+        "SIGHTINGS",
+        "BACKFILL_FAILURE",
+        *also.split(),
+    }
 
 
 def test_a_standby_inherits_only_the_corrections_and_key_rules_of_copied_tables():

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import json
+
 import faust
 import pytest
 
 import onceflow
+from onceflow.engine.ordering.sort_buffer import to_rows
+from onceflow.engine.tasks import table_backfill
+from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.partitioner import partition_for
@@ -104,6 +109,16 @@ def watching(table=None, fails=(), **options):
     return app
 
 
+def list_dead_letters(driver):
+    """Return the offset and the agents of each dead letter of a table."""
+    found = []
+    for headers in [dict(each.headers) for each in driver.outputs("shop-dead-letter")]:
+        _, *agents = json.loads(headers["onceflow-readers"])
+        if agents[0].endswith("-follow"):
+            found.append((int(headers["onceflow-offset"]), *agents))
+    return found
+
+
 async def read_before(directory):
     """Let an application without tables read some changes; return the log."""
     async with TopologyDriver(watching(), directory) as driver:
@@ -116,19 +131,16 @@ async def read_before(directory):
 
 
 @pytest.mark.parametrize("history", [None, 3600])
-async def test_a_new_table_includes_records_consumed_before_it_was_declared(
-    tmp_path, caplog, history
-):
+async def test_a_new_table_includes_records_consumed_before_it_was_declared(tmp_path, history):
     log, options = await read_before(tmp_path), {} if history is None else {"history": history}
     log.add([PendingRecord("changes", b"d", b"7")], {})
     for is_first in (True, False):
-        caplog.clear()
         # An agent fails on the first record, so that the epoch is aborted.
         driver = TopologyDriver(watching("prices", [is_first], **options), tmp_path)
         driver._log = log
         async with driver:
             assert driver.table("prices") == {"a": 3, "c": 2, "d": 7}
-        assert ("earlier_records_skipped table=prices" in caplog.text) == is_first
+            assert list_dead_letters(driver) == [(4, "prices-follow")]
 
 
 @pytest.mark.parametrize("history", [None, 3600])
@@ -149,6 +161,77 @@ async def test_a_table_catches_up_on_changes_from_while_it_was_not_declared(tmp_
             await driver.settle()
             written.append(len(driver.outputs("shop-prices-changelog")))
     assert written[0] == written[2] < written[3] == written[4], "what it lacked is read once"
+
+
+def selecting(*tables, **settings):
+    """Return an app whose tables fail on a record without the header ``type``."""
+    app = onceflow.App("shop", topic_partitions=1, **settings)
+
+    @app.agent(app.topic("changes", key_type=bytes, value_type=bytes))
+    async def watch(stream):
+        async for _ in stream:
+            pass
+
+    for name in tables:
+        options = {"key_type": str, "value_serializer": "json"}
+        changes = app.topic("changes", select=lambda _, headers: headers["type"], **options)
+        app.Table(name).follow(changes)
+    return app
+
+
+async def read_mixed_changes(directory):
+    """The records 1, 3 and 5 fail in ``select=``, and the record 4 cannot be decoded."""
+    async with TopologyDriver(selecting(), directory) as driver:
+        for at in range(7):
+            headers = {} if at % 2 else {"type": b"price"}
+            value = b"{" if at == 4 else b"%d" % at
+            await driver.feed("changes", value, key=b"%c" % (97 + at), headers=headers)
+        await driver.settle()
+        return driver._log
+
+
+@pytest.mark.parametrize("lives", [1, 2, 3])
+async def test_an_unreadable_earlier_record_gets_one_dead_letter(tmp_path, monkeypatch, lives):
+    log = await read_mixed_changes(tmp_path)
+    for life in range(1, lives + 1):
+        driver = TopologyDriver(selecting("a", "b"), tmp_path)
+        driver._log = log
+        with monkeypatch.context() as patch:
+            if life < lives:  # As after a kill: some records are committed, but not the completion.
+                patch.setattr(TableBackfill, "is_pending", lambda *_: True)
+                patch.setattr(table_backfill, "to_rows", lambda run, n=life: to_rows(run)[: 2 * n])
+            async with driver:
+                await driver.settle()
+                letters = list_dead_letters(driver)
+                table = driver.table("a")
+        assert len(letters) == (life if life < lives else 4)
+    assert letters == [(at, "a-follow", "b-follow") for at in (1, 3, 4, 5)]
+    assert table == {"a": 0, "c": 2, "g": 6}
+
+
+async def test_a_table_that_stays_empty_repeats_no_dead_letter(tmp_path):
+    log = None
+    for life in range(3):
+        driver = TopologyDriver(selecting("a"), tmp_path)
+        driver._log = log = log or driver._log
+        async with driver:
+            await driver.feed("changes", b"1", key=b"a")
+            await driver.settle()
+            assert list_dead_letters(driver) == [(at, "a-follow") for at in range(life + 1)]
+
+
+async def test_an_unreadable_earlier_record_stops_the_worker_or_is_skipped(tmp_path):
+    log = await read_mixed_changes(tmp_path)
+    driver = TopologyDriver(selecting("a", on_error="stop"), tmp_path)
+    driver._log = log
+    with pytest.raises(WorkerFailed, match=r"a-follow cannot read changes\[0\] offset 1"):
+        async with driver:
+            await driver.settle()
+    driver = TopologyDriver(selecting("a", on_error="skip"), tmp_path)
+    driver._log = log
+    async with driver:
+        assert driver.table("a") == {"a": 0, "c": 2, "g": 6}
+        assert not list_dead_letters(driver)
 
 
 async def test_a_table_whose_changelog_was_deleted_is_rebuilt(tmp_path):
