@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +16,11 @@ from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START, ChangelogReader, SkipToLogStart
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import TransactionalProducer
+from onceflow.operate.upgrade.cutover_readiness import (
+    BacklogKind,
+    BacklogRange,
+    CutoverBacklogReader,
+)
 
 pytestmark = pytest.mark.kafka
 
@@ -154,6 +161,42 @@ async def test_a_start_offset_below_the_log_is_reported_and_one_beyond_it_is_rej
     reader.close()
     with pytest.raises(DataAtRisk, match="deleted and recreated"):
         await opened(config, {partition: 101})
+
+
+@pytest.mark.parametrize("deleted", [40, 100])
+async def test_records_that_are_deleted_during_a_read_are_skipped_on_request(
+    kafka, config, admin, unique, deleted
+):
+    partition = Partition(unique("log"), 0)
+    await admin.create_topic(partition.topic, 1)
+    await fill(kafka.bootstrap, partition.topic, 100, 1)
+    strict, lenient = [await opened(config, {partition: 10}) for _ in range(2)]
+    lenient.skips_deleted = True
+    await admin.delete_records({partition: deleted})
+    with closing(strict), pytest.raises(DataAtRisk, match="_AUTO_OFFSET_RESET"):
+        await drain(strict)
+    with closing(lenient):
+        assert len(values(await drain(lenient))) == 100 - deleted
+        assert lenient.jumps == [SkipToLogStart(partition, 10, deleted)]
+
+
+@pytest.mark.parametrize("purged", [40, 100])
+async def test_a_cutover_reads_a_backlog_that_a_worker_purges(kafka, config, admin, unique, purged):
+    partition = Partition(unique("tail-repartition"), 0)
+    await admin.create_topic(partition.topic, 1)
+    await fill(kafka.bootstrap, partition.topic, 100, 1)
+    loop = asyncio.get_running_loop()
+
+    def open_and_purge(positions):
+        reader = ChangelogReader(config, positions)
+        asyncio.run_coroutine_threadsafe(admin.delete_records({partition: purged}), loop).result()
+        return reader
+
+    runtime = SimpleNamespace(clients=SimpleNamespace(admin=admin))
+    versions = SimpleNamespace(readers=SimpleNamespace(open=open_and_purge), runtime=runtime)
+    backlog = [BacklogRange(BacklogKind.DRAIN, "shop", partition, 10, 100)]
+    left = await CutoverBacklogReader(versions).drop_empty_ranges(backlog)
+    assert left == (backlog if purged < 100 else [])
 
 
 async def test_a_fully_truncated_log_ends_at_its_log_start_offset(kafka, config, admin, unique):

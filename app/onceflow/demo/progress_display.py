@@ -285,6 +285,7 @@ class ProgressMonitor:
         starts = {each: self._get_committed_offset(each) for each in partitions}
         try:
             with closing(ChangelogReader(self.config, starts)) as reader:
+                reader.skips_deleted = True
                 while reader.count_remaining():
                     if reader.poll(_READ_RECORDS, _READ_S):
                         return True

@@ -27,7 +27,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Topic
 
 from onceflow import limits
 from onceflow.environment import env
-from onceflow.errors import ConfigError, DataAtRisk, Unreachable
+from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.backpressure import InFlightRecordTracker
 from onceflow.kafka.blocking_admin_requests import (
@@ -239,6 +239,11 @@ class ChangelogReader:
         """
         self.stops: Mapping[Partition, int] = {}
         """The offsets from which the caller needs no records, although it may still get some."""
+        self.skips_deleted = False
+        """Whether to continue at the log start if the next records are deleted during the read.
+
+        Workers purge repartition and outbox topics at any time. By default, that is `DataAtRisk`.
+        """
         self._has_paused = False
         buffers = config.buffers
         self._polled = InFlightRecordTracker(buffers.prefetch_records, buffers.prefetch_bytes)
@@ -397,8 +402,27 @@ class ChangelogReader:
             self._assign(consumer)
             return
         failure = classify_error(error, f"read {partition.topic}[{partition.number}]")
+        if self.skips_deleted and error.code() == KafkaError._AUTO_OFFSET_RESET:
+            failure = self._skip_to_log_start(consumer, partition, failure)
         self._is_denied |= isinstance(failure, ConfigError)
         self._failure = self._failure or failure
+
+    def _skip_to_log_start(
+        self, consumer: Consumer, partition: Partition, failure: Exception
+    ) -> Exception | None:
+        """Continue after deleted records, or else return the error to raise."""
+        wanted = self._position[partition]
+        try:
+            low = self._fetch_watermarks([partition])[partition].low
+        except OnceflowError as error:
+            self._assign(consumer)  # The next poll then finds the deletion again.
+            return error
+        if low <= wanted:
+            return failure
+        self.jumps.append(SkipToLogStart(partition, wanted, low))
+        self._position[partition] = low
+        self._assign(consumer)
+        return None
 
     def _is_spurious_offset_reset(
         self, error: KafkaError, partition: Partition, offset: int | None
@@ -501,13 +525,17 @@ def read_to_end(
     start: int = LOG_START,
     isolation: Isolation = "read_committed",
     until: int | None = None,
+    *,
+    skips_deleted: bool = False,
 ) -> Generator[tuple[Sequence[RecordRun], ReadProgress]]:
     """Yield a partition's records up to its current end, or to ``until`` if that is lower.
 
     This generator blocks. The first item contains no records, only the initial progress.
+    `ChangelogReader` explains ``skips_deleted``.
     """
     config, pool = (source.config, source) if isinstance(source, ReaderPool) else (source, None)
     reader = ChangelogReader(config, {partition: start}, isolation=isolation, pool=pool)
+    reader.skips_deleted = skips_deleted
     with closing(reader):
         end = reader.high_watermarks[partition]
         if until is not None:

@@ -131,7 +131,9 @@ def read_messages(
 ) -> Iterator[tuple[int, int, bytes | None]]:
     """Yield the offset, timestamp and value of a partition's committed messages from ``start``."""
     if start < status.partitions[number].bounds.high:
-        for runs, _ in read_to_end(runtime.clients.config, Partition(status.topic, number), start):
+        for runs, _ in read_to_end(
+            runtime.clients.config, Partition(status.topic, number), start, skips_deleted=True
+        ):
             for run in runs:
                 yield from zip(run.offsets, run.kafka_timestamps, run.values, strict=True)
 

@@ -60,6 +60,7 @@ def estimate_history_cost(
     if starts:
         newest = {each: max(start, ends[each] - _SAMPLED_RECORDS) for each, start in starts.items()}
         with closing(ChangelogReader(config, newest)) as reader:
+            reader.skips_deleted = True
             for run in (run for runs in poll_until_end(reader) for run in runs):
                 sizes[run.partition] += run.size_bytes
                 counts[run.partition] += len(run)

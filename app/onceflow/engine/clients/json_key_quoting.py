@@ -122,6 +122,7 @@ class KeyQuotingResolver:
         keys: list[bytes] = []
         until_s = env.monotonic() + _SAMPLING_S
         with closing(self._clients.open_reader(starts)) as reader:
+            reader.skips_deleted = True
             while reader.count_remaining() and env.monotonic() < until_s:
                 for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
                     keys += filter(None, run.keys)

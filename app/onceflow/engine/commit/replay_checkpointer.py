@@ -376,6 +376,7 @@ class ReplayCheckpointer(EpochListener):
     def _find_oldest_offsets(self, partitions: set[Partition]) -> Mapping[Partition, int]:
         found: dict[Partition, int] = {}
         with closing(self._clients.open_reader({Partition(self.topic, 0): LOG_START})) as reader:
+            reader.skips_deleted = True
             for runs in poll_until_end(reader):
                 checkpoints = [
                     decode_checkpoint(cast("bytes", value)) for run in runs for value in run.values

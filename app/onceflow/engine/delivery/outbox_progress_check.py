@@ -248,6 +248,7 @@ class OutboxProgressChecker:
         def read_first_message() -> bool:
             deadline_s = env.monotonic() + ADMIN_S_MAX
             with closing(self._clients.open_reader(starts)) as reader:
+                reader.skips_deleted = True
                 while any(reader.position(each) < end for each, end in ends.items()):
                     runs = reader.poll(1, OUTBOX_POLL_S)
                     if any(not limits or run.offsets[0] < ends[run.partition] for run in runs):

@@ -221,7 +221,7 @@ class RejectedStartCleaner:
             )
 
     def _has_moved_keys(self, partition: Partition, count: int) -> bool:
-        with closing(read_to_end(self.clients.config, partition)) as pieces:
+        with closing(read_to_end(self.clients.config, partition, skips_deleted=True)) as pieces:
             keys = (key for runs, _ in pieces for run in runs for key in run.keys)
             return any(partition_for(key, count) not in (None, partition.number) for key in keys)
 

@@ -301,6 +301,7 @@ class TableBackfill(EpochListener):
     ) -> dict[Partition, int]:
         reader = self.clients.open_reader({p: each.start for p, each in ranges.items()})
         reader.stops = {partition: each.stop for partition, each in ranges.items()}
+        reader.skips_deleted = True
         try:
             while not stopping.is_set() and any(
                 reader.position(partition) < each.stop for partition, each in ranges.items()

@@ -120,7 +120,9 @@ async def sample_keys(
         for each in partitions:
             start = max(starts[each], positions.get(each, 0))
             if start < (end := min(ends[each], start + _SAMPLE_OFFSETS)):
-                for runs, _ in read_to_end(clients.config, each, start, until=end):
+                for runs, _ in read_to_end(
+                    clients.config, each, start, until=end, skips_deleted=True
+                ):
                     found.update((key, each.number) for run in runs for key in run.keys if key)
         return found
 

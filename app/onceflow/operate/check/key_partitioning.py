@@ -136,5 +136,6 @@ def _read_to_end(config: ClientConfig, starts: Mapping[Partition, int]) -> list[
     if not starts:
         return []
     reader = changelog_reader.ChangelogReader(config, starts, isolation="read_uncommitted")
+    reader.skips_deleted = True
     with closing(reader):
         return [run for runs in changelog_reader.poll_until_end(reader) for run in runs]

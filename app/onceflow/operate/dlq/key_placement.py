@@ -228,6 +228,7 @@ async def _sample_keys(
 
     def read_keys(starts: Mapping[Partition, int]) -> Iterator[tuple[bytes, int]]:
         with closing(ChangelogReader(config, starts, isolation="read_uncommitted")) as reader:
+            reader.skips_deleted = True
             for run in chain.from_iterable(poll_until_end(reader)):
                 yield from ((key, run.number) for key in run.keys if key is not None)
 

@@ -92,6 +92,7 @@ def read_committed_topic_records(
         LogReadStalled: unread records remain, but no record arrived for ``LOG_IDLE_TIMEOUT_S``.
     """
     with closing(ChangelogReader(target.config, start)) as reader:
+        reader.skips_deleted = True
         yield from filter(None, poll_until_end(reader, is_followed=is_followed))
 
 

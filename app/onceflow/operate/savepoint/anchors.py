@@ -81,7 +81,7 @@ def iter_hashed_records(
     pool: ReaderPool, partition: Partition, start: int, until: int | None = None
 ) -> Generator[HashedRecord]:
     """Yield the committed records of a partition. This call does blocking I/O."""
-    with closing(read_to_end(pool, partition, start, until=until)) as polls:
+    with closing(read_to_end(pool, partition, start, until=until, skips_deleted=True)) as polls:
         for run in (run for runs, _ in polls for run in runs):
             yield from hash_records(run)
 

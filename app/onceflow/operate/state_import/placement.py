@@ -254,7 +254,7 @@ def _sample_records(
 
 
 def _read_keys(pool: Any, partition: Partition, span: range, unread: int) -> Iterator[_Sighting]:
-    for runs, _ in read_to_end(pool, partition, span.start):
+    for runs, _ in read_to_end(pool, partition, span.start, skips_deleted=True):
         for run in runs:
             for key, offset in zip(run.keys, run.offsets, strict=True):
                 if offset in span:

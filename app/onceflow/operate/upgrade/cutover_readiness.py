@@ -232,6 +232,7 @@ class CutoverBacklogReader:
         until_s = env.monotonic() + OFFSETS_S_MAX
         with closing(self._readers.open({p: each.start for p, each in left.items()})) as reader:
             reader.stops = {p: each.start for p, each in left.items()}  # One record decides.
+            reader.skips_deleted = True  # Workers purge only what they have processed.
             while left and env.monotonic() < until_s:
                 runs = reader.poll(1_000, RESTORE_POLL_S) if reader.count_remaining() else ()
                 for run in runs:

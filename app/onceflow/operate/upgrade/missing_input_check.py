@@ -114,7 +114,9 @@ class RebuildInputChecker:
         This call does blocking I/O.
         """
         expected = self._log_starts[partition]
-        with closing(read_to_end(self._clients.config, partition, expected)) as pieces:
+        with closing(
+            read_to_end(self._clients.config, partition, expected, skips_deleted=True)
+        ) as pieces:
             for run in chain.from_iterable(runs for runs, _ in pieces):
                 expected += len(run)
                 if run.offsets[-1] + 1 != expected:
