@@ -39,6 +39,7 @@ WITHOUT_EXIT_CODE_4 = (
     "demo",
     "engine.adapter.consumer",
     "engine.adapter.worker",
+    "engine.clients.topic_creation.format_create_command",
     "engine.commit.capacity_advice",
     "engine.commit.edge_guard._report_late_edge",
     "engine.execution.external_call_guard",

@@ -24,7 +24,13 @@ from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_
 from onceflow.engine.clients.upgrade_role_writer import role_writer_txn_id
 from onceflow.engine.context.worker_context import dead_letter_topic_name, offset_backup_topic_name
 from onceflow.engine.failures.dead_letter_receipts import receipt_topic_name
-from onceflow.engine.runtime.topology_description import EdgeKind, TopicNode, TopicRole, Topology
+from onceflow.engine.runtime.topology_description import (
+    RETAINED_ROLES,
+    EdgeKind,
+    TopicNode,
+    TopicRole,
+    Topology,
+)
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
 from onceflow.operate.state_history_cost import StateHistoryCost
 from onceflow.settings import Settings
@@ -121,15 +127,7 @@ class KafkaResources:
     past: StateHistoryCost | None = None
 
 
-_SIZED_ROLES = frozenset(
-    {
-        TopicRole.CHANGELOG,
-        TopicRole.REPARTITION,
-        TopicRole.OUTBOX,
-        TopicRole.DEAD_LETTER,
-        TopicRole.LATE,
-    }
-)
+_SIZED_ROLES = RETAINED_ROLES | {TopicRole.CHANGELOG}
 """The topics that must accept the largest record that the application can send."""
 
 

@@ -122,7 +122,7 @@ def _encode_write(
     if write.op is None:
         operation = "delete" if write.operand is None else "set"
     else:
-        operation = getattr(write.op, "__name__", type(write.op).__name__)
+        operation = getattr(write.op, "__name__", "apply")
     if write.operand is None:  # A function of the program can only have used the callback's value.
         return key, None if write.op is None else callback_value, operation
     try:

@@ -81,8 +81,8 @@ def _check_late_topic_is_no_output(components: EngineComponents) -> None:
         raise ConfigError(
             f"The application sends to {name}, which is also its default topic for late records. "
             "No records were processed. Give each windowed table, aggregate and join another topic "
-            f"with late=, or pass late={name!r} to share it. See 'onceflow docs "
-            "event-time#late-records'."
+            f"with late=, or pass late={name!r} to share it. See "
+            "'onceflow docs event-time#late-records'."
         )
 
 

@@ -106,6 +106,14 @@ OWN_ROLES = frozenset(
 )
 """Roles of internal topics, which belong to the application alone."""
 
+RETAINED_ROLES = frozenset(
+    {TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER, TopicRole.LATE}
+)
+"""The kinds of internal topics that need unlimited retention.
+
+Only the application or an operator may delete their records.
+"""
+
 
 class EdgeKind(StrEnum):
     """The kind of a connection between two nodes of the topology."""

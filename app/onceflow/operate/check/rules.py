@@ -20,7 +20,13 @@ from typing import NamedTuple
 from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG, format_create_command
-from onceflow.engine.runtime.topology_description import TableNode, TopicNode, TopicRole, Topology
+from onceflow.engine.runtime.topology_description import (
+    RETAINED_ROLES,
+    TableNode,
+    TopicNode,
+    TopicRole,
+    Topology,
+)
 from onceflow.engine.stores.topic_materialization import materializer_agent_name
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.admin import ConsumerGroupInfo
@@ -444,14 +450,6 @@ class AppKafkaState:
     timed: frozenset[str] = frozenset()
 
 
-_RETAINED_TOPIC_ROLES = frozenset(
-    {TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER, TopicRole.LATE}
-)
-"""The kinds of internal topics that need unlimited retention.
-
-Only the application or an operator may delete their records.
-"""
-
 _ARRIVAL_TIME_WARNING = "windows use each record's arrival time instead of its event time"
 _CREATE_TIME_CONFIG = {"message.timestamp.type": "CreateTime"}
 _MISCONFIGURATION_EFFECTS = {
@@ -470,7 +468,7 @@ def check_app_kafka_resources(facts: AppKafkaState) -> Iterator[Finding]:
     """Check topics, co-partitioning, changelogs, retention, ACLs and the consumer group."""
     for topic in facts.topology.topics:
         yield from _check_app_topic_layout(facts, topic)
-        if topic.roles[0] in _RETAINED_TOPIC_ROLES:
+        if topic.roles[0] in RETAINED_ROLES:
             yield from _check_internal_topic_config(facts, topic)
     for table in facts.topology.tables:
         yield _check_copartitioning(facts, table)
