@@ -34,7 +34,15 @@ FRACTIONS = [
 ]
 INSTANTS = [(each, AT) for each in SPELLINGS] + [(each, EXACT) for each in FRACTIONS]
 COLUMNS = {
-    "plain": ("instant", {}, [*INSTANTS, ("1719820812", "time_unit="), (1.7e9, "time_unit=")]),
+    "plain": (
+        "instant",
+        {},
+        [
+            *INSTANTS,
+            *((each, "time_unit=") for each in ("1719820812", 1.7e9, SECONDS * 10**6)),
+            *((each, "time_zone=") for each in ("2024-07-01 08:00", iso("2024-07-01 08:00"), DAY)),
+        ],
+    ),
     "wall": ("local", {}, [(given, at.replace(tzinfo=None)) for given, at in INSTANTS]),
     "s": (
         "instant",
@@ -232,8 +240,6 @@ def test_lake(tmp_path, create):
         check_table(
             sink, lambda name: zip(*read().select(["id", name]).to_pydict().values(), strict=True)
         )
-        with pytest.raises(SerializationError, match=r"time_zone=\{'plain'"):
-            sink.encode({"plain": "2024-07-01 08:00"})
 
 
 @pytest.mark.parametrize("create", [create_parquet, create_iceberg])
@@ -257,7 +263,9 @@ def test_nested_fields_have_their_own_units(tmp_path, create):
 
 def test_parquet_keeps_nanoseconds_and_names_a_directory_by_its_date(tmp_path):
     schema = pa.schema({"day": pa.date32(), "at": pa.timestamp("ns", "UTC")})
-    sink, read = create_parquet(tmp_path, schema, partition_by="day", time_unit={"day": "d"})
+    sink, read = create_parquet(
+        tmp_path, schema, partition_by="day", time_unit={"day": "d", "at": "ns"}
+    )
     rows = [{"day": "1 Jul 2024", "at": FRACTIONS[0]}, {"day": 19905, "at": NANOS}]
     with closing(sink):
         Writer(sink).write(*rows, *(pa.Table.from_pylist([each]) for each in rows))
@@ -310,15 +318,15 @@ def test_postgresql_rejects_a_date_that_a_time_column_would_drop(postgres_place)
 @pytest.mark.parametrize(
     ("number", "unit", "expected"),
     [
-        (SECONDS * 1000, None, AT),
-        (-5000, None, iso("1969-12-31T23:59:55Z")),
-        (253_402_214_400_000, None, iso("9999-12-31T00:00Z")),
+        (SECONDS * 1000, "ms", AT),
+        (-5000, "ms", iso("1969-12-31T23:59:55Z")),
+        (253_402_214_400_000, "ms", iso("9999-12-31T00:00Z")),
         (SECONDS, "s", AT),
         (SECONDS, "ms", iso("1970-01-20T21:43:40.8Z")),
         (SECONDS, None, None),
     ],
 )
-def test_parquet_rejects_an_integer_in_another_unit(tmp_path, number, unit, expected, is_arrow):
+def test_parquet_needs_the_unit_of_an_integer(tmp_path, number, unit, expected, is_arrow):
     schema = pa.schema({"c": pa.timestamp("ms", "UTC")})
     row = pa.table({"c": [number]}) if is_arrow else {"c": number}
     with closing(Files(tmp_path, format="parquet", schema=schema, time_unit=unit)) as sink:

@@ -94,10 +94,10 @@ POSTGRESQL: dict[str, tuple[tuple, tuple]] = {
     ),
     "timestamptz": (
         (
-            *(As(LOCAL, NOON), NOON, NOON.astimezone(EAST)),
-            *[As(text, at.replace(tzinfo=dt.UTC)) for text, at in INSTANT_TEXTS.items()],
+            *(NOON, NOON.astimezone(EAST)),
+            *[As(text, NOON) for text in list(INSTANT_TEXTS)[:3]],
         ),
-        ("",),
+        ("", LOCAL, *list(INSTANT_TEXTS)[3:]),
     ),
     "date": (
         (DAY, As("2024-07-01", DAY), As("2024-07-01T00:00:00Z", DAY), As("July 1 2024", DAY)),
@@ -133,8 +133,8 @@ MARIADB: dict[str, tuple[tuple, tuple]] = {
     "datetime(6)": (LOCAL_INSTANTS, (BEFORE_ALL,)),
     "datetime": ((local(2024, 7, 1),), (LOCAL,)),
     "timestamp(6) null": (
-        (LOCAL, As(NOON.astimezone(EAST), LOCAL)),
-        (local(1970, 1, 1), local(1, 1, 1), local(2110, 1, 1)),
+        (As(NOON, LOCAL), As(NOON.astimezone(EAST), LOCAL)),
+        (LOCAL, *[dt.datetime(year, 1, 1, tzinfo=dt.UTC) for year in (1970, 1, 2110)]),
     ),
     "date": ((DAY, dt.date(1, 1, 1)), (LOCAL,)),
     "time(6)": ((SPAN, -SPAN, As(dt.time(1), dt.timedelta(hours=1))), (ZONED, 40 * SPAN, "1:00")),

@@ -6,16 +6,12 @@ from collections.abc import Callable, Collection, Iterator
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import accumulate
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from onceflow.columns.bulk_load_encoding import to_python_type
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowSchema, ArrowType, is_columnar, pa, pc
-from onceflow.columns.time_reading import UNIT_NS, TimeKind, TimeOptions
-from onceflow.columns.timestamp_parsing import UNITS, is_plausible_time
+from onceflow.columns.time_reading import TimeKind, TimeOptions
 from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
-
-_LAST_YEAR_S: Final = range(253_370_764_800, 253_402_300_800)
-"""The Unix times of the year 9999, which commonly stand for "never"."""
 
 
 def get_time_kind(kind: ArrowType) -> TimeKind | None:
@@ -97,8 +93,8 @@ def _map_leaves(array: Any, path: str, convert: Callable[[Any, str], Any]) -> Ar
 class ParquetTimes:
     """Reads the times for a Parquet schema that Arrow cannot convert, or would convert otherwise.
 
-    Unless the sink's arguments say otherwise, Arrow's rules hold: an integer counts the column's
-    unit, and a naive `datetime` is in UTC. The methods raise `ValueError`.
+    Arrow would take an integer for a count of the column's unit, and a naive `datetime` for UTC.
+    The methods raise `ValueError`.
     """
 
     def __init__(self, schema: ArrowSchema, options: TimeOptions) -> None:
@@ -110,25 +106,6 @@ class ParquetTimes:
             for path, kind in self._types.items()
         }
         options.check_columns(self._types, "the Parquet schema")
-        self._has_options = options.is_set
-        self._assumed_units: dict[str, str] = {
-            path: getattr(kind, "unit", "d" if pa.types.is_date32(kind) else "ms")
-            for path, kind in self._types.items()
-            if not pa.types.is_time(kind) and not self._must_read(int, path)
-        }
-
-    def _check_assumed_unit(self, number: int | None, path: str) -> None:
-        """Reject an integer that is a plausible time only in another unit than its column's."""
-        assumed = self._assumed_units.get(path)
-        if assumed is None or number is None or number * UNIT_NS[assumed] // 10**9 in _LAST_YEAR_S:
-            return
-        units = (e for e in (assumed, *UNITS) if is_plausible_time(number * UNIT_NS[e] // 10**6))
-        if (likely := next(units, assumed)) != assumed:
-            raise ValueError(
-                f"the integer {number} would be stored as {assumed} since 1970, but looks like "
-                f"{likely}; set the sink's time_unit={{{path!r}: {likely!r}}}, or "
-                f"{assumed!r} if that is meant"
-            )
 
     def read_value(self, value: Any, path: str) -> Any:
         """Return a Python value with its times converted."""
@@ -136,15 +113,14 @@ class ParquetTimes:
             return None
         if path in self._readers:
             value = to_builtin_scalar(value)
-            if value.__class__ is int:
-                self._check_assumed_unit(value, path)
+            if isinstance(value, datetime) and self._readers[path].can_skip(value):
+                return value
             return self._read(value, path) if self._must_read(value.__class__, path) else value
         if isinstance(value, dict):
             fields = cast("dict[Any, Any]", value)
             return {name: self.read_value(each, f"{path}.{name}") for name, each in fields.items()}
         items, inner = array_to_list(value), f"{path}.element"
-        lists = Collection if self._has_options else (list, tuple, set)
-        is_list = isinstance(items, lists) and not isinstance(items, str | bytes | bytearray)
+        is_list = isinstance(items, Collection) and not isinstance(items, str | bytes | bytearray)
         if is_list and any(e.startswith(inner) for e in self._types):
             return [self.read_value(each, inner) for each in cast("list[Any]", items)]
         return value
@@ -155,13 +131,11 @@ class ParquetTimes:
 
     def _must_read(self, python: type, path: str) -> bool:
         reader = self._readers[path]
-        if python is int:
-            return bool(reader.unit or reader.pattern)
         if issubclass(python, datetime):
-            return reader.zone is not None
+            return reader.zone is not None or reader.kind is TimeKind.INSTANT
         if issubclass(python, date):
             return reader.kind is not TimeKind.DATE
-        return python in {str, float, Decimal}
+        return python in {str, int, float, Decimal}
 
     def _read(self, value: Any, path: str) -> Any:
         reader = self._readers[path]
@@ -181,14 +155,10 @@ class ParquetTimes:
 
     def _read_array(self, array: ArrowArray, path: str) -> ArrowArray:
         wanted = self._types.get(path)
-        if wanted is None and self._has_options:
+        if wanted is None:
             self._reject_map_for_list(path)
         if wanted is None or array.type == wanted:
             return array
-        if path in self._assumed_units and to_python_type(array.type) is int:
-            numbers = array.cast(getattr(array.type, "value_type", array.type))
-            for each in pc.min_max(numbers).as_py().values():
-                self._check_assumed_unit(each, path)
         if not _has_nanoseconds(wanted):
             array = drop_nanoseconds(array)
         is_same_kind = get_time_kind(array.type) is get_time_kind(wanted)

@@ -173,8 +173,6 @@ class TimeReader:
     unit: str | None = None
     zone: tzinfo | None = None
     pattern: str | None = None
-    assumes_utc: bool = False
-    """Whether a time without a zone is in UTC, instead of ambiguous, if ``zone`` is None."""
 
     def read(self, value: Any) -> Any:
         """Return a `datetime`, `date` or `time`, rounded down to microseconds.
@@ -199,6 +197,12 @@ class TimeReader:
             return found if kind is _INSTANT and found.tzinfo is UTC else self._fit(found)
         except OverflowError:
             raise ValueError("it is out of range") from None
+
+    def can_skip(self, value: object) -> bool:
+        """Return whether a value of the column's own type means the same without `read`."""
+        if self.zone is not None:
+            return False
+        return self.kind is not _INSTANT or getattr(value, "tzinfo", None) is not None
 
     def read_nanoseconds(self, value: Any) -> int:
         """Return the nanoseconds, from 0 to 999, that `read` has dropped from a value."""
@@ -316,8 +320,6 @@ class TimeReader:
                     f"it occurs twice or never in {self.zone}, because the clocks change; write "
                     "times with their UTC offset"
                 ) from None
-        if self.assumes_utc:
-            return found.replace(tzinfo=UTC)
         if self.kind is _INSTANT:
             raise ValueError(
                 "it has no time zone; set the sink's time_zone= to the IANA zone in which it was "

@@ -33,7 +33,7 @@ PLAUSIBLE_UNTIL_MS: Final = 7_258_118_400_000
 A larger number is either in another unit or not a Unix time.
 """
 
-_UNIT_INFERABLE_MIN: Final = 100_000_000
+UNIT_INFERABLE_MIN: Final = 100_000_000
 """The smallest Unix timestamp that is large enough to reveal its unit, such as seconds or ms.
 
 A smaller number is implausible: in every unit, it is a time before March 1973.
@@ -102,8 +102,39 @@ class AmbiguousLocalTimeError(ValueError):
     """A local time lies in a change of the clocks."""
 
 
+def build_missing_zone_error(local: datetime | None) -> ValueError:
+    """Return the error for a naive time that a schema would store as an instant."""
+    return ValueError(
+        f"{local} has no time zone, which the schema's timestamp needs; add the zone, as in "
+        'value.replace(tzinfo=ZoneInfo("America/New_York"))'
+    )
+
+
+class UnknownZone:
+    """Stands for a zone that nobody has declared. It reads local times as UTC, and counts them.
+
+    Attributes:
+        uses: the number of local times that were read.
+        example: the last of them.
+    """
+
+    __slots__ = ("example", "uses")
+
+    def __init__(self) -> None:
+        self.uses = 0
+        self.example: date | None = None
+
+    def assume_utc(self, example: date, count: int = 1) -> tzinfo:
+        self.uses += count
+        self.example = example
+        return UTC
+
+
+type Zone = tzinfo | UnknownZone
+
+
 def parse_timestamp_ms(
-    timestamp: Any, unit: str | None = None, zone: tzinfo = UTC, sent_ms: int | None = None
+    timestamp: Any, unit: str | None = None, zone: Zone = UTC, sent_ms: int | None = None
 ) -> int:
     """Convert a timestamp to milliseconds since 1970.
 
@@ -175,17 +206,19 @@ def load_time_zone(name: str, option: str = "time_zone") -> tzinfo:
         ) from error
 
 
-def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
+def _date_to_ms(timestamp: date, zone: Zone, sent_ms: int | None) -> int:
     """Convert a date or datetime to milliseconds since 1970. A naive value is read in ``zone``.
 
     When the clocks change for daylight saving, a local time can occur twice or not at all.
     The record's Kafka timestamp ``sent_ms`` then decides which moment is meant. Raise
     ValueError if ``sent_ms`` is None, or too far from those moments to decide.
     """
+    if isinstance(timestamp, datetime) and timestamp.tzinfo is not None:
+        return (timestamp - _UNIX_EPOCH) // _MS
+    if isinstance(zone, UnknownZone):
+        zone = zone.assume_utc(timestamp)
     if not isinstance(timestamp, datetime):
         return (datetime.combine(timestamp, time(), zone) - _UNIX_EPOCH) // _MS
-    if timestamp.tzinfo is not None:
-        return (timestamp - _UNIX_EPOCH) // _MS
     before_ms, after_ms = (
         (timestamp.replace(tzinfo=zone, fold=fold) - _UNIX_EPOCH) // _MS for fold in (0, 1)
     )
@@ -207,7 +240,7 @@ def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
     raise AmbiguousLocalTimeError(message)
 
 
-def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | None) -> int:
+def _parse_unitless_number(timestamp: float | str, zone: Zone, sent_ms: int | None) -> int:
     """Convert a numeric timestamp without a known unit to milliseconds since 1970.
 
     The number may be a Unix time, or a date written as digits, such as ``20260307143000``.
@@ -217,7 +250,7 @@ def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | 
     counted_ms = None if unit is None else _number_to_ms(number, unit)
     written = _parse_digits_as_date(str(timestamp), _DATE_YEARS)
     if written is not None:
-        if counted_ms is None or number < _UNIT_INFERABLE_MIN:
+        if counted_ms is None or number < UNIT_INFERABLE_MIN:
             return _date_to_ms(written, zone, sent_ms)
         written_ms = _date_to_ms(written, UTC, None)
         closer_ms = _pick_time_near_kafka_timestamp(sent_ms, written_ms, counted_ms)
@@ -230,7 +263,7 @@ def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | 
             )
             raise ValueError(message)
         return counted_ms if closer_ms == counted_ms else _date_to_ms(written, zone, sent_ms)
-    if counted_ms is None or (isinstance(timestamp, str) and abs(number) < _UNIT_INFERABLE_MIN):
+    if counted_ms is None or (isinstance(timestamp, str) and abs(number) < UNIT_INFERABLE_MIN):
         message = (
             f"{timestamp!s:.40} is neither a date written as YYYYMMDDhhmmss nor a time from 1973 "
             "to 2199 in seconds, milliseconds, microseconds or nanoseconds since 1970"
@@ -306,7 +339,7 @@ def _format_iso_time(ms: int) -> str:
 
 def is_plausible_time(ms: float | None) -> bool:
     """Return whether a number of milliseconds since 1970 is a time from 1973 to 2199."""
-    return ms is not None and _UNIT_INFERABLE_MIN * 1000 <= ms < PLAUSIBLE_UNTIL_MS
+    return ms is not None and UNIT_INFERABLE_MIN * 1000 <= ms < PLAUSIBLE_UNTIL_MS
 
 
 def is_long_numeric_string(text: str) -> bool:
@@ -343,7 +376,7 @@ def _infer_unit(number: float) -> str | None:
     for index, unit in enumerate(UNITS):
         if least <= size < until * 1000**index:
             return unit
-        least = _UNIT_INFERABLE_MIN * 1000 ** (index + 1)
+        least = UNIT_INFERABLE_MIN * 1000 ** (index + 1)
     return None
 
 
@@ -361,14 +394,14 @@ def _seconds_to_ms(seconds: float) -> int:
 
 
 def parse_event_time(
-    timestamp: Any, unit: str | None, zone: tzinfo, sent_ms: int | None = None
+    timestamp: Any, unit: str | None, zone: Zone, sent_ms: int | None = None
 ) -> int:
     """Convert a record's event time to milliseconds since 1970.
 
     This function is stricter than `parse_timestamp_ms`. It rejects times before 1970, and numbers
     whose unit cannot be inferred.
     """
-    is_small = timestamp.__class__ in {int, float} and abs(timestamp) < _UNIT_INFERABLE_MIN
+    is_small = timestamp.__class__ in {int, float} and abs(timestamp) < UNIT_INFERABLE_MIN
     if unit is None and is_small and _parse_digits_as_date(str(timestamp), _DATE_YEARS) is None:
         message = f"cannot infer the unit of the timestamp {timestamp!r} from its magnitude"
         raise ValueError(message)
@@ -380,7 +413,7 @@ def parse_event_time(
 
 
 def parse_event_times(
-    timestamps: list[Any], unit: str | None, zone: tzinfo, sent_ms: Sequence[int] | None = None
+    timestamps: list[Any], unit: str | None, zone: Zone, sent_ms: Sequence[int] | None = None
 ) -> list[int]:
     """Apply `parse_event_time` to several records, whose Kafka timestamps are ``sent_ms``."""
     kinds, found = {*map(type, timestamps)}, None
@@ -422,12 +455,14 @@ def _try_parse_numbers_in_bulk(
     return numbers if per_ms == 1 and kinds == {int} else [int(n // per_ms) for n in numbers]
 
 
-def _try_parse_iso_strings_in_bulk(texts: list[str], zone: tzinfo) -> list[int] | None:
+def _try_parse_iso_strings_in_bulk(texts: list[str], zone: Zone) -> list[int] | None:
     """Convert ISO 8601 strings to Unix ms, or return None if they must be parsed one by one."""
     try:
         times = list(map(datetime.fromisoformat, texts))
     except ValueError:
         return None
+    if isinstance(zone, UnknownZone):
+        return _try_convert_times_of_one_form_in_bulk(times, zone)
     if zone is UTC:
         found = [
             (each - (_NAIVE_UNIX_EPOCH if each.tzinfo is None else _UNIX_EPOCH)) // _MS
@@ -436,6 +471,23 @@ def _try_parse_iso_strings_in_bulk(texts: list[str], zone: tzinfo) -> list[int] 
     else:
         found = _try_convert_local_times_in_bulk(times, zone)
     return found if found and min(found) >= 0 else None
+
+
+def _try_convert_times_of_one_form_in_bulk(
+    times: list[datetime], zone: UnknownZone
+) -> list[int] | None:
+    """Convert datetimes to milliseconds since 1970, if all or none of them are naive."""
+    is_local = times[0].tzinfo is None
+    epoch = _NAIVE_UNIX_EPOCH if is_local else _UNIX_EPOCH
+    try:
+        found = [(each - epoch) // _MS for each in times]
+    except TypeError:
+        return None
+    if min(found) < 0:
+        return None
+    if is_local:
+        zone.assume_utc(times[0], len(times))
+    return found
 
 
 def _try_convert_local_times_in_bulk(times: list[datetime], zone: tzinfo) -> list[int] | None:

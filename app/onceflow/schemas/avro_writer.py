@@ -16,15 +16,16 @@ from __future__ import annotations
 import io
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 from math import inf
 from numbers import Number
 from struct import Struct
-from typing import Any, Final, SupportsInt, cast
+from typing import Any, Final, NoReturn, SupportsInt, cast
 
 import fastavro
 from fastavro.validation import validate
 
+from onceflow.columns.timestamp_parsing import build_missing_zone_error
 from onceflow.limits import AVRO_DEFAULTS_MAX
 from onceflow.schemas.avro_reader import (
     RECORD_TYPES,
@@ -520,7 +521,7 @@ def create_avro_writer(
         content = fastavro.schemaless_reader(io.BytesIO(written[len(prefix) :]), "bytes")  # pyright: ignore[reportUnknownMemberType] - its IO lacks a type
         return prefix + cast("bytes", content)
 
-    converted = (datetime, _assume_utc), (timedelta, _reject_negative_duration)
+    converted = (datetime, _mark_if_naive), (timedelta, _reject_negative_duration)
     form = SerializerInputTypes(
         converted=converted, records=find_records_sharing_a_union(parsed, named)
     )
@@ -532,9 +533,22 @@ def create_avro_writer(
     return lambda value: write_record({WRAPPER_NAME: value}), form
 
 
-def _assume_utc(time: datetime) -> datetime:
-    """Interpret a naive datetime as UTC; fastavro would use the local time zone."""
-    return time if time.tzinfo is not None else time.replace(tzinfo=UTC)
+class _MissingZone(tzinfo):
+    """Fails where fastavro needs a UTC offset: for a ``timestamp``, but no ``local-timestamp``."""
+
+    def utcoffset(self, dt: datetime | None, /) -> NoReturn:
+        raise build_missing_zone_error(dt and dt.replace(tzinfo=None))
+
+    dst = tzname = utcoffset
+
+    def __repr__(self) -> str:
+        """In a union, fastavro reports only that no type fits, and shows the value."""
+        return "<has no time zone, which a timestamp needs>"
+
+
+def _mark_if_naive(time: datetime) -> datetime:
+    """Keep fastavro from reading a naive datetime in the worker's time zone."""
+    return time if time.tzinfo is not None else time.replace(tzinfo=_MissingZone())
 
 
 def _reject_negative_duration(duration: timedelta) -> timedelta:

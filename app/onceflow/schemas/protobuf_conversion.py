@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 from google.protobuf import descriptor_pool, json_format, message_factory
 from google.protobuf.message import DecodeError
 
+from onceflow.columns.timestamp_parsing import build_missing_zone_error
 from onceflow.limits import AVRO_DECIMAL_BYTES_MAX
 from onceflow.public_names import get_public_name
 from onceflow.schemas.decimals import decode_decimal
@@ -246,6 +247,8 @@ def _json_to_message(kind: Any, value: Any) -> Any:
         return value
     message: Any = message_factory.GetMessageClass(kind)()
     if isinstance(value, datetime):
+        if value.tzinfo is None:
+            raise build_missing_zone_error(value)
         message.FromDatetime(value)
         return message
     if isinstance(value, timedelta):

@@ -247,7 +247,9 @@ def _read_and_format_time(
     if isinstance(value, timedelta):
         return write(column, value)
     try:
-        text = (reader.zone is None and write(column, value)) or write(column, reader.read(value))
+        text = (reader.can_skip(value) and write(column, value)) or write(
+            column, reader.read(value)
+        )
     except ValueError as error:
         problem = str(error)
     else:

@@ -307,6 +307,8 @@ class PostgreSQLRowEncoder:
             return False
         if reader.kind is TimeKind.DATE:
             return python is not date
+        if reader.kind is TimeKind.INSTANT:
+            return True  # A `datetime` may lack its zone.
         own = time if reader.kind is TimeKind.TIME else datetime
         return reader.zone is not None or not issubclass(python, own)
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import replace
 from datetime import datetime, time
 from functools import partial
 from typing import Any, Final
@@ -30,7 +29,7 @@ from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
 _DAY: Final = r"\d{4}-\d\d-\d\d"
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
 PLAIN_TEXT: Final = {
-    TimeKind.INSTANT: r"\d{4}-[-+./: \w]*",
+    TimeKind.INSTANT: rf"{_DAY}[T ]{_CLOCK}(?:Z|[+-]\d\d(?::?\d\d)?)",
     TimeKind.LOCAL: rf"{_DAY}(?:[T ]{_CLOCK})?",
     TimeKind.DATE: _DAY,
     TimeKind.TIME: _CLOCK,
@@ -48,19 +47,28 @@ _DATE_DIGITS: Final = re.compile(r"\d{6,8}|\d{4}\.\d{3}")
 _TIME_DIGITS: Final = re.compile(r"(\d{4}|\d{6})(\.\d*)?")
 _WHOLE_MINUTE: Final = re.compile(rf"({_DAY}[Tt ]\d\d:\d\d)\.0+(\s*[Zz+-].*)", re.ASCII)
 """A fraction after the minutes is ambiguous, unless it is zero."""
+_STATES_ZONE: Final = re.compile(
+    r"^(?:[+-]?infinity|epoch|now)$|:\d\d(?:\.\d+)?\s*(?:[ap]m\s*)?(?:\d{4}\s+)?"
+    r"(?:[+-]\d|(?!(?:[ap]m|ad|bc|jan|feb|mar|apr|may|ju[nl]|aug|sep|oct|nov|dec)\b)[a-z])",
+    re.ASCII | re.IGNORECASE,
+)
+"""Finds a zone after the time of day. The server would read any other text as UTC."""
 _WORDS_WITHOUT_ZONE: Final = frozenset({"infinity", "+infinity", "-infinity"})
 _WORDS_WITHOUT_SUFFIX: Final = _WORDS_WITHOUT_ZONE | {"now", "allballs"}
 
 
 def create_time_formatter(reader: TimeReader) -> Callable[[Any], str]:
     """Return a function that formats a value of any type, or raises `SerializationError`."""
-    read = partial(_read_and_format, replace(reader, assumes_utc=True))
+    read = partial(_read_and_format, reader)
     if reader.zone or reader.pattern:
         return read
     is_plain = re.compile(PLAIN_TEXT[reader.kind], re.ASCII).fullmatch
     is_local = reader.kind is TimeKind.LOCAL
+    is_instant = reader.kind is TimeKind.INSTANT
 
     def format_value(value: Any) -> str:
+        if is_instant and value.__class__ is datetime and value.tzinfo is not None:
+            return value.isoformat(" ")
         if value.__class__ is not str:
             return read(value)
         text = value.removesuffix("Z").removesuffix("+00:00") if is_local else value
@@ -85,6 +93,12 @@ def _read_and_format(reader: TimeReader, value: Any) -> str:
                     f"column {reader.path!r} does not accept the str {value[:40]!r}: its year has "
                     "two digits, so the order of day, month and year is unknown; set the sink's "
                     "time_format= for this column, such as '%d/%m/%y', '%m/%d/%y' or '%y/%m/%d'"
+                ) from error
+            elif reader.kind is TimeKind.INSTANT and not _STATES_ZONE.search(value.strip()):
+                raise SerializationError(
+                    f"column {reader.path!r} does not accept the str {value[:40]!r}: it is not in "
+                    "ISO 8601 form, and has no time zone; set the sink's time_format= and "
+                    "time_zone="
                 ) from error
             is_word = value.strip().lower() in _WORDS_WITHOUT_SUFFIX
             return value if is_word else value + _SUFFIXES.get(reader.kind, "")

@@ -50,14 +50,17 @@ def test_suggested_settings_give_the_times_shown(kind, value, expected):
 def test_postgresql_rejects_a_two_digit_year_without_its_format(text, pattern):
     with pytest.raises(SerializationError, match=r"two digits.*time_format="):
         create_time_formatter(TimeReader("at", TimeKind.INSTANT))(text)
-    encode = create_time_formatter(TimeReader("at", TimeKind.INSTANT, pattern=pattern))
+    encode = create_time_formatter(TimeReader("at", TimeKind.LOCAL, pattern=pattern))
     assert encode(text).startswith("2026-02-01 ")
 
 
 def test_postgresql_gets_an_unambiguous_date_in_its_own_spelling():
     encode = create_time_formatter(TimeReader("at", TimeKind.INSTANT))
-    for text in ("infinity", "20260131", "May 1 2024 10:00 CET", "Wed May 1 10:00:00 2024"):
+    for text in ("infinity", "May 1 2024 10:00 PM CET", "Wed May 1 10:00:00 2024 PST"):
         assert encode(text) == text
+    for text in ("20260131", "Wed May 1 10:00:00 2024", "May 1 2024 10:00 PM", "today"):
+        with pytest.raises(SerializationError, match="time_zone="):
+            encode(text)
 
 
 def test_postgresql_accepts_a_zero_fraction_of_a_minute():

@@ -150,11 +150,14 @@ def test_a_decimal_keeps_digits_that_its_schema_did_not_promise():
 
 
 @pytest.mark.usefixtures("in_berlin")
-def test_a_time_without_a_zone_is_utc():
+def test_a_time_without_a_zone_fits_only_a_local_timestamp():
     plain = datetime(2026, 7, 1, 12, 0)  # noqa: DTZ001 - the point
     for name in ("timestamp-millis", "timestamp-micros"):
         ours = OnceflowSerde("AVRO", json.dumps(["null", logical("long", name)]))
-        assert ours.read(ours.write(plain)) == plain.replace(tzinfo=UTC)
+        with pytest.raises(ValueError, match="has no time zone"):
+            ours.write(plain)
+        local = OnceflowSerde("AVRO", json.dumps(["null", logical("long", f"local-{name}")]))
+        assert local.read(local.write(plain)) == plain
         there = plain.replace(tzinfo=timezone(timedelta(hours=2)))
         assert ours.read(ours.write(there)) == there
 

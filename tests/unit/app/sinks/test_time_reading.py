@@ -53,7 +53,7 @@ def test_the_end_of_a_day_is_not_read_as_its_start():
 @pytest.mark.parametrize("is_arrow", [False, True])
 @pytest.mark.parametrize(
     ("number", "unit"),
-    [(MILLIS, "us"), (MILLIS * 1000, None), (0, None)],
+    [(MILLIS, "us"), (MILLIS * 1000, "us"), (0, "s")],
 )
 def test_parquet_stores_a_number_in_the_unit_of_its_column(is_arrow, number, unit):
     encoder = ParquetRowEncoder(pa.schema({"at": INSTANT}), None, TimeOptions(unit))

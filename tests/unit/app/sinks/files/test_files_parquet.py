@@ -302,7 +302,6 @@ NESTINGS = {
 NARROWING_CASTS = {
     "float": (pa.float64(), pa.float32(), 0.5, 1e300),
     "date": (pa.timestamp("us"), pa.date32(), datetime(2026, 1, 2), datetime(2026, 1, 2, 3)),  # noqa: DTZ001
-    "time": (pa.int64(), pa.time64("us"), 5, 10**15),
     "field": (
         pa.struct([("a", pa.int64()), ("b", pa.int64())]),
         pa.struct([("a", pa.int64())]),
