@@ -59,6 +59,7 @@ if TYPE_CHECKING:
         WindowedAggregate,
         Windows,
     )
+    from onceflow.errors import ConfigError
     from onceflow.operate.simulation.seed_sweep import simulate
 
     __version__: str
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Agent",
     "App",
+    "ConfigError",
     "Duration",
     "Found",
     "FoundRow",
@@ -95,6 +97,7 @@ __all__ = [
 _MODULE_OF_EXPORT = {
     "Agent": "onceflow.engine.adapter.agent",
     "App": "onceflow.engine.adapter.app",
+    "ConfigError": "onceflow.errors",
     "Duration": "onceflow.engine.api_types",
     "Found": "onceflow.engine.stores.table_lookup",
     "FoundRow": "onceflow.engine.stores.table_lookup",

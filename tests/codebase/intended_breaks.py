@@ -42,6 +42,7 @@ ANNOUNCED: dict[str, tuple[str, ...]] = {
     ),
     "is_silent": ("onceflow.App.is_silent",),
     "compatibility": ("setting compatibility *",),
+    "time_zone=": ("onceflow.App.topic(time_zone='UTC')",),
     "typed_keys": ("*typed_keys*",),
     "read_change": ("onceflow.debezium.read_change(times='mixed')",),
     **{event: (f"event {event}",) for event in _EVENTS},

@@ -219,8 +219,11 @@ PAGES = (
 )
 """An introduction is Markdown, or the name of a module whose docstring serves as one."""
 
-ALIASES = {"Duration": "A length of time: a number of seconds, or a `timedelta`."}
-"""The type aliases that ``onceflow`` exports, with their descriptions."""
+ALIASES = {
+    "ConfigError": "The same class as [`onceflow.errors.ConfigError`](exceptions.md).",
+    "Duration": "A length of time: a number of seconds, or a `timedelta`.",
+}
+"""The aliases that ``onceflow`` exports, with their descriptions."""
 
 CLASSES = tuple(each for page in PAGES for each in page.classes)
 

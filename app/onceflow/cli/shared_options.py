@@ -25,6 +25,7 @@ def with_dataclass_options[Result, Group](
     """Return a decorator that turns each field of a dataclass into a command-line option.
 
     The decorated command receives an instance of the dataclass ``group`` as its first argument.
+    A further decorator above this one gives it the second argument.
     """
     hints = get_type_hints(group, include_extras=True)
     options = {
@@ -42,9 +43,9 @@ def with_dataclass_options[Result, Group](
     ) -> Callable[..., Result]:
         own = list(signature(function, eval_str=True).parameters.values())[1:]
 
-        def invoke_command(**values: Any) -> Result:
+        def invoke_command(*other_groups: Any, **values: Any) -> Result:
             chosen = group(**{name: values.pop(name) for name in options})
-            return function(chosen, **values)
+            return function(chosen, *other_groups, **values)
 
         described: Any = invoke_command
         described.__doc__ = function.__doc__

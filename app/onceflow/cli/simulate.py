@@ -17,9 +17,9 @@ from onceflow.cli.target_app_options import AppPath
 from onceflow.cli.trial_run import (
     HasHeaders,
     KeySeparator,
+    LineOptions,
     NullText,
     TimeField,
-    build_line_format,
     parse_topic_file_argument,
 )
 from onceflow.errors import ConfigError
@@ -71,7 +71,8 @@ class InputLineFormatOptions:
         files: list[InputFile] = []
         for topic, file in topic_files:
             key = fields.get(topic, fields.get(""))
-            separator = build_line_format(key, self.time, self.key_separator).separator
+            options = LineOptions(key=key, time=self.time, key_separator=self.key_separator)
+            separator = options.build_format().separator
             name, lines = ("the input", None) if file == "-" else (file, file)
             form = key, self.time, separator, self.null, self.has_headers
             files.append(InputFile(topic, name, read_numbered_lines(lines), *form))

@@ -20,12 +20,7 @@ from onceflow.cli.shared_options import (
 )
 from onceflow.cli.target_app_options import KafkaConnectionOptions
 from onceflow.cli.trial_run import (
-    HasHeaders,
-    KeyField,
-    KeySeparator,
-    NullText,
-    TimeField,
-    build_line_format,
+    LineOptions,
     open_input_lines,
 )
 from onceflow.errors import ConfigError
@@ -135,7 +130,9 @@ def read(
 
 @app.command()
 @with_dataclass_options(KafkaConnectionOptions)
+@with_dataclass_options(LineOptions)
 def send(
+    lines: LineOptions,
     options: KafkaConnectionOptions,
     names: AppAndTopicArgument,
     *,
@@ -147,11 +144,6 @@ def send(
             description="The file to read the records from. Default: standard input.",
         ),
     ] = None,
-    key: KeyField = None,
-    time: TimeField = None,
-    key_separator: KeySeparator = None,
-    null: NullText = None,
-    has_headers: HasHeaders = None,
 ) -> None:
     """Send records to a topic, one per line. Each line is a value, for example a JSON object.
 
@@ -164,10 +156,7 @@ def send(
     Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
     """
     target, name = _resolve_cluster_and_topic(options, names)
-    line_format = build_line_format(key, time, key_separator)._replace(
-        null=null, has_headers=has_headers
-    )
-    asyncio.run(_send_input_lines(target, name, file, line_format))
+    asyncio.run(_send_input_lines(target, name, file, lines.build_format()))
 
 
 async def _send_input_lines(

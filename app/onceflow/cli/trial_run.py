@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
+from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from onceflow.cli.console_output import print_message
-from onceflow.cli.shared_options import OutputOption
+from onceflow.cli.shared_options import OutputOption, with_dataclass_options
 from onceflow.cli.target_app_options import AppPath, load_runtime
 from onceflow.errors import ConfigError
 
@@ -83,14 +84,59 @@ TimeField = Annotated[
         "-t",
         metavar="FIELD",
         description="The JSON field, or dotted path, that contains the record's timestamp: ISO "
-        "8601 (UTC if it has no time zone), or seconds, milliseconds, microseconds or nanoseconds "
-        "since 1970. Default: the current time.",
+        "8601, or seconds, milliseconds, microseconds or nanoseconds since 1970. Default: the "
+        "current time.",
+    ),
+]
+TimeZone = Annotated[
+    str | None,
+    typer.Option(
+        "--time-zone",
+        metavar="ZONE",
+        description="The IANA time zone of the values of --time that have no UTC offset, such as "
+        "Europe/Paris. Default: such values are rejected, unless 'try' can tell that no result "
+        "depends on their zone.",
     ),
 ]
 
 
+@dataclass(frozen=True, kw_only=True)
+class LineOptions:
+    """The options that say how to find a record's key and timestamp in an input line."""
+
+    key: KeyField = None
+    time: TimeField = None
+    time_zone: TimeZone = None
+    key_separator: KeySeparator = None
+    null: NullText = None
+    has_headers: HasHeaders = None
+
+    def build_format(self, default_zone: str | None = None) -> LineFormat:
+        from onceflow.columns.timestamp_parsing import load_time_zone
+        from onceflow.operate.records.input_line_encoder import LineFormat
+        from onceflow.operate.records.input_line_reader import KeyTimeExtractor
+
+        separator = self.key_separator
+        if separator is not None and (self.key is not None or self.time is not None):
+            raise ConfigError(
+                "--key-separator cannot be combined with --key or --time. No records were "
+                "processed. Use --key-separator if the key precedes the value, or --key and --time "
+                "to read fields of the value."
+            )
+        name = self.time_zone or default_zone
+        zone = load_time_zone(name, "--time-zone") if name else None
+        return LineFormat(
+            KeyTimeExtractor(self.key, self.time, zone),
+            separator and separator.replace("\\t", "\t"),
+            self.null,
+            self.has_headers,
+        )
+
+
 @app.command(name="try")
+@with_dataclass_options(LineOptions)
 def try_out(
+    lines: LineOptions,
     app_path: AppPath,
     inputs: Annotated[
         list[str] | None,
@@ -102,11 +148,6 @@ def try_out(
         ),
     ] = None,
     *,
-    key: KeyField = None,
-    time: TimeField = None,
-    key_separator: KeySeparator = None,
-    null: NullText = None,
-    has_headers: HasHeaders = None,
     output: OutputOption = "table",
 ) -> None:
     """Run an application on files or standard input, without Kafka, and show its output and state.
@@ -120,16 +161,18 @@ def try_out(
     Example: onceflow try shop:app orders=orders.jsonl payments=payments.jsonl
     """
     from onceflow.cli.record_formatting import LocalRunPrinter
+    from onceflow.engine.tables.time_uses import describe_zone_effect
     from onceflow.observe.logs import configure_logging
     from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun
 
-    application = load_runtime(app_path).app
+    runtime = load_runtime(app_path)
+    application = runtime.app
+    tables = runtime.state_registry.list_state_sources()
+    needs_zone = len(inputs or ()) > 1 or any(map(describe_zone_effect, tables))
     configure_logging(level="CRITICAL", stream=sys.stderr)
     printer = LocalRunPrinter(output)
     with tempfile.TemporaryDirectory(prefix="onceflow-try-") as directory:
-        line_format = build_line_format(key, time, key_separator)._replace(
-            null=null, has_headers=has_headers
-        )
+        line_format = lines.build_format(None if needs_zone else "UTC")
         trial = InMemoryAppRun(application, Path(directory), line_format)
         topic_files = [
             parse_topic_file_argument(each, trial.inputs, trial.patterns)
@@ -140,23 +183,6 @@ def try_out(
     for each in trial.diagnostics:
         print_message(f"{'error' if each in errors else 'warning'}: {each}")
     raise typer.Exit(ConfigError.exit_code if errors else int(printer.has_failures))
-
-
-def build_line_format(key: str | None, time: str | None, separator: str | None) -> LineFormat:
-    """Return the `LineFormat` for the options ``--key``, ``--time`` and ``--key-separator``.
-
-    The format says how to find a record's key and timestamp in an input line.
-    """
-    from onceflow.operate.records.input_line_encoder import LineFormat
-    from onceflow.operate.records.input_line_reader import KeyTimeExtractor
-
-    if separator is not None and (key is not None or time is not None):
-        raise ConfigError(
-            "--key-separator cannot be combined with --key or --time. No records were processed. "
-            "Use --key-separator if the key precedes the value, or --key and --time to read "
-            "fields of the value."
-        )
-    return LineFormat(KeyTimeExtractor(key, time), separator and separator.replace("\\t", "\t"))
 
 
 def parse_topic_file_argument(

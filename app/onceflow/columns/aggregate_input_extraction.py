@@ -104,6 +104,10 @@ class AggregateInputExtractor:
         self._reads_json = bool(roles)
         self.check_keys: Callable[[RecordBatch, list[Any]], None] | None = None
         """Gets the grouping keys of each batch, and raises if one must not be used."""
+        self.check_times: Callable[[RecordBatch, dict[int, object]], None] | None = None
+        """Gets the values of the time field whose zone or unit is unknown, by index; may raise."""
+        self._local_times: dict[int, datetime] = {}
+        """The current batch's naive times, by their value in UTC."""
 
     def extract(self, batch: RecordBatch, seen_ms: int = 0) -> AggregateInputBatch:
         """Extract and validate the columns of a non-empty batch.
@@ -111,6 +115,7 @@ class AggregateInputExtractor:
         ``seen_ms`` is the highest event time of the partition's earlier records.
         """
         documents: list[Any] = []
+        self._local_times.clear()
         if self._reads_json:
             read = None if batch.read is None else partial(self._decode_non_json, batch.read)
             documents = self._decoder.decode(batch.values, batch.blame, read)
@@ -158,7 +163,9 @@ class AggregateInputExtractor:
         row = read(value)
         if row.__class__ is dict and isinstance(at := row.get(self._timestamp), datetime):
             since = (at if at.tzinfo is not None else at.replace(tzinfo=UTC)) - _YEAR_1970
-            row[self._timestamp] = since // timedelta(milliseconds=1)
+            at_ms = row[self._timestamp] = since // timedelta(milliseconds=1)
+            if at.tzinfo is None:
+                self._local_times[at_ms] = at
         return row
 
     def _extract_keys(self, batch: RecordBatch, documents: list[Any]) -> Column:
@@ -201,7 +208,18 @@ class AggregateInputExtractor:
             raise batch.blame(
                 index, what, f"{timestamps[index]} is out of range for a timestamp in milliseconds"
             )
+        if self.check_times is not None and self._timestamp is not None:
+            is_plausible = is_plausible_time(earliest_ms) and is_plausible_time(latest_ms)
+            is_certain = is_plausible and not self._local_times
+            self.check_times(batch, {} if is_certain else self._find_guesses(timestamps))
         return column, latest_ms
+
+    def _find_guesses(self, timestamps: list[int]) -> dict[int, object]:
+        return {
+            index: self._local_times.get(at, at)
+            for index, at in enumerate(timestamps)
+            if at in self._local_times or not is_plausible_time(at)
+        }
 
     def _choose_limit_for_other_unit(self, timestamps: list[int], seen_ms: int) -> int:
         """Return the highest acceptable time in a batch with numbers too large for milliseconds.

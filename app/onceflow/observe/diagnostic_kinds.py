@@ -301,6 +301,16 @@ class DiagnosticKind(StrEnum):
     """The event time of ``table`` is ``ahead_s`` ahead of the wall clock or of a record. Its
     entries may have expired early."""
 
+    AMBIGUOUS_TIME = _row(
+        "ambiguous_time",
+        Severity.ERROR,
+        "Declare the topic with ``time=`` and ``time_zone=``, and give timers and versioned tables "
+        "times with a zone. If the diagnostic is ignored, local times are read as UTC.",
+    )
+    """A result depends on the zone or the unit of times that do not state it. That is the case in
+    calendar windows, windows with an offset, timers and TTLs, and wherever times from different
+    sources are compared. A stray record of this kind only fails."""
+
     IMPLAUSIBLE_WINDOW_TIME = _row(
         "implausible_window_time",
         Severity.ADVICE,

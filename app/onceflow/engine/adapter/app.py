@@ -624,7 +624,7 @@ class App(faust.App):
         select: RecordSelector | None = None,
         time: str | Callable[[Any], Any] | None = None,
         time_unit: Literal["s", "ms", "us", "ns"] | None = None,
-        time_zone: str = "UTC",
+        time_zone: str | None = None,
         idle_after: Duration | None = None,
         **options: Unpack[TopicOptions[K, V]],
     ) -> Topic[K, V]:
@@ -645,6 +645,7 @@ class App(faust.App):
                 timestamp of the record.
             time_unit: The unit of numeric times. None infers the unit from the magnitude.
             time_zone: The time zone of times that do not specify one, such as `"Europe/Berlin"`.
+                With None, such times are accepted only where no result depends on their zone.
             idle_after: The idle timeout in seconds. When a partition has received no record for
                 this long, its watermark advances with the wall clock. With None, the timeout
                 depends on how far the partition's event times usually lag behind the wall clock.
@@ -679,7 +680,7 @@ class App(faust.App):
         made = cast("Topic", super().topic(*topics, **cast("Any", options)))
         if select is not None:
             made.selection = RecordSelection(select)
-        if time is not None or time_unit is not None or time_zone != "UTC":
+        if time is not None or time_unit is not None or time_zone not in {None, "UTC"}:
             times = get_runtime(self).topic_registry.time_extractors
             register_time_source(
                 times, made, EventTimeExtractionSpec.from_arguments(time, time_unit, time_zone)

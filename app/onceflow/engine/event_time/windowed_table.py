@@ -633,7 +633,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             event = reference() if reference is not None else None
         relative: Any = self._get_relative_timestamp
         if relative is not None:
-            return read_window_time(self.table, relative(event))
+            return read_window_time(self.table, relative(event), event)
         if event.__class__ is RecordEvent:
             return event.batch.run.event_times[event.index] / 1000.0
         return super().get_timestamp(event)

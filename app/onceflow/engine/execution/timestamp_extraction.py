@@ -8,7 +8,7 @@ with and does not advance the watermark.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import compress
@@ -22,6 +22,8 @@ from faust.types.models import FieldDescriptorT
 from onceflow.columns.record_field_decoding import DECODE_ERRORS
 from onceflow.columns.timestamp_parsing import (
     UNITS,
+    UnknownZone,
+    Zone,
     load_time_zone,
     parse_event_time,
     parse_event_times,
@@ -30,6 +32,7 @@ from onceflow.decisions.topic_patterns import for_each_topic
 from onceflow.engine.context.faust_internals import model_fields
 from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.batch_slicing import filter_record_run, slice_record_run
+from onceflow.engine.execution.local_time_guard import LocalTimeGuard, TimeUse
 from onceflow.engine.execution.output_timestamp_policy import (
     get_header_or_kafka_times,
     parse_time_headers,
@@ -63,15 +66,17 @@ class EventTimeExtractionSpec(NamedTuple):
     Fields:
         locator: a field name, a dotted path to a nested field, or a function of the value.
         unit: the unit of numeric times, one of `UNITS`; None infers it from their magnitude.
-        zone: the time zone of times that do not specify one.
+        zone: the time zone of times that do not specify one; None if it is unknown.
     """
 
     locator: str | Callable[[Any], Any]
     unit: str | None
-    zone: str
+    zone: str | None
 
     @classmethod
-    def from_arguments(cls, locator: Any, unit: str | None, zone: str) -> EventTimeExtractionSpec:
+    def from_arguments(
+        cls, locator: Any, unit: str | None, zone: str | None
+    ) -> EventTimeExtractionSpec:
         """Build a spec from a topic's timestamp extraction options.
 
         ``locator`` is the ``time=`` argument: a field, a field name, or a function of the record's
@@ -165,9 +170,19 @@ class TimestampExtractor:
         self.source = source
         self._topic = topic
         self._names = source.locator.split(".") if isinstance(source.locator, str) else []
-        self._zone = load_time_zone(source.zone)
+        self._zone = None if source.zone is None else load_time_zone(source.zone)
+        self._guard = LocalTimeGuard(get_context(topic.app).diagnostics)
         if self._names:
             _check_time_field_exists(topic.value_type, self._names[0])
+
+    @property
+    def has_several_sources(self) -> bool:
+        """Whether the topic has event types whose times are declared differently."""
+        return False
+
+    def set_uses(self, find_use: Callable[[str], TimeUse]) -> None:
+        """Adopt what the current dataflow graph says about the times of each topic."""
+        self._guard.set_uses(find_use)
 
     @cached_property
     def _partial_decoder(self) -> _TimeFieldDecoder | None:
@@ -230,12 +245,28 @@ class TimestampExtractor:
             The event times in milliseconds, and a dict from offset to error. If a record's time
             cannot be extracted, the list has `_UNKNOWN_MS` for it, and the dict has its error.
         """
+        unknown = UnknownZone()
         try:
-            return parse_event_times(
-                self._extract_raw_times(run), self.source.unit, self._zone, sent_ms
-            ), {}
+            times_ms = parse_event_times(
+                self._extract_raw_times(run), self.source.unit, self._zone or unknown, sent_ms
+            )
         except Exception:  # noqa: BLE001 - found again with the record that is to blame
             return self._extract_times_one_by_one(run, sent_ms)
+        if 0 < unknown.uses < len(run):
+            return self._extract_times_one_by_one(run, sent_ms)
+        if not unknown.uses and self._guard.count_if_usual(run):
+            return times_ms, {}
+        return self._reject_guesses(run, times_ms, range(unknown.uses), unknown)
+
+    def _reject_guesses(
+        self, run: RecordRun, times_ms: list[int], local: Sequence[int], zone: UnknownZone
+    ) -> tuple[list[int], Mapping[int, Exception]]:
+        """Take the time from the records that the guard fails; see `LocalTimeGuard.check`."""
+        errors = {} if self._zone else self._guard.check(run, times_ms, local, zone.example)
+        if errors:
+            columns = zip(run.offsets, times_ms, strict=True)
+            times_ms = [_UNKNOWN_MS if offset in errors else at_ms for offset, at_ms in columns]
+        return times_ms, errors
 
     def _extract_raw_times(self, run: RecordRun) -> list[Any]:
         """Return each record's time as it appears in the value, before conversion to ms."""
@@ -281,21 +312,24 @@ class TimestampExtractor:
         self, run: RecordRun, sent_ms: list[int]
     ) -> tuple[list[int], dict[int, Exception]]:
         times_ms, untimed = list[int](), dict[int, Exception]()
+        unknown, local = UnknownZone(), list[int]()
         for index, offset in enumerate(run.offsets):
+            record, uses = slice_record_run(run, index, index + 1), unknown.uses
             try:
                 times_ms.append(
-                    self._extract_single_time(
-                        slice_record_run(run, index, index + 1), sent_ms[index]
-                    )
+                    self._extract_single_time(record, self._zone or unknown, sent_ms[index])
                 )
             except ConfigError:
                 raise
             except Exception as error:  # noqa: BLE001 - loop root: the record is to blame
                 times_ms.append(_UNKNOWN_MS)
                 untimed[offset] = explain_decode_error(self._topic, run.values[index], error)
-        return times_ms, untimed
+            else:
+                local += [index] * (unknown.uses > uses)
+        times_ms, errors = self._reject_guesses(run, times_ms, local, unknown)
+        return times_ms, {**untimed, **errors}
 
-    def _extract_single_time(self, record: RecordRun, sent_ms: int) -> int:
+    def _extract_single_time(self, record: RecordRun, zone: Zone, sent_ms: int) -> int:
         """Extract the event time of a single record from its value.
 
         ``sent_ms`` is the time at which the record was sent. It helps to interpret an ambiguous
@@ -305,11 +339,11 @@ class TimestampExtractor:
             # If this fails, a full decode may still succeed, or give a better error.
             with suppress(*DECODE_ERRORS):
                 [raw_time] = self._extract_raw_times(record)
-                return parse_event_time(raw_time, self.source.unit, self._zone, sent_ms)
+                return parse_event_time(raw_time, self.source.unit, zone, sent_ms)
         values = self._decode_values(record)
         try:
             [raw_time] = self._read_raw_times(record, values)
-            return parse_event_time(raw_time, self.source.unit, self._zone, sent_ms)
+            return parse_event_time(raw_time, self.source.unit, zone, sent_ms)
         except ConfigError:
             raise
         except Exception as error:
@@ -332,6 +366,14 @@ class SharedTopicExtractor(TimestampExtractor):
         topic = first._topic  # noqa: SLF001 - of the base class
         super().__init__(topic, first.source)
         self.by_selection = {topic.selection: first}
+
+    @property
+    def has_several_sources(self) -> bool:
+        return len({each.source for each in self.by_selection.values()}) > 1
+
+    def set_uses(self, find_use: Callable[[str], TimeUse]) -> None:
+        for each in self.by_selection.values():
+            each.set_uses(find_use)
 
     def check_readers(self, name: str) -> None:
         """Raise `ConfigError` if an agent may get records of the topic that have no time."""

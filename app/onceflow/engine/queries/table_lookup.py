@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from onceflow.decisions.query_routing import ReadConsistency
-from onceflow.engine.event_time.time_arguments import to_unix_seconds
+from onceflow.engine.event_time.time_arguments import read_query_time
 from onceflow.engine.event_time.windowed_table import WindowedCodec
 from onceflow.engine.execution.external_call_guard import unguarded
 from onceflow.engine.execution.uncommitted_writes import UncommittedRows, UncommittedWrites
@@ -150,7 +150,7 @@ def _window_type(source: object) -> WindowType:
 
 
 def _to_ms(timestamp: Any) -> int | None:
-    return None if timestamp is None else round(to_unix_seconds(timestamp) * 1000)
+    return None if timestamp is None else round(read_query_time(timestamp) * 1000)
 
 
 def _window_to_seconds(window: dict[str, int] | None) -> tuple[float, float] | None:

@@ -89,6 +89,7 @@ from onceflow.engine.stores.key_placement import JoinedTopics
 from onceflow.engine.stores.placement_rules import PlacementRules
 from onceflow.engine.stores.store_manager import StoreManager
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+from onceflow.engine.tables.time_uses import with_time_uses
 from onceflow.engine.tasks.task_manager import TaskManager
 from onceflow.engine.tasks.unreadable_records import UnreadableRecordHandler
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -226,11 +227,8 @@ class EngineComponents:
             topic_creator=self.topic_creator,
             on_send_waiting=self.inbox.awake.set,
         )
-        self.graph = DataflowGraph(
-            context=context,
-            state=self.state_registry,
-            on_change=self.sender.set_plan,
-        )
+        on_change = with_time_uses(self.sender.set_plan, self.state_registry, self.topic_registry)
+        self.graph = DataflowGraph(context=context, state=self.state_registry, on_change=on_change)
         self.store_failures = StoreFailureHandler(
             context=context,
             gate=self.gate,

@@ -29,6 +29,7 @@ from mode.utils.times import want_seconds
 from onceflow.decisions.dataflow import Access
 from onceflow.decisions.event_time.calendar_grid import UNITS
 from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
+from onceflow.decisions.event_time.time_guesses import GuessTally
 from onceflow.engine.api_types import K, V
 from onceflow.engine.context.worker_context import WorkerContext, get_context
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
@@ -200,6 +201,7 @@ class StoredTable(TableMapping[K, V]):
         kind: the kind of table. It defines what is stored, and when entries expire or fire.
         windows: the table's tumbling, hopping or calendar windows; None if it has none.
         key_index_table: the key index of a windowed table with ``key_index=True``.
+        time_guesses: counts the times that the program gives the table; see `time_arguments`.
         test_partition: the partition that is used under `agent.test_context`, where records have no
             offset.
         per_partition: whether the program means each partition to have entries of its own.
@@ -299,6 +301,7 @@ class StoredTable(TableMapping[K, V]):
             self.name, diagnostics, partial(get_current_ref, None)
         )
         self.per_partition = per_partition
+        self.time_guesses = GuessTally()
         self._async_read_guard = AsyncCallTableReadGuard(self.name, diagnostics)
         self._has_default_late = late is None
         self.late = None if late is None else resolve_late_topic(app, late, str(name))

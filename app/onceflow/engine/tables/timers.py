@@ -14,7 +14,7 @@ from faust.types import AppT
 from onceflow.decisions.event_time.timer_index import TimerOrSession, timer_due_ms
 from onceflow.engine.api_types import Clock, Duration, Instant, K, V, V_co
 from onceflow.engine.event_time.callback_order_warnings import FiredEntries
-from onceflow.engine.event_time.time_arguments import to_unix_seconds
+from onceflow.engine.event_time.time_arguments import read_instant
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
@@ -226,15 +226,15 @@ class Timers(Table[K, Timer[V]]):
 
         Args:
             key: The key, of any type that a table accepts.
-            at: The time, in seconds since the Unix epoch or as a `datetime`. A naive `datetime` is
-                UTC. The time may be in the past.
+            at: The time, in seconds since the Unix epoch or as a `datetime` with a time zone.
+                The time may be in the past.
             value: The value to pass to `on_due`.
 
         Raises:
             ValueError: `at` is not a valid time.
             OutsideRecord: The method was called outside an agent or callback.
         """
-        at_s = to_unix_seconds(at)
+        at_s = read_instant(self, at)
         if not abs(at_s) < _TIMESTAMP_S_MAX:
             raise ValueError(
                 f"Timers {self.name}: {at!r} is not a valid time. The timer was not set. Pass a "

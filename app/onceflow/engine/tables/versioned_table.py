@@ -33,7 +33,7 @@ from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.context.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
-from onceflow.engine.event_time.time_arguments import to_unix_seconds
+from onceflow.engine.event_time.time_arguments import read_instant
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
@@ -362,7 +362,7 @@ class KeyVersions(ValueOperand, Generic[V_co]):
         If the key had no value, the result is the table's default, or None.
 
         Args:
-            moment: Seconds since the Unix epoch, or a `datetime`. A naive `datetime` is UTC.
+            moment: Seconds since the Unix epoch, or a `datetime` with a time zone.
 
         Raises:
             HistoryGone: `moment` is older than the table's `history`, and the value has changed
@@ -528,7 +528,7 @@ class VersionedTable(Table[K, V]):
         return self._value_codec.decode_value(row)
 
     def _find_row_at(self, key: Any, timestamp: Any) -> bytes | None:
-        at_s = timestamp if timestamp.__class__ is float else to_unix_seconds(timestamp)
+        at_s = read_instant(self, timestamp)
         if not abs(at_s) < _TIMESTAMP_S_MAX:  # also rejects NaN
             raise ValueError(
                 f"Table {self.name}: {timestamp!r} is not a valid time. Pass a Unix timestamp in "

@@ -48,6 +48,7 @@ from onceflow.engine.event_time.late_records import (
     build_origin_headers,
     send_late_record,
 )
+from onceflow.engine.event_time.time_arguments import TimeFieldGuard
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.execution.gate import get_delivery_gate
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
@@ -329,6 +330,10 @@ class WindowedAggregate(LookupMixin):
         if late:
             self._divert_late_records(record, batch, late, part)
 
+    @cached_property
+    def _time_field_guard(self) -> TimeFieldGuard:
+        return TimeFieldGuard(self._context.diagnostics, self.name)
+
     def _check_keys(self, placement: KeyPlacement, batch: RecordBatch, keys: list[Any]) -> None:
         """Refuse the grouping keys that do not belong to the keys of the batch's records."""
         checked = self._checked_keys.setdefault(batch.partition, set())
@@ -435,6 +440,8 @@ class WindowedAggregate(LookupMixin):
             )
         if self.placement is not None:
             part.fold.extractor.check_keys = partial(self._check_keys, self.placement)
+        if not self.spec.grid.is_regular:
+            part.fold.extractor.check_times = self._time_field_guard.check
         part.keeps_expired = self._context.is_rescale_settling
 
     def _select_partition_factory(

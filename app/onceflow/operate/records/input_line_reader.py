@@ -13,13 +13,13 @@ import io
 import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator
-from datetime import date
+from datetime import date, tzinfo
 from io import FileIO, RawIOBase
 from stat import S_ISREG
 from typing import Any, NamedTuple, cast
 
 from onceflow.columns.time_reading import parse_unambiguous_text
-from onceflow.columns.timestamp_parsing import parse_timestamp_ms
+from onceflow.columns.timestamp_parsing import UnknownZone, Zone, parse_timestamp_ms
 from onceflow.errors import ConfigError
 from onceflow.serialization.json_parsing import encode_plain_json, read_json
 from onceflow.text_sanitizing import encode_utf8
@@ -159,7 +159,10 @@ async def stream_line_batches(
 class KeyTimeExtractor:
     """Extracts a record's key and timestamp from named fields of a line's JSON object."""
 
-    def __init__(self, key: str | None = None, time: str | None = None) -> None:
+    def __init__(
+        self, key: str | None = None, time: str | None = None, zone: tzinfo | None = None
+    ) -> None:
+        self._zone = zone
         self._key = key
         self._time = time
         self._had_key = False
@@ -201,8 +204,9 @@ class KeyTimeExtractor:
         time = _get_nested_field(fields, self._time)
         if time is _MISSING:
             raise _build_missing_field_error(line, fields, self._time)
+        unknown = UnknownZone()
         try:
-            return parse_timestamp_s(time)
+            time_s = parse_timestamp_s(time, self._zone or unknown)
         except ValueError as error:
             raise build_line_error(
                 line,
@@ -210,6 +214,13 @@ class KeyTimeExtractor:
                 "Use ISO 8601, such as 2026-01-31T15:00:00Z, or seconds, milliseconds, "
                 "microseconds or nanoseconds since 1970",
             ) from error
+        if unknown.uses:
+            raise build_line_error(
+                line,
+                f"has a time without a UTC offset in {self._time!r}: {unknown.example}",
+                "Add its zone, as in --time-zone America/New_York or --time-zone UTC",
+            )
+        return time_s
 
 
 def _get_nested_field(value: Any, path: str) -> Any:
@@ -265,7 +276,7 @@ def encode_line_key(encode: Callable[[Any], Any], key: Any) -> bytes | None:
     return written.encode() if isinstance(written, str) else encode_plain_json(key)
 
 
-def parse_timestamp_s(time: Any) -> float:
+def parse_timestamp_s(time: Any, zone: Zone) -> float:
     """Parse a time into seconds since 1970.
 
     The time is truncated to milliseconds, because rounding could move it into the next window.
@@ -274,9 +285,9 @@ def parse_timestamp_s(time: Any) -> float:
         ValueError: The format is unknown or ambiguous, or the time is after the year 9999.
     """
     try:
-        return parse_timestamp_ms(time) / 1000
+        return parse_timestamp_ms(time, None, zone) / 1000
     except ValueError:
         written = parse_unambiguous_text(time.strip()) if isinstance(time, str) else None
         if not isinstance(written, date):
             raise
-        return parse_timestamp_ms(written) / 1000
+        return parse_timestamp_ms(written, None, zone) / 1000

@@ -9,6 +9,7 @@ import resource
 import signal
 import socket
 import sys
+from datetime import UTC
 from importlib import import_module
 from types import FrameType, ModuleType
 from typing import Any, Final
@@ -200,8 +201,9 @@ def _inspect_app(
 
 
 async def _encode_input_file(app: Any, file: InputFile) -> list[InputRecord]:
+    # The runs are only compared with each other, so any zone will do for local times.
     line_format = LineFormat(
-        KeyTimeExtractor(file.key, file.time), file.separator, file.null, file.has_headers
+        KeyTimeExtractor(file.key, file.time, UTC), file.separator, file.null, file.has_headers
     )
     encoder = LineToRecordEncoder(app, file.topic, line_format)
     records: list[InputRecord] = []

@@ -119,9 +119,10 @@ def test_each_file_is_for_a_topic(run, tmp_path):
     code, _, err = run(SHOP + JOINED, "a=b.jsonl")
     assert code == 2
     assert "the application reads orders, payments" in err
-    code, out, _ = run(
-        SHOP + JOINED, "orders=a=b.jsonl", "payments=p.jsonl", "--key", "customer", "--time", "at"
-    )
+    words = ("orders=a=b.jsonl", "payments=p.jsonl", "--key", "customer", "--time", "at")
+    code, _, err = run(SHOP + JOINED, *words)
+    assert (code, "--time-zone" in err) == (2, True)
+    code, out, _ = run(SHOP + JOINED, *words, "--time-zone", "Europe/Paris")
     assert code == 0
     assert [line.split()[1] for line in out.splitlines() if line.startswith("unpaid")] == ["ann"]
 

@@ -75,6 +75,11 @@ SPLIT = (("topic_partitions", 4),)
 PRICES = "prices = topic('prices')\nt = app.Table('t').follow(prices)"
 
 ERRORS = {
+    "ambiguous_time": Program(
+        "t = count().tumbling('day', grace=0)",
+        "t[k] += x",
+        agent="topic('usage', time=lambda _: '2026-02-02 00:30')",
+    ),
     "order_not_kept": Program(SEND_LISTS, "t[k] += x", agent="usage, order='time'"),
     "record_key_elsewhere": Program(
         "t = count()", "t[k] += x", place("usage", lambda _: 0), settings=SPLIT

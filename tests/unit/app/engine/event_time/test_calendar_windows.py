@@ -199,7 +199,8 @@ async def test_timers_fire_between_calendar_windows_and_global_tables_have_them(
 
 
 async def test_a_field_may_have_a_time_before_1970_or_an_absurd_one(tmp_path):
-    app, times = onceflow.App("shop", topic_partitions=1), [at("1968-02-29T12:00Z"), 1e12, -1e15]
+    app = onceflow.App("shop", topic_partitions=1, ignore_diagnostics=["ambiguous_time"])
+    times = [at("1968-02-29T12:00Z"), 1e12, -1e15]
     months = app.Table("months", default=int).tumbling("month", zone="Europe/London")
     months = months.relative_to(lambda event: event.value)
 

@@ -240,11 +240,11 @@ async def test_tables_may_be_relative_to_a_field_a_timestamp_or_the_wall_clock(a
 
     counts = app.Table("counts", default=int).tumbling(10)
     by_field = counts.relative_to_field(Sale.at)
-    fixed = counts.relative_to(205.0)
+    fixed = counts.relative_to(1_000_000_205.0)
     by_clock = counts.relative_to_now()
     by_stream = counts.relative_to_stream()
     driver = TableDriver(app, tmp_path).open()
-    with driver.record(timestamp=5, value=Sale(at=105.0)):
+    with driver.record(timestamp=5, value=Sale(at=1_000_000_105.0)):
         by_field["a"] += 1
         fixed["a"] += 1
         by_clock["a"] += 1
@@ -252,7 +252,7 @@ async def test_tables_may_be_relative_to_a_field_a_timestamp_or_the_wall_clock(a
         assert by_field["a"].value() == 1
         assert by_clock["a"].now() == 1
     starts = sorted(start for _, start in windows_of(counts))
-    assert starts[:3] == [0, 100, 200]
+    assert starts[:3] == [0, 1_000_000_100, 1_000_000_200]
     assert starts[3] > 1_700_000_000
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+from datetime import UTC
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -45,7 +47,7 @@ TIMES = {
 
 @pytest.mark.parametrize("time", TIMES.values(), ids=TIMES)
 def test_a_time_is_read_in_every_usual_form(time):
-    assert parse_timestamp_s(time) in {NOON, NOON + 0.123}
+    assert parse_timestamp_s(time, UTC) in {NOON, NOON + 0.123}
 
 
 @pytest.mark.parametrize(
@@ -58,7 +60,7 @@ def test_a_time_is_read_in_every_usual_form(time):
     ],
 )
 def test_a_time_stays_in_its_second_and_year(time, second):
-    assert parse_timestamp_s(time) == second
+    assert parse_timestamp_s(time, UTC) == second
 
 
 @pytest.mark.parametrize(
@@ -69,6 +71,14 @@ def test_an_invalid_time_is_reported_with_the_line_and_a_remedy(time):
         ConfigError, match=r"^Line 3 has no valid timestamp in 'at': .*Use ISO 8601"
     ):
         KeyTimeExtractor(time="at").extract(InputLine(3, json.dumps({"at": time})))
+
+
+@pytest.mark.parametrize("time", ["2026-07-01 14:00", 20260701140000, "1 Jul 2026 14:00"])
+def test_a_local_time_needs_its_zone(time):
+    line = InputLine(3, json.dumps({"at": time}))
+    with pytest.raises(ConfigError, match=r"^Line 3 .*2026-07-01 14:00.*--time-zone"):
+        KeyTimeExtractor(time="at").extract(line)
+    assert KeyTimeExtractor(None, "at", ZoneInfo("Europe/Berlin")).extract(line) == (None, NOON)
 
 
 async def ignore(stream):
