@@ -9,13 +9,15 @@ reaches one partition just before the others, makes a topic look live.
 If the whole topic pauses, the partition waits until a sibling's own idle timeout has expired, and
 then advances with the wall clock as that sibling does.
 
+The siblings of a dormant partition also include the partitions of its peers (`topic_peers`).
+
 The partition's owner advances the watermark, and commits it as usual. So its own timers fire first,
 and the readers of its output need no rule of their own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import NamedTuple
 
 from onceflow.decisions.event_time.watermarks import (
@@ -33,7 +35,7 @@ class SiblingSnapshot(NamedTuple):
     watermark_ms: int | None
 
 
-class TopicDelayEstimator:
+class TopicDelayEstimator[K: Hashable]:
     """Watches a topic during one idle period of one of its partitions.
 
     Args:
@@ -51,10 +53,10 @@ class TopicDelayEstimator:
         self._idle_timeout = idle_timeout
         self._needs_records = has_own_samples and not has_senders
         self._forgets_peaks = has_senders and not has_own_samples
-        self._first: Mapping[int, SiblingSnapshot] = {}
+        self._first: Mapping[K, SiblingSnapshot] = {}
         self._newest_ms = 0
         self._delay_ms: int | None = None
-        self._offsets: Mapping[int, int | None] = {}
+        self._offsets: Mapping[K, int | None] = {}
         self._paused_ms = self._moved_ms = 0
         """When an offset has last changed, and when the newest watermark has."""
         self._sibling_lag_ms: int | None = None
@@ -63,20 +65,20 @@ class TopicDelayEstimator:
         self._peaks: list[tuple[int, int]] = []
         """Pairs of a time, and the highest age since then. The ages decrease along the list."""
 
-    def add_poll(self, siblings: Mapping[int, SiblingSnapshot], now_ms: int, wall_ms: int) -> None:
-        """Update the estimate from the topic's partitions, by number."""
+    def add_poll(self, siblings: Mapping[K, SiblingSnapshot], now_ms: int, wall_ms: int) -> None:
+        """Update the estimate from the siblings, and the partition itself."""
         first = self._first = self._first or siblings
         before_ms = self._newest_ms
         self._newest_ms = max(
             (
                 at.watermark_ms or 0
-                for number, at in siblings.items()
-                if not self._needs_records or at.offset != first.get(number, at).offset
+                for each, at in siblings.items()
+                if not self._needs_records or at.offset != first.get(each, at).offset
             ),
             default=0,
         )
         age_ms, has_moved = max(0, wall_ms - self._newest_ms), self._newest_ms != before_ms
-        if (offsets := {number: at.offset for number, at in siblings.items()}) != self._offsets:
+        if (offsets := {each: at.offset for each, at in siblings.items()}) != self._offsets:
             self._offsets, self._paused_ms, self._sibling_lag_ms = offsets, now_ms, None
         elif has_moved and age_ms <= HOLD_MS_MAX:
             self._sibling_lag_ms = min(age_ms, self._sibling_lag_ms or age_ms)

@@ -16,12 +16,11 @@ forwarded records. The reader of a downstream partition repeats these steps:
 An idle source's watermark may advance even without records. The worker that owns the source then
 commits the watermark once a second, while anything waits for it (`engine.watermarks.idle_mode`).
 
-A source whose watermark stands still, or advances far behind the wall clock, holds back the
-combined watermark. So a source is ignored once it has been fully read and has had no record for
-`HOLD_MS_MAX`, or for its idle timeout if that is longer. There are four exceptions:
+A dormant source follows the live ones (`topic_peers`). If none is live, a source whose watermark
+stands still, or advances far behind the wall clock, holds back the combined watermark. So a source
+is ignored once it has been fully read and has had no record for `HOLD_MS_MAX`, or for its idle
+timeout if that is longer. There are three exceptions:
 
-- The reference data of a table join is often old. While another source is live, it is ignored
-  after the idle timeout that its topic declares.
 - A source that never had a record is ignored after its idle timeout. Unless its topic declares
   one, that follows from the delay of the other sources.
 - A source may itself be downstream of a ``group_by``. It may then look idle just because its own
@@ -73,8 +72,6 @@ class SourcePartitionSnapshot(NamedTuple):
             previous watermark.
         quiet_ms: for how long the offset backup shows the partition at ``offset``. It is None if
             an unchanged offset is no reason to ignore the partition.
-        has_fixed_timeout: whether the partition feeds a table join, and only its topic's
-            ``idle_after=`` can advance the watermark without a record.
     """
 
     offset: int | None
@@ -82,7 +79,12 @@ class SourcePartitionSnapshot(NamedTuple):
     is_read: bool
     has_due_left: bool = False
     quiet_ms: int | None = None
-    has_fixed_timeout: bool = False
+
+    def limit_to(self, limit_ms: int | None) -> SourcePartitionSnapshot:
+        """Return a copy whose watermark is at most ``limit_ms``, if there is such a limit."""
+        if limit_ms is None or self.watermark_ms is None:
+            return self
+        return self._replace(watermark_ms=min(self.watermark_ms, limit_ms))
 
 
 class _SourcePartitionState(NamedTuple):
@@ -114,23 +116,6 @@ class _SourcePartitionState(NamedTuple):
             and now_ms - self.active_ms >= HOLD_MS_MAX
         )
         return self.active_ms if has_reached_limit else self.since_ms
-
-
-def _find_outdated_sources(
-    sources: Mapping[Partition, _SourcePartitionState], age_ms: Callable[[int], int]
-) -> set[Partition]:
-    """Return the sources whose fixed idle timeouts have expired far behind a live source.
-
-    Their watermarks advance with the wall clock, so they would never catch up.
-    """
-    known = {p: at.snapshot.watermark_ms for p, at in sources.items()}
-    ages_ms = {each: age_ms(at_ms) for each, at_ms in known.items() if at_ms is not None}
-    if min(ages_ms.values(), default=0) > CURRENT_AGE_MS_MAX:
-        return set()
-    idle = [
-        p for p, at in sources.items() if at.is_idle_advancing and at.snapshot.has_fixed_timeout
-    ]
-    return {each for each in idle if ages_ms.get(each, 0) > CURRENT_AGE_MS_MAX}
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,11 +171,9 @@ class SourceWatermarks:
         delay_ms = max(ages_ms, default=0)
         timeouts = {topic: idle_timeout(topic) for topic in {each.topic for each in sources}}
         idle = {p: at.get_idle_since_ms(now_ms, timeouts[p.topic]) for p, at in sources.items()}
-        outdated = _find_outdated_sources(sources, age_ms)
         marks = [
             WatermarkBlockingPartition(partition, at.snapshot.watermark_ms)
             for partition, at in sorted(sources.items())
-            if partition not in outdated
         ]
         holding = [
             each

@@ -20,9 +20,10 @@ less than a configured minimum. An application can also set an exact timeout for
 - Live data has a short delay, so its last window closes without another record.
 - Historical data has a delay of days, so a pause in the data closes nothing.
 - A partition whose estimate leaves it behind the rest of a live topic follows that topic
-  (`decisions.event_time.topic_delay`).
+  (`decisions.event_time.topic_delay`). A dormant one also follows the live topics that it
+  meets (`decisions.event_time.topic_peers`).
 
-A long timeout must not stall a table that has other inputs. So a table ignores a
+A long timeout must not stall a table whose inputs are all behind. So a table ignores a
 partition that has been idle for `HOLD_MS_MAX`, unless the application has configured a
 longer wait (`PartitionIdleTimeout`).
 
@@ -191,11 +192,13 @@ class Progress(NamedTuple):
         unconfirmed_ms: the time since the broker last showed that the partition is caught up.
             Records may have arrived since, so this time does not advance the watermark.
         prior_age_ms: the age of `InputWatermark.highest_ms` before this transaction.
-        topic_watermark_ms: the watermark that the rest of the topic gives to an idle partition.
+        topic_watermark_ms: the watermark that its topic or its peers give to an idle partition.
         has_sender_backlog: whether the application is behind in the input that it sends here.
         spare_ms: how far tables may pass ``limit_ms`` while the partition is idle. It is None
             unless the partition gets the results of a stage, which need no new input.
         is_unused: whether such a partition has had no record, and has the senders' watermark.
+        scanned_ms: the time up to which no unknown topic of a pattern can have had records. The
+            watermark does not pass it. It is None if no pattern matters to the partition.
     """
 
     latest_ms: int | None = None
@@ -210,6 +213,7 @@ class Progress(NamedTuple):
     has_sender_backlog: bool = False
     spare_ms: int | None = None
     is_unused: bool = False
+    scanned_ms: int | None = None
 
     @property
     def sender_ms(self) -> int | None:
@@ -287,6 +291,8 @@ class InputWatermark(Struct, frozen=True):
     """The start and the end of the last idle period, until the next record is processed."""
     _last_idle_since_ms: int | None = None
     _record_ms: int = 0
+    _first_sampled_ms: int = 0
+    """The event time of the first sample, or 0 if an earlier owner has taken it."""
 
     @classmethod
     def from_takeover(
@@ -337,6 +343,11 @@ class InputWatermark(Struct, frozen=True):
         return self._record_ms or self.base_ms or 0
 
     @property
+    def sampled_span_ms(self) -> int:
+        """The event time that the records have covered since the first sample of the delay."""
+        return self.latest_record_ms - self._first_sampled_ms
+
+    @property
     def has_advanced_while_idle(self) -> bool:
         """Whether the watermark has advanced because the partition is idle."""
         return (self.watermark_ms or 0) > (self.base_ms or 0)
@@ -352,15 +363,13 @@ class InputWatermark(Struct, frozen=True):
         )
 
     def is_left_behind(
-        self, now_ms: int, idle_timeout: PartitionIdleTimeout, age_ms: Callable[[int], int]
+        self, now_ms: int, lag_ms_max: int, age_ms: Callable[[int], int], *, is_exact: bool
     ) -> bool:
-        """Return whether the partition is idle, and would lag by more than the minimum timeout."""
-        if self.idle_since_ms is None or self.base_ms is None:
+        """Return whether the partition is idle, and its own timeout leaves it that far behind."""
+        if self.idle_since_ms is None or self.base_ms is None or self.follows_upstream:
             return False
         idle_ms = now_ms - self.idle_since_ms + self.prior_idle_ms
-        lag_ms = age_ms(self.base_ms) - idle_ms + 2 * self.delay_ms
-        is_estimated = not (idle_timeout.is_exact or self.follows_upstream)
-        return is_estimated and lag_ms > idle_timeout.idle_after_ms
+        return age_ms(self.base_ms) - idle_ms + (0 if is_exact else 2 * self.delay_ms) > lag_ms_max
 
     def is_holding_back(
         self, now_ms: int, idle_timeout: PartitionIdleTimeout, peer_delay_ms: int
@@ -474,6 +483,8 @@ class InputWatermark(Struct, frozen=True):
     def _cap_watermark_at_limit(self, reached_ms: int | None, progress: Progress) -> int | None:
         if reached_ms is not None and progress.limit_ms is not None:
             reached_ms = min(reached_ms, progress.limit_ms) or None
+        if reached_ms is not None and progress.scanned_ms is not None:
+            reached_ms = min(reached_ms, progress.scanned_ms)
         return max_ignoring_none(self.watermark_ms, reached_ms)
 
     def _idle_watermark_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int | None:
@@ -504,6 +515,7 @@ class InputWatermark(Struct, frozen=True):
             not self.ages_ms
             or now_ms - self._age_sampled_ms >= _AGE_SAMPLE_INTERVAL_MS
             or now_ms - idle_since_ms >= idle_timeout.idle_after_ms
+            or (age_ms or 0) <= CURRENT_AGE_MS_MAX < HOLD_MS_MAX < self.delay_ms  # History is over.
         )
         if age_ms is None or not is_due:
             return structs.replace(self, prior_idle_ms=0)
@@ -511,7 +523,14 @@ class InputWatermark(Struct, frozen=True):
         is_out_of_order = (progress.latest_ms or 0) < (self.base_ms or 0)
         if is_out_of_order and not self.ages_ms:
             ages_ms = self.estimated_delay_ms, age_ms  # A late record is never the only sample.
-        return structs.replace(self, ages_ms=ages_ms, prior_idle_ms=0, _age_sampled_ms=now_ms)
+        first_ms = (progress.latest_ms or 0) + (progress.latest_age_ms or 0) - age_ms
+        return structs.replace(
+            self,
+            ages_ms=ages_ms,
+            prior_idle_ms=0,
+            _age_sampled_ms=now_ms,
+            _first_sampled_ms=self._first_sampled_ms if self.ages_ms else first_ms,
+        )
 
 
 class WatermarkBlockingPartition(NamedTuple):

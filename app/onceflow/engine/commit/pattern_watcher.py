@@ -11,6 +11,9 @@ three rules make that safe:
   that has a further topic, the epoch is aborted.
 - Before it sends offsets, a transaction confirms the ids of the topics. Kafka may still accept an
   old offset for a recreated topic, so a takeover ignores offsets whose backup has another id.
+
+Watermarks do not pass the last scan (`ScanLimit`). While any waits for that, the worker checks the
+names of the topics about once a second, and scans as soon as there is a new one.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from onceflow.decisions.event_time.topic_peers import DORMANT_AFTER_MS
+from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.serde.structured_value_encoder import iter_input_topics
 from onceflow.environment import env
@@ -36,11 +41,15 @@ if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_effects import PositionToCommit
     from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
     from onceflow.engine.topology.pattern_resolver import PatternResolver, PatternScan
+    from onceflow.engine.watermarks.scan_limit import ScanLimit
 
 log = EventLogger(__name__)
 
 SCAN_INTERVAL_S = 10.0
 """How often a worker lists the cluster's topics, which is one metadata request."""
+
+_CHECK_TIME_SHARE = 0.1
+"""The share of the time that a worker may spend on checks for new names, as in a large cluster."""
 
 
 @dataclass(eq=False)
@@ -49,6 +58,7 @@ class PatternWatcher:
 
     resolver: PatternResolver
     growth: PartitionGrowthGuard
+    limit: ScanLimit
 
     def __post_init__(self) -> None:
         self._membership = self.growth.membership
@@ -56,6 +66,10 @@ class PatternWatcher:
         self._topology, self._backup = self._context.topology, self.resolver.backup
         self._lock = asyncio.Lock()
         self._scanned_s = -math.inf
+        self._next_check_s = -math.inf
+        self._settled = frozenset[str]()
+        self._waiting_ms: dict[str, int] = {}
+        """Since when each topic of `PatternScan.waiting` has waited."""
         self._last_error: BaseException | None = None
         self._logged: set[tuple[LogEvent, str, str]] = set()
         self._lags: dict[Partition, tuple[int, int]] = {}
@@ -64,7 +78,10 @@ class PatternWatcher:
     async def start(self) -> None:
         """Resolve the patterns, before anything is derived from the topics that agents read."""
         if self._topology.patterns:
-            self._log_changes(await self.resolver.resolve())
+            began_ms = wall_ms()
+            scan = await self.resolver.resolve()
+            self._log_changes(scan)
+            self._settle(scan, began_ms)
             self.resolver.check_placeholders()
 
     # -- scanning --
@@ -77,6 +94,35 @@ class PatternWatcher:
         is_due = now_s - self._scanned_s >= SCAN_INTERVAL_S or error not in (None, self._last_error)
         if not self._lock.locked() and (is_due or self.resolver.is_outdated()):
             self._membership.inbox.spawn(self._scan_and_adopt())
+        elif not self._lock.locked() and now_s >= self._next_check_s and self.limit.topics:
+            self._membership.inbox.spawn(self._check_names())
+
+    async def _check_names(self) -> None:
+        began_ms = wall_ms()
+        began_s = env.monotonic()
+        async with self._lock:
+            names = await self._clients.retry_transient_errors(self.resolver.list_matching_names)
+        pause_s = (env.monotonic() - began_s) / _CHECK_TIME_SHARE
+        self._next_check_s = began_s + min(pause_s, SCAN_INTERVAL_S)
+        if names <= self._settled:
+            self.limit.advance(began_ms)
+        else:
+            await self._scan_and_adopt()
+
+    def _settle(self, scan: PatternScan, began_ms: int) -> None:
+        """Let watermarks advance to the start of an applied scan, unless a topic has yet to join.
+
+        An ACL or a leader often follows the creation of its topic. One that never comes must stall
+        nothing, so the wait is as long as that for a dormant topic. A rescale does not count.
+        """
+        before = self._waiting_ms
+        self._waiting_ms = {name: before.get(name, began_ms) for name in scan.waiting}
+        self._settled = scan.matching.difference(
+            name for name, at_ms in self._waiting_ms.items() if began_ms - at_ms < DORMANT_AFTER_MS
+        )
+        self.limit.advance(began_ms if self._settled == scan.matching else 0)
+        if self._context.is_rescale_settling:
+            self._waiting_ms = {}
 
     async def update(self) -> None:
         """Scan now. A takeover that calls this is cancelled if the list changes."""
@@ -101,6 +147,7 @@ class PatternWatcher:
 
     async def _scan_and_adopt(self) -> None:
         async with self._lock:
+            began_ms = wall_ms()
             scan = await self._clients.retry_transient_errors(self._scan)
             if self._context.is_stopping:
                 return
@@ -111,6 +158,8 @@ class PatternWatcher:
                 self.resolver.apply(scan)
                 self._log_changes(scan)
                 self.growth.on_topics_described(scan.topics.values())
+            if not self._context.is_stopping:
+                self._settle(scan, began_ms)
 
     async def _adopt(self, scan: PatternScan, departed: Collection[str]) -> None:
         membership, conductor = self._membership, self._get_conductor()

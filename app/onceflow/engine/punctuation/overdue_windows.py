@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.event_time.watermark_holds import NO_HOLD
@@ -36,6 +36,9 @@ if TYPE_CHECKING:
     from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
     from onceflow.ids import Partition
     from onceflow.kafka.records import RecordRun
+
+_SCAN_AGE_MS: Final = 2_000
+"""How far a record may close windows beyond a `ScanLimit`, because it cannot wait for a scan."""
 
 
 def restore_resume_times(
@@ -75,6 +78,8 @@ class OverdueWindowFinder:
         """Return the input watermark that closes the first window, if a record must follow it."""
         if cursor.merge is not None and run.merge_times:  # An initial load is not in time order.
             record_ms = min(record_ms, run.merge_times[index])
+        if scanned_ms := self.watermarks.upstream.scans.get_limit_ms(run.partition.topic):
+            record_ms = min(record_ms, scanned_ms + _SCAN_AGE_MS)
         is_strict = cursor in self._strict_cursors
         if not is_strict and (record_ms > self._backlog_end_ms or cursor not in self.cursors):
             return None

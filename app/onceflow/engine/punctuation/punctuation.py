@@ -717,6 +717,8 @@ class DueCallbackPunctuator:
             if sorted_ms and not context.is_event_time_frozen:
                 made.latest = MaxEventTimeScanner(at.event_times, limit_ms)
                 made.limit_ms = sorted_ms
+            if scanned_ms := watermarks.upstream.scans.get_limit_ms(partition.topic):
+                made.limit_ms = min(made.limit_ms, scanned_ms)
             reader = times.setdefault((partition, cursor), made)
             reader.is_idle &= partition not in holding
             return reader
@@ -811,7 +813,8 @@ class DueCallbackPunctuator:
         graph = self.graph
         topic, *others = {each.topic for each in graph.order.ordered_inputs[table.name]}
         is_sent = topic in graph.flow.sources or graph.flow.get_processors(Access.SENDS, topic)
-        return not (others or is_sent or topic in graph.origins)
+        may_get_others = topic in self.watermarks.upstream.scans.topics
+        return not (others or may_get_others or is_sent or topic in graph.origins)
 
     def _create_window_finder(
         self, task: Task, due: TableCallbackSchedule, tables: Sequence[TableCallbackSchedule]

@@ -538,7 +538,9 @@ class EngineComponents:
             outbox_sinks=self.outbox_sinks,
             stop_epochs=lambda timeout_s: self.epochs.stop(timeout_s),  # noqa: PLW0108
         )
-        self.patterns = PatternWatcher(self._resolver, self.growth)
+        self.patterns = PatternWatcher(
+            self._resolver, self.growth, self.tasks.watermarks.upstream.scans
+        )
         self.waiting_dead_letters = WaitingDeadLetterCounter(context, clients, self.offset_backup)
         self.topic_watcher = TopicChangeWatcher(
             context=context,

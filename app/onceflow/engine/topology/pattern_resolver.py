@@ -47,6 +47,7 @@ class Rejection(NamedTuple):
 
     cause: str
     action: str
+    is_denied: bool = False
 
 
 class PatternScan(NamedTuple):
@@ -57,6 +58,8 @@ class PatternScan(NamedTuple):
         deleted: The former ids of the topics that were read, and are gone or recreated.
         outputs: The matching topics that the application, or another version of it, writes.
         stored: The stored list on which the result is based.
+        matching: All names that match a pattern.
+        waiting: The topics that cannot join yet, or only lack the ACL to read them.
     """
 
     topics: dict[str, TopicDescription]
@@ -64,6 +67,8 @@ class PatternScan(NamedTuple):
     rejected: dict[str, Rejection]
     outputs: dict[str, TopicDescription]
     stored: dict[str, PatternTopic]
+    matching: frozenset[str]
+    waiting: frozenset[str]
 
 
 @dataclass(eq=False)
@@ -125,7 +130,27 @@ class PatternResolver:
             await self._plan_placeholder(pattern, found, members)
         rejected = self._find_rejections(found)
         topics = {name: found[name] for name in sorted(found.keys() - rejected.keys())}
-        return PatternScan(topics, deleted, rejected, outputs, stored)
+        refused = [name for name, each in rejected.items() if not each.is_denied]
+        waiting = frozenset(self._select_inputs(names, app_ids) - {*topics, *outputs, *refused})
+        matching = self._select_matching(names)
+        return PatternScan(topics, deleted, rejected, outputs, stored, matching, waiting)
+
+    async def list_matching_names(self) -> frozenset[str]:
+        """Return the names that match a pattern. Unlike `scan`, this is a single request."""
+        partitions = await self.clients.admin.list_partitions()
+        return self._select_matching({each.topic for each in partitions})
+
+    def _select_matching(self, names: Collection[str]) -> frozenset[str]:
+        return frozenset(filter(self._topology.find_patterns, names))
+
+    def _select_inputs(self, names: set[str], app_ids: Collection[str]) -> set[str]:
+        replies = self.context.app.conf.reply_to_prefix
+        return {
+            name
+            for name in self._select_matching(names - self.context.own_topics)
+            if not (is_internal_topic(name, app_ids) or name.startswith(replies))
+            and not self._is_unwanted_late_topic(name, app_ids)
+        }
 
     def _read_list(self, metadata: MetadataRecords) -> dict[str, PatternTopic]:
         stored = metadata.scan(kinds.PATTERN_TOPIC)
@@ -141,13 +166,7 @@ class PatternResolver:
             await asyncio.sleep(delay_s)
             names = {each.topic for each in await admin.list_partitions()}
             app_ids |= find_app_ids(names)
-            found = await admin.describe_topics(
-                name
-                for name in names - self.context.own_topics
-                if self._topology.find_patterns(name)
-                and not (is_internal_topic(name, app_ids) or name.startswith(conf.reply_to_prefix))
-                and not self._is_unwanted_late_topic(name, app_ids)
-            )
+            found = await admin.describe_topics(sorted(self._select_inputs(names, app_ids)))
             if all(_has(found, *each) for each in expected):
                 break
         return found, app_ids, names
@@ -279,7 +298,7 @@ class PatternResolver:
         self, topic: TopicDescription, counts: set[int], needed: Mapping[str, set[int]]
     ) -> Rejection | None:
         if topic.is_read_denied:
-            return Rejection("the Read ACL for it is missing", "grant the ACL")
+            return Rejection("the Read ACL for it is missing", "grant the ACL", is_denied=True)
         patterns = self._topology.find_patterns(topic.name)
         for wanted in [needed[e.placeholder] for e in patterns if e.placeholder in needed]:
             if wanted.isdisjoint(counts):
@@ -328,7 +347,7 @@ class PatternResolver:
         self._deleted -= {(name, each.topic_id) for name, each in added.items()}
         self._examined, self._news = scan.stored, None
         self._prepare_claim(scan)
-        for name, (cause, action) in scan.rejected.items():
+        for name, (cause, action, _) in scan.rejected.items():
             self._report_rejection(name, cause, action)
         for name in scan.outputs.keys() & {*departed, *scan.stored}:
             if name in departed or not scan.stored[name].is_output:

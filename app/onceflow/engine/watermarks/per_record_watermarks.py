@@ -44,7 +44,7 @@ class ReaderWatermark:
             topic.
         is_idle: Whether the partition was idle when the transaction began. An idle partition
             can be left out of a table's watermark; see `min_reader_watermark_ms`.
-        limit_ms: The watermark of the sources, if the partition is sorted.
+        limit_ms: The watermark of the sources, if the partition is sorted, or a `ScanLimit`.
         peers: The topics of its merge, if any. Only their records show that its next one is due.
     """
 

@@ -2,19 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.event_time.topic_delay import SiblingSnapshot, TopicDelayEstimator
+from onceflow.decisions.event_time.topic_peers import (
+    DORMANT_AFTER_MS,
+    get_dormant_after_ms,
+    map_peers,
+)
+from onceflow.decisions.event_time.watermarks import (
+    CURRENT_AGE_MS_MAX,
+    PartitionIdleTimeout,
+    max_ignoring_none,
+)
 from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.watermarks.idle_timeout import get_idle_timeout
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, OffsetBackupRecord
+    from onceflow.decisions.dataflow import Dataflow
     from onceflow.decisions.event_time.watermarks import InputWatermark
+
+type _IdlePeriod = tuple[Partition, int | None]
+"""A partition, and the time at which it became idle."""
+
+
+class _Watch(NamedTuple):
+    """An estimator, and the topics whose partitions it sees."""
+
+    topics: frozenset[str]
+    estimator: TopicDelayEstimator[Partition]
 
 
 @dataclass(slots=True)
@@ -39,14 +60,18 @@ class _PolledPartition:
 class QuietPartitions:
     """Knows since when offsets have not moved, and how far the topics of idle partitions are.
 
-    `decisions.event_time.topic_delay` has the rules. The class sends no request.
+    The rules are in `decisions.event_time.topic_delay` and `topic_peers`. It sends no request.
     """
 
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
         self._inputs: Mapping[Partition, InputWatermark] = {}
-        self._estimators: dict[tuple[Partition, int | None], TopicDelayEstimator] = {}
-        """The estimators by partition and start of its idle period."""
+        self._topic_watches: dict[_IdlePeriod, _Watch] = {}
+        self._peer_watches: dict[_IdlePeriod, _Watch] = {}
+        self._flow: Dataflow | None = None
+        self._peers: Mapping[str, frozenset[str]] = {}
+        self._loaded_ms: dict[str, int] = {}
+        """When a poll has last shown that a topic got old records."""
         self._offsets: dict[Partition, tuple[int, int]] = {}
         """The last backed-up offset of each partition, and the time of its first backup."""
         self._polled: dict[Partition, _PolledPartition] = {}
@@ -77,49 +102,90 @@ class QuietPartitions:
     def watch(
         self,
         inputs: Mapping[Partition, InputWatermark],
-        own_topics: Container[str],
-        should_follow: Callable[[str, InputWatermark], bool],
+        flow: Dataflow,
+        is_awaited: Callable[[str], bool],
     ) -> None:
-        """Select the partitions, among this worker's ``inputs``, that follow their topics."""
+        """Select the partitions, among this worker's ``inputs``, that may have to follow others."""
+        context = self._context
+        now_ms = context.mode.clock.process_ms()
+        minimum = PartitionIdleTimeout(context.settings.idle_after_ms)
+        if flow is not self._flow:
+            self._flow = flow
+            self._peers = map_peers(flow)
 
         @cache  # Partitions that begin together would see the same polls.
-        def create(topic: str, *, has_own_samples: bool) -> TopicDelayEstimator:
-            return TopicDelayEstimator(
-                get_idle_timeout(self._context, topic),
-                has_own_samples=has_own_samples,
-                has_senders=topic in own_topics,
+        def create(topics: frozenset[str], *, has_own_samples: bool, has_senders: bool) -> _Watch:
+            estimator = TopicDelayEstimator[Partition](
+                minimum, has_own_samples=has_own_samples, has_senders=has_senders
             )
+            return _Watch(topics, estimator)
 
         self._inputs = inputs
-        self._estimators = {
-            (each, at.idle_since_ms): self._estimators.get((each, at.idle_since_ms))
-            or create(each.topic, has_own_samples=bool(at.ages_ms))
-            for each, at in inputs.items()
-            if self._context.topology.partition_counts[each.topic] > 1
-            and should_follow(each.topic, at)
-        }
+        topic_watches: dict[_IdlePeriod, _Watch] = {}
+        peer_watches: dict[_IdlePeriod, _Watch] = {}
+        for each, at in inputs.items():
+            topic = each.topic
+            period = each, at.idle_since_ms
+            is_exact = get_idle_timeout(context, topic).is_exact
+            is_behind = at.is_left_behind(
+                now_ms, minimum.idle_after_ms, context.mode.clock.age_ms, is_exact=is_exact
+            )
+            has_siblings = context.topology.partition_counts[topic] > 1
+            if is_behind and has_siblings and not is_exact and is_awaited(topic):
+                topic_watches[period] = self._topic_watches.get(period) or create(
+                    frozenset([topic]),
+                    has_own_samples=bool(at.ages_ms),
+                    has_senders=topic in flow.sources,
+                )
+            peers = self._peers.get(topic, frozenset())
+            has_peers = len(peers) > 1 or (is_exact and has_siblings and bool(peers))
+            if is_behind and has_peers:
+                known = self._peer_watches.get(period)
+                peer_watches[period] = (
+                    known._replace(topics=peers)
+                    if known
+                    else create(peers, has_own_samples=False, has_senders=False)
+                )
+        self._topic_watches = topic_watches
+        self._peer_watches = peer_watches
+
+    def can_be_followed(self, topic: str) -> bool:
+        """Return whether a partition of ``topic`` has siblings or peers."""
+        has_siblings = self._context.topology.partition_counts[topic] > 1
+        return has_siblings or len(self._peers.get(topic, ())) > 1
+
+    def _list_watches(self) -> set[_Watch]:
+        return {*self._topic_watches.values(), *self._peer_watches.values()}
+
+    def _list_partitions(self, topics: frozenset[str]) -> frozenset[Partition]:
+        counts = self._context.topology.partition_counts
+        return frozenset(Partition(e, number) for e in topics for number in range(counts.get(e, 0)))
 
     def list_wanted_partitions(self) -> frozenset[Partition]:
         """Return the partitions whose commit markers `add_poll` needs. It needs no end offsets."""
-        return frozenset(
-            Partition(topic, number)
-            for topic in {each.topic for each, _ in self._estimators}
-            for number in range(self._context.topology.partition_counts.get(topic, 0))
-        )
+        groups = {each.topics for each in self._list_watches()}
+        return self._list_partitions(frozenset[str]().union(*groups))
 
     def add_poll(self, markers: Mapping[Partition, CommittedOffset], now_ms: int) -> None:
         """Update the estimates. Call this about once a second."""
         self._track_commits(markers, now_ms)
-        topics: dict[str, dict[int, SiblingSnapshot]] = {}
-        for each in markers.keys() & self.list_wanted_partitions():
-            marker, own = markers[each].marker, self._inputs.get(each)
-            committed_ms = marker.clock.clock_ms if marker and marker.clock else None
-            # The watermark of an idle partition may be committed only once a minute.
-            topics.setdefault(each.topic, {})[each.number] = SiblingSnapshot(
-                markers[each].offset, committed_ms if own is None else own.watermark_ms
-            )
-        for estimator, topic in {e: p.topic for (p, _), e in self._estimators.items()}.items():
-            estimator.add_poll(topics.get(topic, {}), now_ms, wall_ms())
+
+        @cache
+        def describe(topics: frozenset[str]) -> dict[Partition, SiblingSnapshot]:
+            return {
+                each: SiblingSnapshot(markers[each].offset, self._get_reached_ms(each, topics))
+                for each in markers.keys() & self._list_partitions(topics)
+            }
+
+        for topics, estimator in self._list_watches():
+            estimator.add_poll(describe(topics), now_ms, wall_ms())
+
+    def _get_reached_ms(self, partition: Partition, topics: frozenset[str]) -> int | None:
+        # The watermark of an idle partition may be committed only once a minute.
+        if (own := self._inputs.get(partition)) is None:
+            return self._polled[partition].watermark_ms or None
+        # A live peer may wait for the dormant topic, because that is one of its senders.
+        return own.highest_ms if len(topics) > 1 else own.watermark_ms
 
     def _track_commits(self, markers: Mapping[Partition, CommittedOffset], now_ms: int) -> None:
         before, self._polled = self._polled, {}
@@ -127,6 +193,9 @@ class QuietPartitions:
             offset, marker = commit.offset or 0, commit.marker
             at_ms = marker.clock.clock_ms if marker and marker.clock else 0
             known = before.get(each) or _PolledPartition(offset, at_ms, now_ms, at_ms)
+            has_records = offset != known.offset and at_ms != known.watermark_ms
+            if has_records and wall_ms() - at_ms > CURRENT_AGE_MS_MAX:
+                self._loaded_ms[each.topic] = now_ms
             if (offset, at_ms) != (known.offset, known.watermark_ms):
                 known.changed_ms, known.watermark_ms = now_ms, at_ms
             if offset != known.offset:
@@ -154,5 +223,23 @@ class QuietPartitions:
         self, partition: Partition, at: InputWatermark, unconfirmed_ms: int
     ) -> int | None:
         """Return a partition's `Progress.topic_watermark_ms`."""
-        estimator = self._estimators.get((partition, at.idle_since_ms))
-        return None if estimator is None else estimator.get_watermark_ms(wall_ms() - unconfirmed_ms)
+        period = partition, at.idle_since_ms
+        watches = [self._topic_watches.get(period)]
+        if period in self._peer_watches and self._is_dormant(partition.topic, at, unconfirmed_ms):
+            watches.append(self._peer_watches[period])
+        idle_until_ms = wall_ms() - unconfirmed_ms
+        return max_ignoring_none(
+            *[each.estimator.get_watermark_ms(idle_until_ms) for each in watches if each]
+        )
+
+    def _is_dormant(self, topic: str, at: InputWatermark, unconfirmed_ms: int) -> bool:
+        now_ms = self._context.mode.clock.process_ms() - unconfirmed_ms
+        timeout = get_idle_timeout(self._context, topic)
+        has_senders = self._flow is not None and topic in self._flow.sources
+        since_ms = at.idle_since_ms if timeout.is_exact else at.quiet_since_ms
+        wait_ms = get_dormant_after_ms(at, timeout, has_senders=has_senders)
+        if since_ms is None or now_ms - since_ms < wait_ms:
+            return False
+        # A load may write one partition after the other.
+        loaded_ms = None if timeout.is_exact or has_senders else self._loaded_ms.get(topic)
+        return loaded_ms is None or now_ms - loaded_ms >= DORMANT_AFTER_MS

@@ -678,6 +678,7 @@ class TaskWatermarks(EpochListener):
             topic_watermark_ms=self.upstream.quiet.get_topic_watermark_ms(
                 partition, watermark, unconfirmed_ms
             ),
+            scanned_ms=self.upstream.scans.get_limit_ms(partition.topic),
         )
         if partition.topic not in (merged := self.stages.graph.merged_topics):
             return progress
@@ -719,8 +720,8 @@ class TaskWatermarks(EpochListener):
             partition.topic in sources
             or (
                 topology.has_event_time
-                and topology.partition_counts[partition.topic] > 1
                 and at.has_advanced_while_idle > old.has_advanced_while_idle
+                and self.upstream.quiet.can_be_followed(partition.topic)
             )
             for task in self.tasks.values()
             if task.pending is not None
@@ -862,9 +863,8 @@ class TaskWatermarks(EpochListener):
             self.scope.request_sweep()
 
     def _watch_quiet_partitions(self) -> None:
-        """Let idle partitions follow their topics, if they are behind and anything waits."""
-        clock = self.context.mode.clock
-        now_ms, tasks = clock.process_ms(), self.tasks_with_watermarks()
+        """Let idle partitions follow their topics and peers, if anything waits for them."""
+        tasks = self.tasks_with_watermarks()
         sources = self.find_source_topics()
 
         @cache
@@ -875,12 +875,8 @@ class TaskWatermarks(EpochListener):
                 for table, _ in self.event_time_tables(task)
             )
 
-        def should_follow(topic: str, at: InputWatermark) -> bool:
-            timeout = self.get_idle_timeout(topic)
-            return at.is_left_behind(now_ms, timeout, clock.age_ms) and is_awaited(topic)
-
         inputs = {p: at for task in tasks for p, at in task.watermarks.inputs.items()}
-        self.upstream.quiet.watch(inputs, self._graph.find_internal_topic_sources(), should_follow)
+        self.upstream.quiet.watch(inputs, self._graph.flow, is_awaited)
 
     def _input_watermarks_ms(self) -> dict[Partition, int | None]:
         return {

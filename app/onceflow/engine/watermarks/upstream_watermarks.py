@@ -38,6 +38,7 @@ from onceflow.engine.watermarks.idle_timeout import (
     get_longest_declared_timeout_ms,
 )
 from onceflow.engine.watermarks.quiet_partitions import QuietPartitions
+from onceflow.engine.watermarks.scan_limit import ScanLimit
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.consumer_lag_stats import RESPONSE_AGE_S_MAX
@@ -88,6 +89,7 @@ class UpstreamWatermarks:
         self.sorted = sorts
         self.poller = poller
         self.quiet = QuietPartitions(context)
+        self.scans = ScanLimit(context, graph)
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""
         self._stages = NO_STAGES
@@ -195,6 +197,7 @@ class UpstreamWatermarks:
         }
         wanted = self.quiet.list_wanted_partitions().union(own, *sources.values())
         counts = self._counts
+        limits_ms = {each: self.scans.get_limit_ms(each) for each in sources}
         markers, ends = await self.poller.poll_sources(wanted)
         self.quiet.add_poll(markers, now_ms)
         if self._refresh_senders() != causes or counts is not self._counts:
@@ -208,7 +211,9 @@ class UpstreamWatermarks:
         for topic, partitions in sources.items():
             if partitions:
                 snapshots = {
-                    p: self._build_source_snapshot(p, markers[p], ends[p], topic)
+                    p: self._build_source_snapshot(p, markers[p], ends[p], topic).limit_to(
+                        limits_ms[topic]
+                    )
                     for p in partitions
                 }
                 if topic in self._graph.joins:
@@ -302,10 +307,9 @@ class UpstreamWatermarks:
         )
         has_due_left = is_result and _marker_has_unsent_results(at)
         found = SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left)
-        if is_result or topic in self._graph.origins or topic in self._senders:
+        is_written = topic in self._graph.origins or topic in self._senders
+        if is_result or is_written or topic in self._context.topology.idle_timeouts:
             return found
-        if topic in self._context.topology.idle_timeouts:
-            return found._replace(has_fixed_timeout=target in self._graph.joins)
         return found._replace(quiet_ms=self.quiet.get_quiet_ms(partition, at.offset))
 
     def _never_had_source_records(self, topic: str) -> bool:

@@ -137,7 +137,8 @@ class AdminClient:
             is_internal = name.startswith("__")
             description = admin.TopicDescription(name, topic.topic_id, is_internal, partitions)
             if options.get("include_authorized_operations"):
-                description.authorized_operations = list(_OPERATIONS)
+                denied = [admin.AclOperation.READ] if topic.is_read_denied else []
+                description.authorized_operations = [e for e in _OPERATIONS if e not in denied]
             return description
 
         return self._send_admin_request("Metadata", topics.topic_names, describe_one_topic, options)

@@ -74,6 +74,10 @@ class Cluster:
         """Create a topic. Settings that are not given have Kafka's defaults."""
         self._broker.create_topic(name, partitions, config or {})
 
+    def set_read_acl(self, name: str, *, is_granted: bool) -> None:
+        """Set whether the broker reports the Read ACL for a topic. It does not enforce ACLs."""
+        self._broker.get_topic(name).is_read_denied = not is_granted
+
     def add_partitions(self, name: str, partitions: int) -> None:
         """Increase the partition count of a topic to ``partitions``."""
         self._broker.add_partitions(name, partitions)

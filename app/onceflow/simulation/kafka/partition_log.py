@@ -146,6 +146,7 @@ class Topic:
 
     Attributes:
         committed_records: every committed record that was ever written, in commit order.
+        is_read_denied: whether descriptions lack the Read ACL, which is not enforced.
     """
 
     def __init__(self, name: str, topic_id: Uuid, config: Mapping[str, str]) -> None:
@@ -154,6 +155,7 @@ class Topic:
         self.config = {**TOPIC_DEFAULTS, **config}
         self.logs: list[PartitionLog] = []
         self.committed_records: list[StoredRecord] = []
+        self.is_read_denied = False
 
     @property
     def has_append_time(self) -> bool:
