@@ -106,6 +106,28 @@ class HistoryGone(RecordError):
     """A lookup asked a versioned table for a value older than its ``history`` retention."""
 
 
+class ClosedWindowError(RecordError):
+    """A late record read a window that has closed, so that its value is no longer known.
+
+    Unless the code catches this error, the record has no effect at all, and goes to the late topic
+    of the table. ``on_error`` does not apply.
+
+    Attributes:
+        table: the name of the table.
+        window: the start and end of the window, in seconds since 1970.
+
+    Internal:
+        set_aside: sends the record at an index of a batch to the late topic.
+    """
+
+    set_aside: Callable[..., None] | None = None
+
+    def __init__(self, message: str, *, table: str, window: tuple[float, float]) -> None:
+        super().__init__(message)
+        self.table = table
+        self.window = window
+
+
 class ProcessingError(RecordError):
     """An agent or a callback raised an exception, or ran longer than ``record_timeout_s``."""
 

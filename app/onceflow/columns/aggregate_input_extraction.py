@@ -73,10 +73,12 @@ class AggregateInputBatch:
     Attributes:
         chunks: the columns, split by number type. Records with integer values form one entry, and
             records with float values form another. A type without records has no entry.
-        latest_ms: the highest event time in the batch.
+        times_ms: the event time of each record.
+        latest_ms: the highest of them.
     """
 
     chunks: dict[NumberKind, AggregateInputColumns]
+    times_ms: list[int]
     latest_ms: int
 
 
@@ -119,12 +121,11 @@ class AggregateInputExtractor:
         if self._reads_json:
             read = None if batch.read is None else partial(self._decode_non_json, batch.read)
             documents = self._decoder.decode(batch.values, batch.blame, read)
-        timestamps_ms, latest_ms = self._extract_timestamps(batch, documents, seen_ms)
+        times_ms, timestamps_ms, latest_ms = self._extract_timestamps(batch, documents, seen_ms)
         keys = self._extract_keys(batch, documents)
         if self._value is None:
-            return AggregateInputBatch(
-                {NumberKind.INTEGER: AggregateInputColumns(timestamps_ms, keys, None)}, latest_ms
-            )
+            counted = AggregateInputColumns(timestamps_ms, keys, None)
+            return AggregateInputBatch({NumberKind.INTEGER: counted}, times_ms, latest_ms)
         values = self._decoder.get_column(documents, self._value)
         chunks: dict[NumberKind, AggregateInputColumns] = {}
         types = set(map(type, values))
@@ -153,7 +154,7 @@ class AggregateInputExtractor:
             chunks[NumberKind.FLOAT] = AggregateInputColumns(
                 _filter_column(timestamps_ms, rest), _filter_column(keys, rest), floats
             )
-        return AggregateInputBatch(chunks, latest_ms)
+        return AggregateInputBatch(chunks, times_ms, latest_ms)
 
     def _decode_non_json(self, read: Callable[[bytes], Any], value: bytes) -> Any:
         """Decode a non-JSON record value with ``read``, and return the result.
@@ -192,8 +193,8 @@ class AggregateInputExtractor:
 
     def _extract_timestamps(
         self, batch: RecordBatch, documents: list[Any], seen_ms: int
-    ) -> tuple[Column, int]:
-        """Return the event time of each record, and the highest event time."""
+    ) -> tuple[list[int], Column, int]:
+        """Return the event times of the records as a list and as a column, and the highest."""
         if self._timestamp is None:
             what, timestamps = "timestamp", batch.timestamps[:]
         else:
@@ -212,7 +213,7 @@ class AggregateInputExtractor:
             is_plausible = is_plausible_time(earliest_ms) and is_plausible_time(latest_ms)
             is_certain = is_plausible and not self._local_times
             self.check_times(batch, {} if is_certain else self._find_guesses(timestamps))
-        return column, latest_ms
+        return timestamps, column, latest_ms
 
     def _find_guesses(self, timestamps: list[int]) -> dict[int, object]:
         return {

@@ -121,16 +121,20 @@ class AggregateSpec:
     def get_closed_window_bounds(self, watermark_ms: int | None) -> ClosedWindowBounds | None:
         """Return the boundary between the closed and the open windows at a given watermark.
 
-        Return None if the watermark is unknown. Also return None if ``grace_ms`` is None,
-        because windows without a grace period never close.
+        Return None if the watermark is unknown, or if windows never close.
         """
-        if watermark_ms is None or self.grace_ms is None:
+        if watermark_ms is None or self.close_delay_ms is None:
             return None
-        return self.grid.find_closed_bounds(watermark_ms - self.grace_ms)
+        return self.grid.find_closed_bounds(watermark_ms - self.close_delay_ms)
+
+    @property
+    def close_delay_ms(self) -> int | None:
+        """How long after its end a window closes; None if it never does."""
+        return self.expires_ms if self.grace_ms is None else self.grace_ms
 
     def compute_window_close_time_ms(self, start_ms: int) -> int:
         """Return the watermark at which a window closes, given the window's start time."""
-        return self.grid.get_end_ms(start_ms) + (self.grace_ms or 0)
+        return self.grid.get_end_ms(start_ms) + (self.close_delay_ms or 0)
 
     def find_closed_windows_containing(
         self, at_ms: int, closed: ClosedWindowBounds

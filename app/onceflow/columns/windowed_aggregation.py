@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from onceflow.columns.aggregate_input_extraction import (
+    AggregateInputBatch,
     AggregateInputColumns,
     AggregateInputExtractor,
     concat_columns,
@@ -122,7 +123,6 @@ class _UncommittedPartitionRecords:
         groups: the partial aggregates computed so far, by number type.
         chunk_records: the number of records in ``chunks``.
         sum_bound: no sum of the records' integer values exceeds this in absolute value.
-        latest_ms: the highest timestamp of the records.
     """
 
     fetch: RowFetcher
@@ -133,7 +133,6 @@ class _UncommittedPartitionRecords:
     groups: dict[NumberKind, ArrowTable] = field(default_factory=dict[NumberKind, ArrowTable])
     chunk_records: int = 0
     sum_bound: int = 0
-    latest_ms: int | None = None
     first_open_ms: dict[bytes, int] = field(default_factory=dict[bytes, int])
     """The start of the first open window, for keys that may be ahead of the partition."""
 
@@ -207,8 +206,8 @@ class ColumnarWindowAggregator:
         fetch: RowFetcher,
         absent: RangeEmptyCheck | None = None,
         stream_time_ms: int | None = None,
-    ) -> None:
-        """Add a batch of records to the aggregate, as part of the current transaction.
+    ) -> AggregateInputBatch:
+        """Add a non-empty batch of records to the current transaction, and return its columns.
 
         If this method raises an error, no record of the batch was added.
 
@@ -220,7 +219,7 @@ class ColumnarWindowAggregator:
             absent: an optional function that returns whether a range of store keys is empty. It is
                 called for each new window when the commit begins. If the window has no stored rows,
                 its keys need not be fetched.
-            stream_time_ms: the partition's highest event time in earlier transactions.
+            stream_time_ms: the highest event time of the partition's earlier records.
 
         Raises:
             ColumnDecodeError: a record is invalid. The error identifies that record, so let it
@@ -231,10 +230,7 @@ class ColumnarWindowAggregator:
             "INV-EPOCH-3: an aggregate was updated while its epoch was being committed",
             partition=partition,
         )
-        if not len(batch):
-            return
-        seen_ms = max(stream_time_ms or 0, self.latest_ms(partition) or 0)
-        extracted = self.extractor.extract(batch, seen_ms)
+        extracted = self.extractor.extract(batch, stream_time_ms or 0)
         pending = self._pending.get(partition)
         if pending is None:
             pending = self._pending[partition] = _UncommittedPartitionRecords(fetch, absent)
@@ -243,10 +239,9 @@ class ColumnarWindowAggregator:
             pending.chunks.setdefault(kind, []).append(chunk)
             pending.sum_bound += chunk.magnitude * len(chunk)
         pending.chunk_records += len(batch)
-        if pending.latest_ms is None or extracted.latest_ms > pending.latest_ms:
-            pending.latest_ms = extracted.latest_ms
         if pending.chunk_records >= UNFOLDED_RECORDS_MAX:
             self._aggregate_buffered_records(pending)
+        return extracted
 
     def set_closed_windows_of_keys(
         self, partition: int, batch: RecordBatch, first_open_ms: Mapping[int, int]
@@ -259,14 +254,6 @@ class ColumnarWindowAggregator:
             [chunk] = self.extractor.extract(batch[index : index + 1]).chunks.values()
             [key] = chunk.keys
             self._pending[partition].first_open_ms[key] = start_ms
-
-    def latest_ms(self, partition: int) -> int | None:
-        """Return the highest event time that this transaction has seen in a partition.
-
-        Return None if the partition has no pending records.
-        """
-        pending = self._pending.get(partition)
-        return None if pending is None else pending.latest_ms
 
     def collect_changes(self, partition: int) -> ChangedWindowRows:
         """Merge a partition's new records into their windows, and return the changed windows.
@@ -338,21 +325,6 @@ class ColumnarWindowAggregator:
         self._horizon_ms.pop(partition, None)
         self._first_open_ms.pop(partition, None)
         self._cache.evict_windows(partition)
-
-    def expire_windows(self, partition: int, stream_time_ms: int) -> bytes | None:
-        """Remove a partition's expired windows from the cache.
-
-        A record that arrives after its window has expired starts that window from scratch.
-
-        Returns:
-            A state store key, or None if windows never expire. The caller should delete all entries
-            that sort before this key.
-        """
-        if self.spec.expires_ms is None:
-            return None
-        return self.evict_windows_before(
-            partition, self.spec.grid.find_expiry_cutoff_ms(stream_time_ms - self.spec.expires_ms)
-        )
 
     def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
         """Remove the windows that start before ``horizon_ms`` from the cache.

@@ -162,8 +162,13 @@ class FailureKind(StrEnum):
     """
     TOO_LARGE = "too_large"
     """The record's output or table entry is too large. Only raising the limit can help."""
+    LATE = "late"
+    """The record is late, and read a closed window. It is set aside under every policy."""
     RAISED = "raised"
     TOO_SLOW = "too_slow"
+
+
+_NEVER_TRANSIENT: Final = FailureKind.REFUSED, FailureKind.LATE
 
 
 class RecordFailure(Struct, frozen=True):
@@ -578,6 +583,8 @@ class FailurePolicy:
         self, failure: RecordFailure, tried: int
     ) -> ApplyFailureActionNow | AbortAndRetry:
         """Decide what follows the failure number ``tried``, without remembering the record."""
+        if failure.kind is FailureKind.LATE:
+            return ApplyFailureActionNow(OnRetriesExhausted.SKIP)
         options = self.get_options(failure.agent)
         has_retries = tried <= options.retries_max or self.is_transient(failure)
         if has_retries and self.get_action_if_not_retried(failure) is None:
@@ -589,7 +596,7 @@ class FailurePolicy:
     def is_transient(self, failure: RecordFailure) -> bool:
         """Return whether the agent's ``transient=`` names the error, and a retry can help."""
         classify = self.get_options(failure.agent).classify_error
-        if classify is None or failure.raised is None or failure.kind is FailureKind.REFUSED:
+        if classify is None or failure.raised is None or failure.kind in _NEVER_TRANSIENT:
             return False
         if (found := classify(failure.raised)) is None:
             return False
@@ -651,6 +658,8 @@ class FailurePolicy:
 
         A caller that applies the action immediately must also call `on_action_applied`.
         """
+        if failure.kind is FailureKind.LATE:
+            return OnRetriesExhausted.SKIP
         if self.is_transient(failure):
             return None
         options = self.get_options(failure.agent)

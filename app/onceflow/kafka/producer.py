@@ -44,6 +44,7 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from onceflow import limits
+from onceflow.decisions.event_time.window_closing_rules import has_late_headers
 from onceflow.environment import env
 from onceflow.errors import (
     Fenced,
@@ -295,7 +296,7 @@ class TransactionalProducer:
         That works only while the records are still buffered. Once any records have been passed to
         librdkafka, the function undoes nothing and returns False. So it does after a batch, a
         tombstone, or a record with a partition, headers or a callback: those may be the sends of
-        a timer or of the engine, which nobody would repeat.
+        a timer or of the engine, which nobody would repeat. A late record is always its agent's.
 
         Raises:
             TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
@@ -305,9 +306,12 @@ class TransactionalProducer:
         barriers, records = self._barriers, len(self._buffered)
 
         def roll_back() -> bool:
-            if barriers == self._barriers:
-                del self._buffered[records:]
-            return barriers == self._barriers
+            late = sum(has_late_headers(*each[7:] or [None]) for each in self._buffered[records:])
+            if barriers + late != self._barriers:
+                return False
+            del self._buffered[records:]
+            self._barriers = barriers
+            return True
 
         return roll_back
 

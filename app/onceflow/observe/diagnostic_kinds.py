@@ -75,7 +75,7 @@ class DiagnosticKind(StrEnum):
 
     CALLBACK_NEVER_CALLED = _row(
         "callback_never_called",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Give the table windows with a grace period, as in ``tumbling(60, grace=10)``.",
     )
     """A table has ``on_window_close``, but no windows with ``grace=`` or ``expires=``, so nothing
@@ -258,11 +258,13 @@ class DiagnosticKind(StrEnum):
     CLOSED_WINDOW_READ = _row(
         "closed_window_read",
         Severity.ERROR,
-        "Make ``grace=`` at least as long as the argument of ``delta()``, or let "
-        "``on_window_close`` keep the previous result in another table.",
+        "Make ``grace=`` or ``expires=`` at least as long as the argument of ``delta()``, or let "
+        "``on_window_close`` keep its result in another table. In that callback, use its second "
+        "argument for the window that closes.",
     )
-    """``delta()`` went back to a window whose grace period had passed at the record's time. Closed
-    windows are deleted, so the result would be the default, or too low."""
+    """``delta()`` went back to a window that had closed at the record's time, or
+    ``on_window_close`` read a closed window. Closed windows are deleted, so the result would be the
+    default, or too low."""
 
     WINDOW_WRITTEN_FOR_BATCH = _row(
         "window_written_for_batch",
@@ -358,12 +360,13 @@ class DiagnosticKind(StrEnum):
 
     EXPIRED_WINDOW_CHAINED = _row(
         "expired_window_chained",
-        Severity.ADVICE,
-        "Replace ``expires=`` with ``grace=``.",
+        Severity.ERROR,
+        "Replace ``expires=`` with ``grace=``, and ``relative_to_field()`` with ``time=`` of the "
+        "topic.",
     )
-    """The callback of ``table``, whose windows have ``expires=``, feeds other windows or timers.
-    Its results have the time of the partition's newest record at the commit, so in a backlog they
-    count for later windows."""
+    """The callback of ``table`` feeds other windows or timers, but ``table`` has ``expires=`` and
+    cannot close by their watermark. It is global, or uses another time than that of its records, or
+    the code does not show the connection. Its results could come too late."""
 
     TABLE_WAIT_OVER = _row(
         "table_wait_over",

@@ -102,6 +102,11 @@ def build_window_store_key(inner: bytes, start_s: float, end_s: float) -> bytes:
     return encode_sortable_seconds(start_s) + encode_sortable_seconds(end_s) + inner
 
 
+def decode_window_start_s(store_key: bytes) -> float:
+    """Return the start of the window in a store key, also in that of a set's member."""
+    return decode_sortable_seconds(store_key[:8])
+
+
 def split_window_key(store_key: bytes) -> WindowKeyParts:
     """Split the store key of a windowed table into the table key (JSON), start and end."""
     start_s = decode_sortable_seconds(store_key[:8])

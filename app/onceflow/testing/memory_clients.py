@@ -30,6 +30,7 @@ from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from onceflow.decisions.event_time.window_closing_rules import has_late_headers
 from onceflow.engine.clients.client_factories import ClientFactories
 from onceflow.errors import NameRefused, OnceflowError, TopologyError, TransactionAborted
 from onceflow.ids import Partition
@@ -480,12 +481,15 @@ class MemoryTransactionalProducer:
         """Return a function that discards the records produced after this call.
 
         The function returns whether it succeeded. It fails and discards nothing if any of these
-        records has headers, an explicit partition or a delivery callback.
+        records has headers, an explicit partition or a delivery callback, and is no late record.
         """
         records, reports = len(self._entries), len(self._reports)
 
         def discard_later_records() -> bool:
-            is_held = all(e.partition is e.headers is None for e in self._entries[records:])
+            is_held = all(
+                each.partition is each.headers is None or has_late_headers(each.headers)
+                for each in self._entries[records:]
+            )
             if is_held and len(self._reports) == reports:
                 del self._entries[records:]
             return len(self._entries) == records

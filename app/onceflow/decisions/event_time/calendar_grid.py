@@ -13,7 +13,7 @@ own database. The windows still follow each other without a gap, and each period
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date, datetime, timedelta, tzinfo
 from functools import lru_cache
@@ -105,11 +105,6 @@ class CalendarGrid:
     def find_starts_ms(self, at_ms: int) -> Sequence[int]:
         return self.find_slice_ms(at_ms)[:1]
 
-    def iter_starts_ms(self, newest_ms: int, oldest_ms: int) -> Iterator[int]:
-        while newest_ms >= oldest_ms:
-            yield newest_ms
-            newest_ms = self.find_slice_ms(newest_ms - 1)[0]
-
     def find_slice_ms(self, at_ms: int) -> tuple[int, int]:
         last = self._last
         if last[0] <= at_ms < last[1]:
@@ -128,9 +123,6 @@ class CalendarGrid:
     def find_closed_bounds(self, at_ms: int) -> ClosedWindowBounds:
         start_ms = self.find_slice_ms(at_ms)[0]
         return ClosedWindowBounds(start_ms, start_ms)
-
-    def find_expiry_cutoff_ms(self, at_ms: int) -> int:
-        return self.find_slice_ms(at_ms)[0]
 
     def _get_boundary_ms(self, number: int) -> int:
         own_ms = _compute_boundary_s(self.unit, self.zone, self.offset_ms // 1000, number) * 1000

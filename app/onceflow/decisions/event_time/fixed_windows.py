@@ -20,7 +20,6 @@ Times are seconds since 1970, and are always passed in. This module never reads 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from math import floor
 from typing import Final
 
@@ -70,21 +69,6 @@ class TableWindows:
         pane_ms = self.pane_s * 1000
         start_ms, end_ms = self.grid.find_slice_ms(number * pane_ms)
         return None if end_ms < (number + 1) * pane_ms else -(-start_ms // pane_ms)
-
-    def compute_expiry_cutoff_s(self, stream_time_s: float) -> int:
-        """Return the expiry cutoff: windows that start before this second have expired.
-
-        ``stream_time_s`` is the highest timestamp that the task has processed. Expiry uses event
-        time, so that reprocessing expires the same windows as the first run.
-        """
-        over_ms = floor(stream_time_s - self.expires_s) * 1000
-        return -(-self.grid.find_expiry_cutoff_ms(over_ms) // 1000)
-
-    def iter_retained_windows(self, stream_time_s: float) -> Iterator[WindowRange]:
-        """Iterate over the windows that have started and not yet expired, newest first."""
-        newest_ms = int(self.find_latest_window(stream_time_s)[0]) * 1000
-        cutoff_ms = self.compute_expiry_cutoff_s(stream_time_s) * 1000
-        return map(self._build_window_range, self.grid.iter_starts_ms(newest_ms, cutoff_ms))
 
     def _build_window_range(self, start_ms: int) -> WindowRange:
         start, size_s = start_ms // 1000, (self.grid.get_end_ms(start_ms) - start_ms) / 1000

@@ -1,9 +1,9 @@
-"""Decides which windows are closed and which records are late, for windows with a grace period.
+"""Decides which windows are closed and which records are late.
 
-A window closes when its task's watermark reaches the window's end plus ``grace``. Its result is
-then emitted once, and any further record for it is late. With hopping windows, a record can be too
-late for its older windows but on time for its newer windows. The record then counts in the open
-windows. It also goes to the late topic, with a list of the windows that it missed.
+A window closes when its table's clock reaches the window's end plus ``grace`` or ``expires``. Its
+result is then emitted once, and any further record for it is late. With hopping windows, a record
+can be too late for its older windows but on time for its newer windows. The record then counts in
+the open windows. It also goes to the late topic, with a list of the windows that it missed.
 
 The lateness check costs one comparison per record, against a time in ``LatenessCutoffs``. That time
 stays the same for a whole transaction, so it also works for a whole column of timestamps.
@@ -23,6 +23,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from onceflow.decisions.event_time.fixed_windows import TableWindows, WindowRange
 
 
@@ -39,6 +41,9 @@ class LatenessCutoffs(NamedTuple):
 
 
 NOTHING_LATE = LatenessCutoffs()
+
+_YEAR_2001_S: Final = 10**9
+"""A thousand times as much is beyond the year 9999, so it is no date in seconds."""
 
 
 def check_grace_not_negative(grace_ms: int) -> None:
@@ -90,33 +95,14 @@ class WindowsWithGracePeriod:
         return LatenessCutoffs(until_ms / 1000, first_open_ms / 1000)
 
 
-@dataclass(frozen=True, slots=True)
-class ExpiringWindows:
-    """The rules for windows that are deleted ``expires`` seconds after their end.
+def scale_time_limit(limit_s: float, time_s: float) -> float:
+    """Convert the latest plausible time to the unit that the field of a record turns out to have.
 
-    These seconds are event time. No record is ever late: if a record arrives for a
-    window that was already deleted, the window is created again.
+    ``time_s`` is that field, taken as seconds. Faust's programs use milliseconds that way, and give
+    the window size in milliseconds too.
     """
-
-    windows: TableWindows
-
-    @property
-    def grace_ms(self) -> int:
-        """The event-time duration for which a window is retained after its end."""
-        return round(self.windows.expires_s * 1000)
-
-    def due_ms(self, start_s: float) -> int:
-        """Return the watermark at which the window with this start is deleted."""
-        return self.windows.grid.get_end_ms(int(start_s) * 1000) + self.grace_ms
-
-    def bounds(self, watermark_ms: int) -> LatenessCutoffs:
-        """Return which windows have expired at this watermark.
-
-        A window has expired if it starts before the result's ``first_open_s``. No record
-        counts as late, because a record for an expired window creates that window again.
-        """
-        cutoff_ms = self.windows.grid.find_expiry_cutoff_ms(watermark_ms - self.grace_ms)
-        return LatenessCutoffs(first_open_s=-(-cutoff_ms // 1000))
+    factors = (each for each in (10**9, 10**6, 10**3) if time_s >= _YEAR_2001_S * each)
+    return limit_s * next(factors, 1)
 
 
 def split_open_and_missed_windows(
@@ -187,6 +173,11 @@ def build_late_headers(table: str, missed: list[WindowRange]) -> list[tuple[str,
         first, last = map(_format_window, (missed[0], missed[-1]))
         windows = f'{{"first":{first},"last":{last},"count":{len(missed)}}}'
     return [(LATE_TABLE_HEADER, table.encode()), (LATE_WINDOWS_HEADER, windows.encode())]
+
+
+def has_late_headers(headers: Iterable[tuple[str, object]] | None) -> bool:
+    """Return whether these are the headers of a record for a late topic."""
+    return any(name == LATE_TABLE_HEADER for name, _ in headers or ())
 
 
 def _format_window(window: WindowRange) -> str:

@@ -6,7 +6,7 @@ milliseconds since 1970. A window includes its start and excludes its end.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import gcd
 from typing import Final, NamedTuple, Protocol
@@ -69,10 +69,6 @@ class WindowGrid(Protocol):
         """Return the starts of the windows that contain a time, oldest first."""
         ...
 
-    def iter_starts_ms(self, newest_ms: int, oldest_ms: int) -> Iterator[int]:
-        """Iterate over the starts from the start ``newest_ms`` back to the time ``oldest_ms``."""
-        ...
-
     def find_slice_ms(self, at_ms: int) -> tuple[int, int]:
         """Return the start and end of a span around a time that no window boundary cuts."""
         ...
@@ -83,10 +79,6 @@ class WindowGrid(Protocol):
 
     def find_closed_bounds(self, at_ms: int) -> ClosedWindowBounds:
         """Return the boundary between the windows that have ended at a time and the others."""
-        ...
-
-    def find_expiry_cutoff_ms(self, at_ms: int) -> int:
-        """Return the time before which a window must start in order to have ended at ``at_ms``."""
         ...
 
 
@@ -126,9 +118,6 @@ class FixedGrid:
         first_end_ms = at_ms - (at_ms - self.offset_ms) % self.step_ms + self.step_ms
         return range(first_end_ms - self.size_ms, at_ms + 1, self.step_ms)
 
-    def iter_starts_ms(self, newest_ms: int, oldest_ms: int) -> Iterator[int]:
-        return iter(range(newest_ms, oldest_ms - 1, -self.step_ms))
-
     def find_slice_ms(self, at_ms: int) -> tuple[int, int]:
         length_ms = gcd(self.size_ms, self.step_ms)
         start_ms = at_ms - (at_ms - self.offset_ms) % length_ms
@@ -140,9 +129,6 @@ class FixedGrid:
     def find_closed_bounds(self, at_ms: int) -> ClosedWindowBounds:
         until_ms = at_ms - (at_ms - self.offset_ms) % self.step_ms
         return ClosedWindowBounds(until_ms, until_ms - self.size_ms + self.step_ms)
-
-    def find_expiry_cutoff_ms(self, at_ms: int) -> int:
-        return at_ms - self.size_ms + 1
 
 
 def describe_offset(offset_ms: int) -> str:

@@ -815,7 +815,7 @@ class App(faust.App):
         right: SubscribedTopic | str,
         *,
         within: tuple[Duration, Duration],
-        grace: Duration = 0,
+        grace: Duration = 10,
         how: JoinType = "inner",
         late: SubscribedTopic | str | Literal[False] | None = None,
         name: str | None = None,
@@ -832,7 +832,8 @@ class App(faust.App):
             within: The earliest and the latest event time of the right record relative to the left
                 record, in seconds or as `timedelta`s. Both ends are inclusive: `(0, 900)` matches
                 right records from the same time to 15 minutes later.
-            grace: The grace period for out-of-order records, in seconds or as a `timedelta`.
+            grace: The grace period for out-of-order records, in seconds or as a `timedelta`. It
+                delays unmatched records and later windows, but no pair.
             how: `"inner"` emits only pairs. `"left"`, `"right"` and `"outer"` also emit the
                 unmatched records of that side, or of both sides, once no match can arrive. The
                 missing side is None.

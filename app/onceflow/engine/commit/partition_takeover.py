@@ -340,6 +340,7 @@ class PartitionTakeoverDriver:
         self, starts: Mapping[Partition, ev.PartitionStartPosition]
     ) -> dict[Partition, OffsetBackupRecord]:
         """Read the offset backup records that are needed to take over these partitions."""
+        has_times = self.context.topology.has_event_time or self.state_registry.has_expiring_windows
         # With `is_new`, the offset lacks onceflow's metadata, so another program may have committed
         # it.
         partitions = frozenset(
@@ -348,7 +349,7 @@ class PartitionTakeoverDriver:
             if partition.topic in self.state_registry.materialized_topics
             or start.is_new
             or start.attempts >= PROBATION_ATTEMPTS  # for the recorded exits
-            or (self.context.topology.has_event_time and not start.is_first)
+            or (has_times and not start.is_first)
         )
         # The first takeover always reads the topic, for its topic ids and partition counts.
         while partitions or not self.offset_backup.has_read_topic:

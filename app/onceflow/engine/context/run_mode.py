@@ -84,6 +84,7 @@ class RunMode:
         waits_for_sources: Whether readers of an intermediate topic wait for its senders.
         follows_global_tables: Whether records wait until the replicas of global tables catch up.
         counts_dead_letters: Whether the dead-letter queue is read for a gauge.
+        reads_close_times: Whether the metadata says how far windows with ``expires=`` are closed.
         has_peers: Whether other workers may have the partitions that this one lacks.
         recorded_watermarks: Replaces the computation of the tables' watermarks.
         on_repeated_call: If set, the records were processed before, so an external call would be a
@@ -107,6 +108,7 @@ class RunMode:
     waits_for_sources: bool = True
     follows_global_tables: bool = True
     counts_dead_letters: bool = True
+    reads_close_times: bool = True
     has_peers: bool = True
     recorded_watermarks: RecordedWatermarks | None = None
     on_repeated_call: Callable[[ConfigError], None] | None = None
@@ -213,6 +215,7 @@ def build_replay_mode(
         waits_for_full_lists=False,  # The original commit has delivered them.
         waits_for_sources=is_whole,  # Otherwise intermediate topics have their recorded content.
         follows_global_tables=False,  # Replicas stay at the start; lookups find changes in tasks.
+        reads_close_times=False,  # They describe the present.
         recorded_watermarks=recorded_watermarks,  # The same records must be late.
         on_repeated_call=on_repeated_call,  # The original run has made the calls.
     )

@@ -133,10 +133,6 @@ class DueEntryCollector:
         ``is_left`` is true if due entries remain. They are handled in the next transaction.
         """
 
-    def callback_time_ms(self, arguments: WindowOrTimerCallbackArgs) -> int:
-        """Return the event time at which the callback for a due window or timer runs."""
-        return arguments.timestamp_ms
-
 
 class ClosedWindowCollector(DueEntryCollector):
     """Finds and removes the windows of one table partition that a watermark has closed."""

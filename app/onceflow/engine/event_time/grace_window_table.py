@@ -10,35 +10,28 @@ it still counts in those.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
-from itertools import repeat
 from typing import TYPE_CHECKING, Any, cast
 
 from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.event_time.window_closing_rules import (
     NOTHING_LATE,
-    LatenessCutoffs,
     WindowsWithGracePeriod,
-    split_open_and_missed_windows,
 )
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
 from onceflow.engine.event_time.window_values import store_window_changes
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowSet,
     WindowWrapper,
-    admit_assignment,
 )
-from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.record_event import (
     RecordEvent,
-    current_record,
     is_part_of_batch,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
@@ -46,7 +39,7 @@ from onceflow.errors import ConfigError
 from onceflow.state.window_key_codec import GRACE_KEY
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.fixed_windows import TableWindows, WindowRange
+    from onceflow.decisions.event_time.fixed_windows import TableWindows
     from onceflow.decisions.event_time.sliding_windows import SlidingWindows
 
 
@@ -84,13 +77,11 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
 
     Fields:
         late: The current cutoff times that decide whether a record is late.
-        checked_batch: The last polled batch that passed `check_write_has_single_record`.
-            Further writes for that batch skip the check.
         late_records: The (batch, index) of each record that was reported as late in the
             current transaction. The set keeps a record from being reported twice.
     """
 
-    __slots__ = ("_late_as_of", "checked_batch", "late", "late_records")
+    __slots__ = ("_late_as_of", "late", "late_records")
 
     def __init__(
         self,
@@ -103,7 +94,6 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
         self.grace = grace
         self.late = NOTHING_LATE
         self._late_as_of: tuple[int | None, int | None] | None = None
-        self.checked_batch: InFlightBatch | None = None
         self.late_records: set[tuple[InFlightBatch, int]] = set()
         self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, grace.grace_ms)
 
@@ -114,37 +104,9 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
             self._late_as_of = as_of
             self.late = self.grace.bounds(self.lateness_watermark_ms(watermark_ms))
 
-    def find_cutoffs(self, floor_ms: int | None) -> LatenessCutoffs:
-        """Return the cutoffs for a key whose watermark is at least ``floor_ms``."""
-        return max(self.late, self.grace.bounds(floor_ms))
-
     def clear_epoch_state(self) -> None:
         """Forget which records were reported as late, because the transaction has ended."""
         self.late_records.clear()
-
-
-class GraceWindowSet(WindowSet):
-    """The result of ``table[key]`` for a windowed table with a grace period.
-
-    It represents all windows of the key into which the current record falls. Updates skip windows
-    that are already closed.
-    """
-
-    def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
-        """Change the key's value in every open window that the record falls into."""
-        wrapper: Any = self.wrapper
-        try:
-            part: TablePartition = wrapper.table.part_for_write(self.key)
-        except WrongThreadError as wrong:
-            return wrong.loop.call(self.apply, op, value, event)
-        if (held := wrapper.table.held).is_used:
-            store_window_changes(wrapper, self.key, event or self.event, held.outdate)
-        for cell in wrapper.select_open_cells(part, self.key, event or self.event, op, value):
-            present = cell.value if cell.fresh else part.decode_cell(cell)
-            if present is ABSENT:
-                present = wrapper.table.__missing__(self.key)
-            part.write(cell, op(present, value))
-        return self
 
 
 class MergedWindowSet(WindowSet):
@@ -181,82 +143,11 @@ class MergedWindowSet(WindowSet):
 
 
 class GraceWindowWrapper(WindowWrapper):
-    """A windowed table whose windows close permanently."""
+    """A windowed table with a grace period, which needs the timestamp of a single record."""
 
-    ValueType = GraceWindowSet
-
-    def select_open_cells(
-        self, part: TablePartition, key: Any, event: Any, op: Any, operand: Any
-    ) -> Iterable[TableCacheEntry]:
-        """Return the cache entries to update when the record ``event`` writes to ``key``.
-
-        There is one entry for each open window that contains the record's event time. ``op`` and
-        ``operand`` describe the write, as in `LateWrite`.
-        """
-        if (
-            self.is_tumbling
-            and key.__class__ is str
-            and event.__class__ is RecordEvent
-            and type(part) is GraceWindowPartition
-            and event.batch is part.checked_batch
-        ):
-            # Fast path for a record that is on time, so that its window is open.
-            timestamp = event.batch.run.event_times[event.index] / 1000.0
-            if timestamp >= part.late.late_before_s:
-                pane = part.panes.get(int(timestamp // self.pane_s))
-                return (pane.get(key) if pane else None) or self.get_window_cells(
-                    part, key, timestamp
-                )
-        windows = self.select_open_windows(part, event, LateWrite(key, op, operand))
-        return map(part.cell_to_write, zip(repeat(key), windows))
-
-    def select_open_windows(
-        self, part: TablePartition, event: Any, write: LateWrite
-    ) -> list[WindowRange]:
-        """Return the open windows that contain a record, oldest first.
-
-        If the record also falls into a closed window, report the record as late.
-        """
-        timestamp = self.get_timestamp(event)
-        ranges, late = self.find_windows(timestamp), self.get_lateness_cutoffs(part, event)
-        if timestamp >= late.late_before_s:
-            return ranges
-        found = split_open_and_missed_windows(ranges, late)
-        if found.missed:
-            divert_late_record(self.table, part, event, found.missed, write)
-        return found.open
-
-    def get_lateness_cutoffs(self, part: TablePartition, event: Any) -> LatenessCutoffs:
-        """Return the cutoff times that decide whether a record's writes are late."""
-        if event.__class__ is not RecordEvent or not isinstance(part, GraceWindowPartition):
-            return NOTHING_LATE  # an agent under test has no watermark
-        if event.batch is not part.checked_batch:
-            check_write_has_single_record(self.table, event)
-            if part.floors is not None:  # The batch stays unchecked, which disables the fast path.
-                return part.find_cutoffs(part.floors.find_for_event(event))
-            part.checked_batch = event.batch
-        return part.late
-
-    def __setitem__(self, key: Any, value: Any) -> None:
-        # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
-        if value.__class__ is self.ValueType and value.wrapper is self and value.key is key:
-            return
-        if admit_assignment(self, key, value):
-            self._write_open_windows(key, value)
-
-    @callable_from_any_thread
-    def _write_open_windows(self, key: Any, value: Any) -> None:
-        part = self.table.part_for_write(key)
-        for cell in self.select_open_cells(part, key, current_record(), None, value):
-            part.write(cell, value)
-
-    @callable_from_any_thread
-    def __delitem__(self, key: Any) -> None:
-        table = self.table
-        part = cast("GraceWindowPartition", table.part_for_write(key))
-        store_window_changes(self, key, then=table.held.release)
-        for window_range in self.select_open_windows(part, current_record(), LateWrite(key)):
-            del table[(key, window_range)]
+    def check_write(self, part: TablePartition, record: RecordEvent, *, is_named: bool) -> None:
+        check_write_has_single_record(self.table, record)
+        super().check_write(part, record, is_named=is_named)
 
     def _relative_handler(self, relative_to: Any) -> Any:
         handler = super()._relative_handler(relative_to)

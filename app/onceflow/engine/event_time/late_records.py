@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from onceflow.decisions.event_time.window_closing_rules import build_late_headers
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 from onceflow.engine.execution.original_topics import find_original_topic
-from onceflow.engine.execution.record_event import RecordEvent, get_inherited_send_args
+from onceflow.engine.execution.record_event import (
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+    get_inherited_send_args,
+)
 from onceflow.engine.execution.side_effect_guard import (
     LATE_RECORD,
     admit_send_or_write,
@@ -17,7 +22,8 @@ from onceflow.engine.execution.side_effect_guard import (
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.oversized_results import PART_HEADER
-from onceflow.errors import SerializationError, StaleAttempt
+from onceflow.engine.stores.table_partition import create_rollback_point
+from onceflow.errors import ClosedWindowError, SerializationError, StaleAttempt
 from onceflow.ids import Partition
 from onceflow.kafka.backlog import find_origin
 from onceflow.text_sanitizing import encode_utf8
@@ -35,6 +41,7 @@ PARTITION_HEADER: Final = "onceflow-late-partition"
 OFFSET_HEADER: Final = "onceflow-late-offset"
 CALLBACK_HEADER: Final = "onceflow-late-callback"
 OPERATION_HEADER: Final = "onceflow-late-operation"
+UNPROCESSED_HEADER: Final = "onceflow-late-unprocessed"
 SHADOW_HEADER: Final = "onceflow-late-shadow"
 
 
@@ -86,20 +93,70 @@ def divert_late_record(
     A callback has no input record from which its writes could be repeated. So each ``write`` of a
     callback becomes a late record. Without ``write``, the callback's own key and value are sent.
     """
-    batch, index = where = event.batch, event.index
-    callback = batch if isinstance(batch, CallbackBatch) else None
-    if where in part.late_records and (callback is None or write is None):
+    where = event.batch, event.index
+    if where in part.late_records and (write is None or not isinstance(where[0], CallbackBatch)):
         return
-    admit_send_or_write(table.gate, event, LATE_RECORD, table.name)
-    limit_ms = batch.run.event_times[index] + part.close_grace_ms
-    source = batch.partition if callback is None else None
+    admit_send_or_write(table.gate, event, LATE_RECORD, table.name, part, create_rollback_point)
+    _count_late_record(table, part, event)
+    _send_event(table, event, build_late_headers(table.name, missed), write)
+    part.late_records.add(where)
+
+
+def build_closed_window_error(
+    table: StoredTable, event: RecordEvent, key: object, window: WindowRange
+) -> ClosedWindowError:
+    """Return the error for a late record's read, which can set that record aside."""
+    of_key = "" if key is None else f" of the key {key!r:.200}"
+    error = ClosedWindowError(
+        f"Table {table.name}: the window{of_key} from {window[0]:.15g} to {window[1]:.15g} has "
+        "closed, so its value is no longer known. Unless this error is caught, the record has no "
+        "effect and counts as late. See 'onceflow docs event-time#reads-of-closed-windows'.",
+        table=table.name,
+        window=window,
+    )
+    part: Any = table.parts[event.batch.number]
+    is_counted = (event.batch, event.index) in part.late_records
+    channel = event.channel
+
+    def set_aside(batch: InFlightBatch, index: int) -> None:
+        unprocessed = RecordEvent[Any](channel, batch, index, None)
+        headers = [*build_late_headers(table.name, [window]), (UNPROCESSED_HEADER, b"true")]
+        token = current_event_ref.set(CurrentRecordWeakRef(unprocessed))
+        try:
+            _send_event(table, unprocessed, headers, None)
+        finally:
+            current_event_ref.reset(token)
+        if not is_counted:
+            _count_late_record(table, part, unprocessed)
+
+    error.set_aside = set_aside
+    return error
+
+
+def _count_late_record(table: StoredTable, part: Any, event: RecordEvent) -> None:
+    batch = event.batch
+    limit_ms = batch.run.event_times[event.index] + part.close_grace_ms
+    source = None if isinstance(batch, CallbackBatch) else batch.partition
     table.context.count_late_records(table.name, 1, source, limit_ms)
+
+
+def _send_event(
+    table: StoredTable,
+    event: RecordEvent,
+    late_headers: list[tuple[str, bytes]],
+    write: LateWrite | None,
+) -> None:
+    batch = event.batch
+    index = event.index
+    callback = batch if isinstance(batch, CallbackBatch) else None
     topic = table.late
     # A record that was read from the late topic is kept there already, and would circle forever.
-    if topic and (source is None or find_original_topic(table.app, batch.run, index) != topic):
+    if topic and (
+        callback is not None or find_original_topic(table.app, batch.run, index) != topic
+    ):
         inherited = get_inherited_send_args(event)
         key, value = inherited["key"], batch.run.values[index]
-        headers: Headers = [*(inherited["headers"] or ()), *build_late_headers(table.name, missed)]
+        headers: Headers = [*(inherited["headers"] or ()), *late_headers]
         if callback is None:
             number, offset = find_origin(batch.run, index)
             headers += build_origin_headers(Partition(batch.run.topic, number), offset)
@@ -110,7 +167,6 @@ def divert_late_record(
             headers.append((OPERATION_HEADER, encode_utf8(operation)))
         record = LateRecord(key, value, inherited["timestamp"], headers)
         send_late_record(table.context, table.sender, topic, batch, record)
-    part.late_records.add(where)
 
 
 def _encode_write(

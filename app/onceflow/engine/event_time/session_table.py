@@ -44,6 +44,7 @@ from onceflow.engine.event_time.timer_table_partition import (
     timed_table_kind,
 )
 from onceflow.engine.event_time.window_and_timer_callbacks import DueCall, WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.window_diagnostics import reject_closed_read
 from onceflow.engine.event_time.window_values import store_window_changes
 from onceflow.engine.event_time.windowed_table import WindowWrapper, admit_assignment
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
@@ -201,6 +202,13 @@ class SessionTablePartition(TimerOrSessionPartition):
             self.closed_until_ms = self.windows.closed_until_ms(
                 self.lateness_watermark_ms(watermark_ms)
             )
+
+    def is_late(self, record: object, at_ms: int) -> bool:
+        """Return whether a new session at this time would already be closed for a record."""
+        return at_ms <= self.closed_until_ms or (
+            self.floors is not None
+            and at_ms <= self.windows.closed_until_ms(self.floors.find_for_event(record))
+        )
 
     def clear_epoch_state(self) -> None:
         super().clear_epoch_state()
@@ -583,10 +591,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
                 last_ms = at_ms
             elif at_ms < first_ms:
                 first_ms = at_ms
-        elif at_ms <= part.closed_until_ms or (
-            part.floors is not None
-            and at_ms <= part.windows.closed_until_ms(part.floors.find_for_event(event))
-        ):
+        elif part.is_late(event, at_ms):
             missed = [part.session_window(at_ms, at_ms)]
             divert_late_record(table, part, event, missed, LateWrite(key, op, operand))
             return
@@ -608,7 +613,10 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         part = cast("SessionTablePartition | None", table.part_for_read(key))
         at_ms = round(timestamp * 1000)
         if part is not None:
-            return part.merge_sessions(part.find_touched_sessions(part.cell_to_read(key), at_ms))
+            touched = part.find_touched_sessions(part.cell_to_read(key), at_ms)
+            if not touched and (record := current_record()) and part.is_late(record, at_ms):
+                reject_closed_read(table, record, key, part.session_window(at_ms, at_ms))
+            return part.merge_sessions(touched)
         for each in cast("Iterable[SessionTablePartition]", table.parts.values()):
             touched = each.find_committed_sessions(key, at_ms)
             if touched:

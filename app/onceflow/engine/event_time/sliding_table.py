@@ -36,6 +36,7 @@ from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
 )
 from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
+from onceflow.engine.event_time.window_diagnostics import reject_closed_read
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
@@ -43,7 +44,7 @@ from onceflow.engine.event_time.windowed_table import (
     admit_assignment,
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
-from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import (
     StoredTable,
@@ -378,6 +379,8 @@ class SlidingWindowWrapper(GraceWindowWrapper):
             if part is None
             else part.get_key_blocks(key).read
         )
+        if part is not None and (timestamp < part.late.late_before_s or part.floors is not None):
+            self._check_is_open(key, timestamp)
         last_ms, size_ms = round(timestamp * 1000), self._sliding.size_ms
         return read_values_between(read, size_ms, last_ms - size_ms, last_ms)
 
@@ -389,6 +392,22 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         """
         values = self.read_window_values(key, timestamp)
         return merge_frozen_values(self._sliding.merge, values) if values else ABSENT
+
+    def _is_late(self, part: SlidingTablePartition, record: Any, timestamp: float) -> bool:
+        if record.__class__ is not RecordEvent:
+            return False  # An agent under test has no watermark.
+        if record.batch is self.checked_batch:
+            return timestamp < part.late.late_before_s
+        self.check_write(part, record, is_named=False)
+        return timestamp < part.find_cutoffs(record).late_before_s
+
+    def _check_is_open(self, key: Any, timestamp: float) -> None:
+        """Raise if the window that ends at ``timestamp`` may have lost values."""
+        record = current_record()
+        part = None if record is None else self.table.parts.get(record.batch.number)
+        if record and part and timestamp < part.find_cutoffs(record).late_before_s:
+            window = timestamp - self._sliding.size_ms / 1000, timestamp
+            reject_closed_read(self.table, record, key, window)
 
     def change(
         self, key: Any, event: Any, op: Callable[[Any, Any], Any] | None, operand: Any
@@ -407,7 +426,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
             return
         timestamp = self.get_timestamp(event)
         at_ms = round(timestamp * 1000)
-        if timestamp < self.get_lateness_cutoffs(part, event).late_before_s:
+        if self._is_late(part, event, timestamp):
             missed = [((at_ms - part.windows.size_ms) / 1000, timestamp)]
             divert_late_record(table, part, event, missed, LateWrite(key, op, operand))
             return

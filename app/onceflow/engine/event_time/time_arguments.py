@@ -20,7 +20,6 @@ from onceflow.columns.timestamp_parsing import (
     parse_timestamp_ms,
 )
 from onceflow.decisions.event_time.time_guesses import GuessTally, GuessVerdict
-from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.errors import DeserializationError
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
@@ -143,7 +142,7 @@ def _check_time_in_other_unit(table: StoredTable, number: float) -> None:
 
     Raise `DeserializationError` if it would expire windows that do have times in seconds.
     """
-    part = table.part_for_read() if isinstance(table.kind.grace, ExpiringWindows) else None
+    part = table.part_for_read() if table.expires else None
     if part is not None and number > 0 and is_plausible_time(part.newest_ms):
         raise DeserializationError(
             f"Table {table.name}: the record's event time, {number:.0f}, is not a valid time in "

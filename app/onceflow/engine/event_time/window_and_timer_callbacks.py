@@ -42,6 +42,7 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.environment import env
 from onceflow.errors import (
+    ClosedWindowError,
     Fenced,
     OutcomeUnknown,
     ProcessingError,
@@ -190,7 +191,8 @@ class FailedCallbackTracker(EpochListener):
             The retry then runs as few callbacks as possible. Any further callback could also
             be slow and fail, which would abort the retry too.
         failed: the callbacks to skip.
-        size_errors: the errors of the skipped callbacks whose window or timer is dead-lettered.
+        diverted: the errors of the skipped callbacks whose window or timer goes to the
+            dead-letter queue or the late topic.
         paused: the partition numbers and table names whose callbacks wait for a sink.
         is_epoch_full: whether the transaction should commit before further callbacks run.
     """
@@ -200,7 +202,7 @@ class FailedCallbackTracker(EpochListener):
         self.ran_out_of_time = self.is_epoch_full = False
         self.paused = paused
         self.failed: set[WindowOrTimerId] = set()
-        self.size_errors: dict[WindowOrTimerId, RecordTooLarge] = {}
+        self.diverted: dict[WindowOrTimerId, RecordTooLarge | ClosedWindowError] = {}
         self._skipped: set[WindowOrTimerId] = set()
 
     def add(self, target: WindowOrTimerId) -> None:
@@ -234,7 +236,7 @@ class FailedCallbackTracker(EpochListener):
         del ended
         self.failed -= self._skipped
         for target in self._skipped:
-            self.size_errors.pop(target, None)
+            self.diverted.pop(target, None)
         self._skipped.clear()
         self.ran_out_of_time = self.is_epoch_full = False
 
@@ -425,7 +427,15 @@ class WindowAndTimerCallbackRunner:
         """Return whether a call is skipped, because it failed in an earlier attempt."""
         target = arguments.identify(table.name, part.number)
         is_skipped = self.skipped.skip_if_failed_before(target)
-        if is_skipped and (error := self.skipped.size_errors.get(target)):
+        error = self.skipped.diverted.get(target) if is_skipped else None
+        if isinstance(error, ClosedWindowError) and error.set_aside:
+            partition = self._choose_partition_for_callback(table, part)[0]
+            at_ms = arguments.timestamp_ms
+            run = RecordRun(partition, [0], [arguments.text], [arguments.row], [at_ms], None, 0, 0)
+            error.set_aside(
+                CallbackBatch(run, self.attempt_id, table, arguments, at_ms, _do_nothing), 0
+            )
+        elif isinstance(error, RecordTooLarge):
             await self._divert_oversized(table, arguments, error)
         return is_skipped
 
@@ -459,13 +469,20 @@ class WindowAndTimerCallbackRunner:
         failure: BaseException,
     ) -> None:
         self.context.diagnostics.raise_if_refused()
+        if isinstance(failure, ClosedWindowError) and failure.set_aside:
+            if event.has_no_sends_or_writes:
+                failure.set_aside(event.batch, 0)
+            else:
+                self.skipped.add(target)
+                self.skipped.diverted[target] = failure.with_traceback(None)
+            return
         action = OversizedResultHandler(self.context, self.sender, table).action
         if isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER:
             if event.has_no_sends_or_writes:
                 await self._divert_oversized(table, arguments, failure)
             else:
                 self.skipped.add(target)
-                self.skipped.size_errors[target] = failure.with_traceback(None)
+                self.skipped.diverted[target] = failure.with_traceback(None)
             return
         if self.context.settings.on_error is not OnError.SKIP:
             advice = (

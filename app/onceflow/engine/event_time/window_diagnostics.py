@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from typing import TYPE_CHECKING
+from math import floor
+from typing import TYPE_CHECKING, cast
 
+from onceflow.engine.event_time.late_records import build_closed_window_error
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
-from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
+from onceflow.engine.execution.record_event import RecordEvent
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
+    from onceflow.decisions.event_time.fixed_windows import WindowRange
     from onceflow.decisions.event_time.window_grid import WindowGrid
     from onceflow.engine.stores.table_base import StoredTable
     from onceflow.observe.source_lines import SourceLine
@@ -25,37 +27,42 @@ def refuse_overlapping_update(table: StoredTable, line: SourceLine | None = None
     )
 
 
-def check_is_retained(table: StoredTable, record: RecordEvent, until_ms: int) -> None:
-    """Refuse a read of values that are deleted once event time reaches ``until_ms``.
+def check_is_retained(table: StoredTable, record: RecordEvent, at_s: float, until_ms: int) -> None:
+    """Refuse a read at the time ``at_s`` of values that are deleted at ``until_ms``.
 
     The record's own time decides, and not the watermark, so that a late record stops no worker.
     """
     batch = record.batch
-    if isinstance(batch, CallbackBatch) and batch.table.follows_clock:
-        at_ms = batch.due_ms
-    else:
-        at_ms = batch.run.event_times[record.index]
-    if at_ms >= until_ms:
+    is_due = isinstance(batch, CallbackBatch) and batch.table.follows_clock
+    if (cast("CallbackBatch", batch).due_ms if is_due else round(at_s * 1000)) >= until_ms:
         table.context.diagnostics.refuse(
             DiagnosticKind.CLOSED_WINDOW_READ,
             table=table.name,
-            meaning="delta() goes back to a window whose grace period has passed, so that its "
-            "values are deleted",
+            meaning="delta() goes back to a window that has closed, so that its values are deleted",
         )
 
 
-def check_batch_in_one_pane(table: StoredTable, record: RecordEvent, grid: WindowGrid) -> None:
+def reject_closed_read(
+    table: StoredTable, record: RecordEvent, key: object, window: WindowRange
+) -> None:
+    """Raise for a read of a closed window, whose value is no longer known.
+
+    A late record causes that, or a timer that it has set. In a window callback, the program does.
+    """
+    batch = record.batch
+    if isinstance(batch, CallbackBatch) and batch.table.windows is not None:
+        table.context.diagnostics.refuse(
+            DiagnosticKind.CLOSED_WINDOW_READ,
+            table=table.name,
+            meaning=f"on_window_close of {batch.table.name} reads a window that has closed, so "
+            "that its value is deleted",
+        )
+    raise build_closed_window_error(table, record, key, window)
+
+
+def check_times_in_one_pane(table: StoredTable, times_s: list[float], grid: WindowGrid) -> None:
     """Refuse a write for a list or batch whose records belong to different windows."""
-    run = record.batch.run
-    if record.listed_with is None:
-        delivered = identify_failure_suspects(record)[2]
-        first = bisect_left(run.offsets, delivered.offset)
-        times_ms = run.event_times[first : first + delivered.records]
-    else:
-        times_ms = [
-            each.batch.run.event_times[each.index] for each in (*record.listed_with, record)
-        ]
-    if times_ms and max(times_ms) >= grid.find_slice_ms(min(times_ms))[1]:
+    if times_s and max(times_s) * 1000 >= grid.find_slice_ms(floor(min(times_s)) * 1000)[1]:
         table.context.diagnostics.refuse(
             DiagnosticKind.WINDOW_WRITTEN_FOR_BATCH,
             table=table.name,

@@ -21,24 +21,28 @@ from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 from faust.types import EventT
 from mode.utils.times import want_seconds
 
-from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
+from onceflow.decisions.event_time.window_closing_rules import (
+    scale_time_limit,
+    split_open_and_missed_windows,
+)
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
 from onceflow.engine.event_time import window_diagnostics
-from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
+from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grid_windows import GridWindow
+from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
 from onceflow.engine.event_time.time_arguments import read_window_time
-from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.window_values import (
     hold_window_value,
     prepare_assignment,
     store_window_changes,
 )
-from onceflow.engine.execution.cross_thread_calls import WrongThreadError
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.record_event import (
     RecordEvent,
     current_record,
     get_current_ref,
     is_part_of_batch,
+    list_delivered_records,
 )
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
@@ -52,7 +56,6 @@ from onceflow.serialization.tables.value_snapshots import SCALARS
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
 from onceflow.state.window_key_codec import (
-    AFTER_WINDOWS_KEY,
     build_window_store_key,
     split_window_key,
     to_changelog_key,
@@ -60,7 +63,7 @@ from onceflow.state.window_key_codec import (
 )
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.fixed_windows import TableWindows
+    from onceflow.decisions.event_time.fixed_windows import TableWindows, WindowRange
 
 
 _new: Final = cast("Callable[[type[Any]], WindowSet]", object.__new__)
@@ -161,81 +164,6 @@ Such a table's windows close permanently. `TableKindBehavior.grace` decides when
 """
 
 
-def with_window_expiry(kind: TableKindBehavior, windows: TableWindows) -> TableKindBehavior:
-    """Return a copy of a `TableKindBehavior` that deletes old windows (``expires=``).
-
-    The timestamp of the partition's newest record decides which windows have expired. A late record
-    creates its expired window again.
-    """
-    grace = ExpiringWindows(windows)
-
-    def create_partition(codec: Any, number: int, store: Any) -> TablePartition:
-        made = kind.part(codec, number, store)
-        made.grace = grace
-        newest, oldest = store.last_key(codec.name, AFTER_WINDOWS_KEY), store.first_key(codec.name)
-        if newest is not None and oldest is not None:
-            # Event time had reached the newest stored window, at least.
-            made.stream_time = made.settled_time = split_window_key(newest).start_s
-            made.expiry.backlog = oldest < made.horizon_key(made.newest_ms)
-        return made
-
-    return kind._replace(
-        part=create_partition,
-        time_source=ExpiryTimeSource.PARTITION,
-        grace=grace,
-        due=DueExpiredWindows,
-    )
-
-
-class DueExpiredWindows(ClosedWindowCollector):
-    """The windows of one partition that have expired."""
-
-    table: StoredTable
-
-    def callback_time_ms(self, arguments: WindowOrTimerCallbackArgs) -> int:
-        """Return the event time at which an expired window's callback runs.
-
-        This is the time of the newest record in the table partition.
-        """
-        del arguments
-        return self.watermark_ms
-
-    def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the expired windows whose ``on_window_close`` callback must run.
-
-        If the table has no such callback, this method deletes the expired windows itself and
-        yields nothing.
-        """
-        if self.table.closes_windows():
-            return super().iter_index_entries()
-        for _, key in self.index_entries:
-            if key != MORE_DUE_KEY and self.get_due_ms(key) is not None:
-                self.pop_due(key)
-        return iter(())
-
-    def finish(self, *, is_left: bool) -> None:
-        """Schedule the expired windows for deletion, and update the table's key index.
-
-        A table with ``key_index=True`` keeps an index of its keys. A key is removed from that
-        index when its last window is deleted.
-
-        ``is_left`` is true if some expired windows are left for the next transaction.
-        """
-        super().finish(is_left=is_left)
-        index, part = self.table.key_index_table, self.part
-        if index is None:
-            return
-        retained = list(part.grace.windows.iter_retained_windows(part.stream_time))
-        codec, of_index = part.codec, index.parts[part.number]
-        for key in {
-            codec.decode_key(each)[0] for each in (*part.expired.keys, *self.iter_written_keys())
-        }:
-            if not any(part.has_store_key(codec.store_key((key, window))) for window in retained):
-                cell = of_index.cell_to_read(key)
-                if (cell.value if cell.fresh else of_index.decode_cell(cell)) is not ABSENT:
-                    of_index.delete(cell)
-
-
 class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
     """The windows of one key, as returned by `table[key]` on a windowed table.
 
@@ -281,10 +209,14 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
     data = table
 
     def __getitem__(self, w: Any) -> Any:
-        return super().__getitem__(self._validate_window(w))
+        if not isinstance(self._validate_window(w), EventT) and (self.key, w) not in self.table:
+            self.wrapper.check_window_is_open(self.key, w)
+        return super().__getitem__(w)
 
     def __setitem__(self, w: Any, value: Any) -> None:
-        super().__setitem__(self._validate_window(w), value)
+        is_window = not isinstance(self._validate_window(w), EventT)
+        if not is_window or self.wrapper.admit_window_write(self.key, w, value):
+            super().__setitem__(w, value)
 
     def __delitem__(self, w: Any) -> None:
         super().__delitem__(self._validate_window(w))
@@ -318,7 +250,7 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
             f"{name}[key].value(), and change it with {name}[key].apply(function, argument)"
         )
 
-    def apply(self, op: Callable[[V, Any], V], value: Any, event: Any = None) -> Self:  # noqa: C901 - hot path
+    def apply(self, op: Callable[[V, Any], V], value: Any, event: Any = None) -> Self:  # noqa: C901, PLR0912 - hot path
         """Update the key in every open window that contains the record.
 
         Args:
@@ -335,27 +267,35 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
         if table.held.is_used:
             store_window_changes(wrapper, self.key, event or self.event, table.held.outdate)
         record: Any = event or self.event
-        if wrapper.is_by_record and record.__class__ is RecordEvent:
-            timestamp = record.batch.run.event_times[record.index] / 1000.0
-            if record.batch is not wrapper.checked_batch and event is None:
-                wrapper.check_batch(record)
+        key = self.key
+        panes = part.panes
+        cells = None
+        if record.__class__ is RecordEvent and record.batch is wrapper.checked_batch:
+            if wrapper.is_by_record:
+                timestamp = record.batch.run.event_times[record.index] / 1000.0
+            else:
+                timestamp = wrapper.get_timestamp(record)
+            if timestamp >= part.late.late_before_s and key.__class__ is str:
+                pane = panes.get(int(timestamp // wrapper.pane_s))
+                cells = None if pane is None else pane.get(key)
         else:
             timestamp = wrapper.get_timestamp(record)
-        key = self.key
-        if wrapper.key_index_table is not None:
-            wrapper.on_set_key(key, value)
-        panes = part.panes
-        pane = panes.get(int(timestamp // wrapper.pane_s))
-        cells = None if pane is None or key.__class__ is not str else pane.get(key)
         if cells is None:
-            cells = wrapper.get_window_cells(part, key, timestamp)
+            write = key, op, value
+            windows = wrapper.select_open_windows(part, record, timestamp, write, event)
+            cells = wrapper.get_window_cells(part, key, timestamp, windows)
+        if wrapper.key_index_table is not None and cells:
+            wrapper.on_set_key(key, value)
         for cell in cells:
             present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
                 present = table.__missing__(key)
             part.write(cell, op(present, value))
-        if timestamp > part.stream_time:  # noqa: PLR1730 - `max` would cost five times as much
-            part.stream_time = timestamp
+        if wrapper.has_own_clock and timestamp > part.stream_time:
+            if timestamp <= wrapper.time_limit_s:
+                part.stream_time = timestamp
+            else:
+                wrapper.advance_clock(part, timestamp)
         if event is None and wrapper.is_by_record and cells:
             self.cell, self.part, self.panes = cells[-1], part, panes
         return self
@@ -401,11 +341,14 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
         wrapper: Any = self.wrapper
         table, back_s = wrapper.table, want_seconds(d)
         record: Any = event or self.event
-        at_s = wrapper.get_timestamp(record) - back_s
+        now_s = wrapper.get_timestamp(record)
+        at_s = now_s - back_s
         if record.__class__ is not RecordEvent:
             return self._read(at_s, event)
-        if table.follows_clock and isinstance(wrapper, WindowWrapper):
-            window_diagnostics.check_is_retained(table, record, wrapper.find_deletion_ms(at_s))
+        if table.grace is not None and isinstance(wrapper, WindowWrapper):
+            window_diagnostics.check_is_retained(
+                table, record, now_s, wrapper.find_deletion_ms(at_s)
+            )
         missed_lookups = record.missed_lookups
         try:
             return self._read(at_s, event)
@@ -458,7 +401,10 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
                 return value
         place = (key, wrapper.find_window_of_key(key, timestamp))
         value = table.found(place)
-        return table.__missing__(place) if value is ABSENT else value
+        if value is ABSENT:
+            wrapper.check_window_is_open(*place)
+            return table.__missing__(place)
+        return value
 
 
 def admit_assignment(wrapper: Any, key: object, value: object) -> bool:
@@ -498,13 +444,17 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             found by its number, if all its records fall into the same windows.
         overlaps: whether a record can fall into several windows.
         dependent_writes: the instructions that assign what was computed from one such window.
-        checked_batch: the last batch that has passed `check_batch` and is read record by record.
+        checked_batch: the last batch that has passed `check_write`, is read record by record, and
+            has the same cutoffs for all keys.
+        has_own_clock: whether writes advance the ``stream_time`` of a partition.
+        time_limit_s: a time up to which they do so without a look at the wall clock.
     """
 
     table: StoredTable  # pyright: ignore[reportIncompatibleVariableOverride]
     is_by_record: bool
     dependent_writes = frozenset[Any]()
     checked_batch: object = None
+    time_limit_s = float("-inf")
     _checked_list: object = None
 
     ValueType = WindowSet
@@ -542,6 +492,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         self.pane_s = float(self._windows.pane_s)
         self.is_tumbling = self._windows.size_s == self._windows.step_s
         self.overlaps = self._windows.size_s > self._windows.step_s
+        self.has_own_clock = bool(table.expires) or table.grace is None
         self._record: Any = None
         self._last: Any = None
 
@@ -579,14 +530,80 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
                 return pane[key][0]
         return part.cell_to_read((key, self.find_windows(timestamp)[0]))
 
-    def get_window_cells(
-        self, part: TablePartition, key: Any, timestamp: float
-    ) -> list[TableCacheEntry]:
-        """Return the cached entries of a key in all windows that contain ``timestamp``, oldest
-        first.
+    def select_open_windows(
+        self, part: TablePartition, record: Any, timestamp: float, write: Any, named: Any = None
+    ) -> list[WindowRange] | None:
+        """Admit a write for a record. If it is late, divert it and return its open windows.
+
+        ``write`` has the fields of a `LateWrite`. ``named`` is the record if the application has
+        passed it, instead of using the current one. The result is None if all windows are open.
         """
-        if key.__class__ is not str:
-            return [part.cell_to_write((key, each)) for each in self.find_windows(timestamp)]
+        if record.__class__ is not RecordEvent:
+            return None  # An agent under test has no clock.
+        if record.batch is self.checked_batch:
+            late = part.late
+        else:
+            self.check_write(part, record, is_named=named is not None)
+            late = part.find_cutoffs(record)
+        if timestamp >= late.late_before_s:
+            return None
+        found = split_open_and_missed_windows(self.find_windows(timestamp), late)
+        if found.missed:
+            for each in list_delivered_records(record) if named is None else [record]:
+                divert_late_record(self.table, part, each, found.missed, LateWrite(*write))
+        return found.open
+
+    def check_write(self, part: TablePartition, record: RecordEvent, *, is_named: bool) -> None:
+        """Refuse a write for a list or batch whose records belong to different windows."""
+        if not is_part_of_batch(record):
+            self.checked_batch = record.batch if part.floors is None else None
+        elif not is_named and self._checked_list is not (reference := get_current_ref(None)):
+            has_values = record.listed_with is not None and self.table.has_window_time_function
+            if self.is_by_record or has_values:
+                times_s = [*map(self.get_timestamp, list_delivered_records(record))]
+                window_diagnostics.check_times_in_one_pane(self.table, times_s, self._windows.grid)
+            self._checked_list = reference
+
+    def advance_clock(self, part: TablePartition, timestamp: float) -> None:
+        """Move the partition's ``stream_time`` up to a written time, unless it is implausible."""
+        if timestamp > self.time_limit_s:
+            ahead_ms = self.table.context.settings.clock_ahead_ms
+            limit_s = find_time_limit_s(self.table, timestamp, ahead_ms)
+            if timestamp > limit_s:
+                return
+            self.time_limit_s = limit_s
+        part.stream_time = max(part.stream_time, timestamp)
+
+    def check_window_is_open(self, key: Any, window: WindowRange) -> None:
+        """Raise if a window that a read has found empty is closed."""
+        record = current_record()
+        if record is not None and self.table.grace is not None:
+            part = self.table.parts.get(record.batch.number)
+            if part is not None and window[0] < part.find_cutoffs(record).first_open_s:
+                window_diagnostics.reject_closed_read(self.table, record, key, window)
+
+    @callable_from_any_thread
+    def admit_window_write(self, key: Any, window: WindowRange, value: Any) -> bool:
+        """Return whether a window that the application names is open. If not, divert the record."""
+        record = current_record()
+        if record is None or self.table.grace is None:
+            return True
+        part = self.table.part_for_write(key)
+        is_open = window[0] >= part.find_cutoffs(record).first_open_s
+        if not is_open:
+            divert_late_record(self.table, part, record, [window], LateWrite(key, None, value))
+        return is_open
+
+    def get_window_cells(
+        self, part: TablePartition, key: Any, timestamp: float, only: list[WindowRange] | None
+    ) -> list[TableCacheEntry]:
+        """Return the cached entries of a key in the windows of ``timestamp``, oldest first.
+
+        ``only`` replaces those windows, unless it is None.
+        """
+        if only is not None or key.__class__ is not str:
+            windows = self.find_windows(timestamp) if only is None else only
+            return [part.cell_to_write((key, each)) for each in windows]
         number = int(timestamp // self.pane_s)
         pane = part.panes.get(number)
         if pane is None:
@@ -645,12 +662,17 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         table = self.table
         handler = super()._relative_handler(relative_to)
         self.is_by_record = handler is None or handler == table._relative_event  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
+        table.uses_record_time &= self.is_by_record
         if not self.is_by_record and handler != table._relative_now:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
             table.has_window_time_function = True
         return None if self.is_by_record else handler
 
     def __contains__(self, key: Any) -> bool:
-        return (key, self.find_window_of_key(key, self.get_timestamp())) in self.table
+        window = self.find_window_of_key(key, self.get_timestamp())
+        if (key, window) in self.table:
+            return True
+        self.check_window_is_open(key, window)
+        return False
 
     def __setitem__(self, key: K, value: V | WindowSet[V]) -> None:
         if type(value) is WindowSet and value.wrapper is self and value.key is key:
@@ -663,24 +685,27 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         except WrongThreadError as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return
-        self.on_set_key(key, value)
-        timestamp, record = self.get_timestamp(), current_record()
-        if self.is_by_record and record is not None and record.batch is not self.checked_batch:
-            self.check_batch(record)
-        for cell in self.get_window_cells(part, key, timestamp):
+        timestamp = self.get_timestamp()
+        windows = self.select_open_windows(part, current_record(), timestamp, (key, None, value))
+        cells = self.get_window_cells(part, key, timestamp, windows)
+        if cells and self.key_index_table is not None:
+            self.on_set_key(key, value)
+        for cell in cells:
             part.write(cell, value)
-        part.stream_time = max(part.stream_time, timestamp)
+        if self.has_own_clock:
+            self.advance_clock(part, timestamp)
 
+    @callable_from_any_thread
     def __delitem__(self, key: K) -> None:
-        store_window_changes(self, key, then=self.table.held.release)
-        super().__delitem__(key)
-
-    def check_batch(self, record: RecordEvent) -> None:
-        if not is_part_of_batch(record):
-            self.checked_batch = record.batch
-        elif self._checked_list is not (reference := get_current_ref(None)):
-            window_diagnostics.check_batch_in_one_pane(self.table, record, self._windows.grid)
-            self._checked_list = reference
+        table = self.table
+        part = table.part_for_write(key)
+        store_window_changes(self, key, then=table.held.release)
+        timestamp = self.get_timestamp()
+        windows = self.select_open_windows(part, current_record(), timestamp, (key,))
+        if windows is None:
+            self.on_del_key(key)
+        for window in self.find_windows(timestamp) if windows is None else windows:
+            del table[key, window]
 
     def find_deletion_ms(self, timestamp: float) -> int:
         """Return the event time from which the window of ``timestamp`` is closed."""
@@ -716,11 +741,21 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         """
         table = self.table
         window = self.find_latest_window(timestamp)
+        self.check_window_is_open(None, window)
         for key in self._keys():
             if self._shifted is not None:
                 window = self.find_window_of_key(key, timestamp)
             if table.default is not None or (key, window) in table:
                 yield key, self[key]._read(timestamp)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def find_time_limit_s(table: StoredTable, timestamp: float, ahead_ms: int) -> float:
+    """Return the wall-clock time plus ``ahead_ms``, in the unit of ``timestamp``.
+
+    That is seconds, unless ``relative_to_field`` gives milliseconds or less.
+    """
+    limit_s = (table.context.mode.clock.wall_ms() + ahead_ms) / 1000
+    return scale_time_limit(limit_s, timestamp) if table.has_window_time_function else limit_s
 
 
 def _share_pane(

@@ -7,6 +7,7 @@ The event's key, headers and message are created only when they are accessed.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 from collections.abc import Set as AbstractSet
 from contextvars import ContextVar
@@ -520,6 +521,19 @@ def identify_failure_suspects(
     cursor = record.channel.cursor
     culprits = find_delivered_range([*readers, *cursor.readers], record.batch, record.offset)
     return SuspectedFailureRecords(cursor.owner, record.batch.attempt_id, culprits)
+
+
+def list_delivered_records(record: RecordEvent) -> list[RecordEvent]:
+    """Return the records of the list or batch that ``record`` stands for, or else only itself."""
+    if record.listed_with is not None:
+        listed = [(each.batch, each.index, each.value) for each in record.listed_with]
+        return [*[RecordEvent(record.channel, *each) for each in listed], record]
+    if not is_part_of_batch(record):
+        return [record]
+    delivered = identify_failure_suspects(record).culprits
+    first = bisect_left(record.batch.run.offsets, delivered.offset)
+    indexes = range(first, first + delivered.records)
+    return [RecordEvent(record.channel, record.batch, index, None) for index in indexes]
 
 
 def current_record() -> RecordEvent | None:

@@ -29,13 +29,18 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import STOP_ADVICE
 from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
-from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
+from onceflow.engine.execution.stream_reader import (
+    FailureOffsetRange,
+    InFlightBatch,
+    SuspectedFailureRecords,
+)
+from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS
 from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.failures.outage_advice import OutageAdvisor
 from onceflow.engine.failures.service_errors import find_failure_cause
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation, Fingerprint
-from onceflow.errors import SerializationError
+from onceflow.errors import ClosedWindowError, SerializationError
 from onceflow.ids import PENDING_AGENT_SUFFIX, OnRetriesExhausted, Partition
 from onceflow.kafka.backlog import find_origin, get_original_headers
 from onceflow.kafka.records import Headers, RecordRun
@@ -134,10 +139,14 @@ def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers
 
 
 class _LastError(NamedTuple):
-    """An agent's last error for a record, and whether it is typical of an outage."""
+    """An agent's last error for a record, and whether it is typical of an outage.
+
+    ``set_aside`` is that of a `ClosedWindowError`.
+    """
 
     text: ErrorText
     is_transient: bool = False
+    set_aside: Callable[[InFlightBatch, int], None] | None = None
 
 
 _KILLED = _LastError(ErrorText(*("the process died while processing it",) * 2))
@@ -442,9 +451,14 @@ class DeadLetterWriter(EpochListener):
         A failure of several records does not replace the error that the first of them has caused.
         """
         agent, _, culprits = suspected
+        key = culprits.partition, culprits.offset, agent
+        text = format_error(error, redact_text)
+        if isinstance(error, ClosedWindowError):  # The record is late, and has not failed.
+            if culprits.records == 1:
+                self.errors[key] = _LastError(text, set_aside=error.set_aside)
+            return text
         if self.tracing.traces is not None:
             self.tracing.traces.record_error(suspected, error)
-        key, text = (culprits.partition, culprits.offset, agent), format_error(error, redact_text)
         if culprits.records == 1 or key not in self.errors:
             self.errors[key] = _LastError(text, find_failure_cause(error) is not None)
         if _count_failure_and_should_log(self._failed, agent):
@@ -467,8 +481,28 @@ class DeadLetterWriter(EpochListener):
         """Dead-letter or skip the failed record at ``index``, or stop the worker.
 
         ``agent`` and ``others`` are the agents that failed on the record. They share one dead
-        letter, which is sent in the current transaction.
+        letter, which is sent in the current transaction. For an agent that has only read a closed
+        window, the record goes to the late topic instead.
         """
+        failed = [e for e in (agent, *others) if not self._try_set_aside(run, index, e)]
+        if failed:
+            self._end_failed_record(action, run, index, *failed)
+
+    def _try_set_aside(self, run: RecordRun, index: int, agent: str) -> bool:
+        set_aside = self.errors.get((run.partition, run.offsets[index], agent), _KILLED).set_aside
+        if set_aside is None:
+            return False
+        try:
+            set_aside(InFlightBatch(run, self.sender.gate.attempt_id, readers=0), index)
+        except ATTEMPT_ERRORS as error:
+            self.inbox.on_send_rejected(error)  # The next attempt sets the record aside.
+        except SerializationError:
+            return False  # The late topic does not take it.
+        return True
+
+    def _end_failed_record(
+        self, action: OnRetriesExhausted, run: RecordRun, index: int, agent: str, *others: str
+    ) -> None:
         partition, offset = run.partition, run.offsets[index]
         errors = {
             each: self.errors.get((partition, offset, each), _KILLED) for each in (agent, *others)

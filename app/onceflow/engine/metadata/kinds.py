@@ -247,6 +247,12 @@ CLOSE_DELAY = Kind(
 )
 """How long a table partition delays the results that another table gets; see `chained_stages`."""
 
+CLOSE_TIME = Kind(
+    "manifest close time ", keys.ENTRY, values.json(tuple[int, int, list[int]]),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.MERGED, Fate.COPIED, Renaming.adapt_entry,
+)
+"""How far windows with ``expires=`` are closed. The key has ``<partition count> <number>``."""
+
 BACKFILL_FAILURE = Kind(
     "manifest backfill failure ", keys.ENTRY, values.json(tuple[str, int]),
     Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.DELETED,

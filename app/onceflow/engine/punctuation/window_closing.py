@@ -6,8 +6,7 @@ makes a table's entries due. `TableKindBehavior.time_source` selects the clock:
 - The watermark of the table's *task* (one partition number across co-partitioned topics).
   The watermark closes windows permanently, even if no further record arrives.
 - The time of the partition's newest record, for windows with ``expires=``. This clock
-  depends only on the input, so reprocessing closes the same windows. If a late record
-  recreates a closed window, the window is closed again.
+  depends only on the input, so reprocessing closes the same windows.
 - The wall clock, for wall-clock timers. Like the transaction's input records, these
   timers are handled before the watermark closes anything.
 
@@ -247,7 +246,9 @@ async def _close_expired_windows(
     found: list[_DueWindowAndTimerCloser] = []
     if callbacks.context.is_rescale_settling:
         return found
-    for table in callbacks.context.exclude_read_only_tables(callbacks.state.list_tables()):
+    tables = callbacks.context.exclude_read_only_tables(callbacks.state.list_tables())
+    # A callback may read the same window of another table.
+    for table in sorted(tables, key=lambda each: not each.closes_windows()):
         for part in (
             list(table.parts.values())
             if table.kind.time_source is ExpiryTimeSource.PARTITION
@@ -350,7 +351,7 @@ class _DueWindowAndTimerCloser:
             if arguments is not None:
                 if needs_watermarks:
                     self._set_watermarks()
-                yield arguments, rows.callback_time_ms(arguments), position.due_ms
+                yield arguments, arguments.timestamp_ms, position.due_ms
                 if (watermarks_ms := self._watermarks_ms) is None:
                     rows.requeue_written_rows(position.due_ms)  # such as the key's next session
                 else:

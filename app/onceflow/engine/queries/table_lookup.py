@@ -23,6 +23,7 @@ from onceflow.engine.tables.row_decoders import (
 )
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.environment import env
 from onceflow.errors import Unanswered
 from onceflow.http.query_api import InputPosition, StateQuery
 from onceflow.ids import Partition
@@ -58,10 +59,24 @@ async def look_up_key(
         FoundRow(decode(row["value"]), _window_to_seconds(row.get("window")), row["partition"])
         for row in rows
     ]
+    results = tuple(window_type.query_results(found, window_ms))
+    valued = results if window_ms is not None else _select_current_rows(window_type, found)
     return Found(
-        tuple(window_type.query_results(found, window_ms)),
+        results,
         ",".join(each["after"] for each in as_of if each.get("after")),
+        valued[0].value if valued else None,
     )
+
+
+def _select_current_rows(window_type: WindowType, found: list[FoundRow]) -> list[FoundRow]:
+    """Return the results that have no window, or one that contains the current time."""
+    now_ms = int(env.time() * 1000)
+    ended_s = now_ms // 100 / 10  # A table's window ends a tenth of a second early.
+    return [
+        each
+        for each in window_type.query_results(found, now_ms)
+        if each.window is None or (each.window[0] <= now_ms / 1000 and ended_s <= each.window[1])
+    ]
 
 
 type _Rows = tuple[list[dict[str, Any]], list[dict[str, Any]]]

@@ -159,6 +159,7 @@ class EngineComponents:
             self.state_registry.table_joins,
             JoinedTopics(),
             self.placement_rules,
+            self.offset_backup.store,
             self.topic_registry,
             self.key_quoting,
             self.gate,

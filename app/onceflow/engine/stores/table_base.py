@@ -224,6 +224,7 @@ class StoredTable(TableMapping[K, V]):
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
         has_window_time_function: whether a function or a field gives the time of a window, as with
             ``relative_to()``, instead of the record's timestamp or the clock.
+        uses_record_time: whether the record's timestamp always gives the time of a window.
         gets_results: whether the table has timers that the results of an earlier stage reach.
         is_joined: whether the table is a side of a table-table join.
         is_foreign_key_target: whether a foreign-key join looks up keys in this table. Each entry
@@ -246,6 +247,7 @@ class StoredTable(TableMapping[K, V]):
     apply_changes: Callable[[Any, RecordBatch], None]
     materialized_key_type: Any = None
     has_window_time_function: bool = False
+    uses_record_time: bool = True
     gets_results = is_joined = is_foreign_key_target = False
     follower: str | None = None
     fed_by: frozenset[str] | None = None

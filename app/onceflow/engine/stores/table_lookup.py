@@ -44,19 +44,16 @@ class Found(Generic[V_co]):
             windows or set members, or if several partitions hold the key.
         after: The input offsets that the result reflects. Pass this string to the next query to get
             a result that is at least as recent (monotonic reads).
-        value: The value of the first entry, or None if there is no entry.
+        value: The value of the first entry, or None if there is no entry. In a windowed table, only
+            the windows count that contain the time in `window=`, or else the current time.
     """
 
     rows: tuple[FoundRow[V_co], ...]
     after: str
+    value: V_co | MaybeNone = None
 
     def __bool__(self) -> bool:
         return bool(self.rows)
-
-    @property
-    def value(self) -> V_co | MaybeNone:
-        """The value of the first row, None if there is none."""
-        return self.rows[0].value if self.rows else None
 
 
 class LookupRequest(NamedTuple):
@@ -133,7 +130,8 @@ class LookupMixin(Generic[K, V]):
                 the partition. `"strong"` is linearizable per key. `"eventual"` accepts any copy,
                 which may be stale.
             window: Restricts the result to windows that contain this time, given in seconds since
-                the Unix epoch or as a `datetime`.
+                the Unix epoch or as a `datetime`. Without it, `Found.rows` has all windows, and
+                `Found.value` is that of the current time.
             at: For a versioned table, the time whose value is wanted, in the same form.
             after: Input records that must be committed before the query is answered
                 (read-your-writes): comma-separated `topic:partition:offset` positions, or the

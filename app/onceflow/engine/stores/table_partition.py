@@ -19,6 +19,7 @@ from itertools import filterfalse, repeat
 from typing import Any
 
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
+from onceflow.decisions.event_time.window_closing_rules import NOTHING_LATE, LatenessCutoffs
 from onceflow.decisions.joins.table_join import TableValueChange
 from onceflow.engine.execution.engine_faults import report_engine_fault
 from onceflow.engine.execution.oversized_entries import OversizedEntries, OversizedEntry
@@ -60,6 +61,7 @@ from onceflow.state.task_store import TaskStore
 from onceflow.state.window_key_codec import (
     BOUNDS_BYTES,
     GRACE_KEY,
+    decode_window_start_s,
     expired_key_range,
     split_window_key,
     to_changelog_key,
@@ -160,6 +162,8 @@ class TablePartition(ExpiringPartition):
 
     rows_from: bytes | None = None
     """The store key at which the table's entries begin; None if they begin at the start."""
+    late: LatenessCutoffs = NOTHING_LATE
+    """The times that decide whether a record is late. Only windows that close set them."""
     has_blocks = False
     """Whether each stored entry holds the values of a time span, instead of one window's value.
 
@@ -840,6 +844,16 @@ class TablePartition(ExpiringPartition):
     def set_watermark(self, watermark_ms: int | None) -> None:
         """Set the watermark that decides which records are late. Most table kinds ignore it."""
 
+    def update_cutoffs(self) -> None:
+        """Bring ``late`` up to date, if it depends on more than `set_watermark`."""
+
+    def find_cutoffs(self, record: object) -> LatenessCutoffs:
+        """Return the cutoffs for a record, whose key may be ahead of the partition."""
+        self.update_cutoffs()
+        if self.floors is None:
+            return self.late
+        return max(self.late, self.grace.bounds(self.floors.find_for_event(record)))
+
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
@@ -882,7 +896,7 @@ class TablePartition(ExpiringPartition):
     def has_pending_rows(self, timestamp_ms: int) -> bool:
         """Return whether a stored window starts at or before ``timestamp_ms``."""
         first = self.store.first_key(self.codec.name)
-        return first is not None and split_window_key(first).start_s * 1000 <= timestamp_ms
+        return first is not None and decode_window_start_s(first) * 1000 <= timestamp_ms
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the earliest and the latest time at which a stored window closes.
@@ -896,7 +910,7 @@ class TablePartition(ExpiringPartition):
         if first is None or last is None:
             return None
         return DueTimeRange(
-            *(self.grace.due_ms(split_window_key(key).start_s) for key in (first, last))
+            *(self.grace.due_ms(decode_window_start_s(key)) for key in (first, last))
         )
 
     # -- reads --

@@ -87,3 +87,12 @@ class WatermarkFloors:
                 None if closed_ms is None else closed_ms + self._grace_ms,
             )
         return self._floors_ms[old.count, number]
+
+
+def create_floors_of_close_times(
+    rescale: RescaleState | None, table: str, expires_ms: int
+) -> WatermarkFloors | None:
+    """Return the floors of a table with ``expires=``, which has close times but no watermark."""
+    if rescale is None or not rescale.old_times:
+        return None
+    return WatermarkFloors(rescale, table, expires_ms, WatermarkState({}), lambda _: None)

@@ -341,7 +341,7 @@ class ExpiryScanner:
         self._found_up_to = b""
 
 
-class _ClosedWindowsRow(NamedTuple):
+class ClosedWindowsRow(NamedTuple):
     """The stored time up to which a table partition's windows are closed.
 
     This row has a reserved store key, which sorts after the keys of all windows.
@@ -365,17 +365,15 @@ class _ClosedWindowsRow(NamedTuple):
 
 
 _STORED_ENDS_MAX = 64
-"""How many ends a `_ClosedWindowsRow` has. An older one is usually the start of a stored window."""
+"""How many ends a `ClosedWindowsRow` has. An older one is usually the start of a stored window."""
 
 
 def merge_close_time_rows(lowest: bytes | None, rows: Iterable[bytes | None]) -> bytes | None:
     """Return the `WindowCloseTimeStore` row ``lowest``, with the boundaries of all ``rows``."""
-    decoded = [_ClosedWindowsRow(*orjson.loads(each)) for each in rows if each]
+    decoded = [ClosedWindowsRow(*orjson.loads(each)) for each in rows if each]
     if not (boundaries_ms := sorted({at_ms for each in decoded for at_ms in each.boundaries_ms})):
         return lowest
-    row = (
-        _ClosedWindowsRow(*orjson.loads(lowest)) if lowest else decoded[0]._replace(closed_ms=None)
-    )
+    row = ClosedWindowsRow(*orjson.loads(lowest)) if lowest else decoded[0]._replace(closed_ms=None)
     return row._replace(boundaries_ms=boundaries_ms).encode()
 
 
@@ -398,9 +396,9 @@ class WindowCloseTimeStore:
         self.calendar: CalendarGrid | None = None
         self._ends_ms: list[int] = []
 
-    def _read_row(self) -> _ClosedWindowsRow | None:
+    def _read_row(self) -> ClosedWindowsRow | None:
         row = self._store.get(self._table, self._key)
-        return None if row is None else _ClosedWindowsRow(*orjson.loads(row))
+        return None if row is None else ClosedWindowsRow(*orjson.loads(row))
 
     def read_boundaries_ms(self) -> Sequence[int]:
         stored = self._read_row()
@@ -470,9 +468,14 @@ class WindowCloseTimeStore:
             return
         stored = self._read_row()
         known_ms = None if stored is None else stored.closed_ms
-        row = _ClosedWindowsRow(self.grace_ms, max_ignoring_none(known_ms, self._closed_ms))
+        row = ClosedWindowsRow(self.grace_ms, max_ignoring_none(known_ms, self._closed_ms))
         if self.calendar is not None:
             row = row._replace(boundaries_ms=self._list_boundaries_ms(self.calendar, row.closed_ms))
         self._is_stored = stored == row
         if not self._is_stored:
-            rows.add(self._key, changelog_key, row.encode())
+            self._write_row(row, rows, changelog_key)
+
+    def _write_row(
+        self, row: ClosedWindowsRow, rows: PartitionRowChanges, changelog_key: bytes
+    ) -> None:
+        rows.add(self._key, changelog_key, row.encode())

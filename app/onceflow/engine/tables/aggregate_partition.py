@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.columns.aggregate_spec import (
+    RECORD_TIMESTAMP,
     AggregateSpec,
     ChangedWindows,
     json_object,
@@ -34,20 +35,25 @@ from onceflow.columns.window_state_codec import (
     encode_window_key_prefix,
 )
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
-from onceflow.decisions.event_time.window_closing_rules import build_late_headers
+from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
+from onceflow.decisions.event_time.watermarks import max_ignoring_none
+from onceflow.decisions.event_time.window_closing_rules import build_late_headers, scale_time_limit
 from onceflow.decisions.event_time.window_grid import ClosedWindowBounds
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.watermark_floors import create_floors_of_close_times
 from onceflow.engine.stores.window_expiry import (
     ExpiredRows,
     ExpiringPartition,
     ExpiryScanner,
     WindowCloseTimeStore,
 )
+from onceflow.limits import EVENT_TIME_MS_MAX
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
     from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
     from onceflow.decisions.event_time.session_windows import SessionWindows
+    from onceflow.engine.context.worker_context import WorkerContext
 
 
 class Emit(StrEnum):
@@ -156,20 +162,50 @@ class FixedWindowPartition(AggregatePartition):
 
     def __init__(
         self,
+        context: WorkerContext,
         fold: ColumnarWindowAggregator,
         outputs: Mapping[Emit, Output],
         number: int,
         store: TaskStore,
     ) -> None:
-        super().__init__(fold.spec.name, fold.spec.grace_ms, outputs, number, store)
+        super().__init__(fold.spec.name, fold.spec.close_delay_ms, outputs, number, store)
         self.fold = fold
         self.closed: ClosedWindowBounds | None = None
-        # Event time had reached the newest stored window, at least.
-        newest = store.last_key(self.name, WINDOW_KEYS_END)
-        self.settled_ms = None if newest is None else decode_window_start_ms(newest)
-        self.stream_time_ms = self.settled_ms
+        self.settled_ms: int | None = None
+        self.stream_time_ms: int | None = None
+        self._context = context
+        self._times_ms: list[int] = []
+        """The event times of the last batch."""
         self.grace.calendar = fold.spec.calendar
         self._late_headers: dict[object, list[tuple[str, bytes]]] = {}
+
+    def resume_clock(self) -> None:
+        """Continue from the newest stored window that has begun. Event time had reached it."""
+        context = self._context
+        oldest = self.store.first_key(self.name)
+        if oldest is not None and oldest < WINDOW_KEYS_END:
+            now_ms = self._find_time_limit_ms(decode_window_start_ms(oldest), ahead_ms=0)
+            newest = self.store.last_key(self.name, encode_window_key_prefix(now_ms + 1))
+            start_ms = None if newest is None else decode_window_start_ms(newest)
+            self.settled_ms = infer_stream_time_ms(context.old_partition_times, self.name, start_ms)
+            self.stream_time_ms = self.settled_ms
+        if (expires_ms := self.fold.spec.expires_ms) is not None:
+            self.floors = create_floors_of_close_times(context.rescale, self.name, expires_ms)
+
+    def _find_time_limit_ms(self, at_ms: int, ahead_ms: int) -> int:
+        limit_ms = self._context.mode.clock.wall_ms() + ahead_ms
+        if self.fold.spec.timestamp == RECORD_TIMESTAMP:
+            return limit_ms
+        return min(round(scale_time_limit(limit_ms / 1000, at_ms / 1000) * 1000), EVENT_TIME_MS_MAX)
+
+    def _advance_clock(self, times_ms: list[int], latest_ms: int) -> None:
+        """Move ``stream_time_ms`` up to the newest of these times that is plausible."""
+        ahead_ms = self._context.settings.clock_ahead_ms
+        newest_ms: int | None = latest_ms
+        if latest_ms > self._find_time_limit_ms(latest_ms, ahead_ms):
+            plausible = (at for at in times_ms if at <= self._find_time_limit_ms(at, ahead_ms))
+            newest_ms = max(plausible, default=None)
+        self.stream_time_ms = max_ignoring_none(self.stream_time_ms, newest_ms)
 
     @property
     def event_time_s(self) -> float | None:
@@ -187,20 +223,32 @@ class FixedWindowPartition(AggregatePartition):
 
         A record counts as late if at least one of its windows is closed.
         """
-        self.fold.update(
+        if not len(batch):
+            return []
+        if self.fold.spec.expires_ms is not None:
+            self._close_by_own_clock()
+        added = self.fold.update(
             self.number, batch, self.read_stored_rows, self.is_range_empty, self.stream_time_ms
         )
+        self._times_ms = added.times_ms
+        self._advance_clock(added.times_ms, added.latest_ms)
         if self.floors is not None:
             late = {
                 index: closed.first_open_ms
-                for index, at_ms in enumerate(batch.timestamps)
+                for index, at_ms in enumerate(added.times_ms)
                 if (closed := self._find_closed_windows(batch, index)) and at_ms < closed.until_ms
             }
             self.fold.set_closed_windows_of_keys(self.number, batch, late)
             return [*late]
-        if self.closed is None or not len(batch):
+        if self.closed is None:
             return []
-        return find_records_before(batch.timestamps, self.closed.until_ms)
+        return find_records_before(added.times_ms, self.closed.until_ms)
+
+    def _close_by_own_clock(self) -> None:
+        """Do for windows with ``expires=`` what a watermark does at the start of a transaction."""
+        self.set_watermark(self.settled_ms)
+        if self.floors is not None and not self.floors.may_exceed(self.settled_ms, frozenset()):
+            self.floors = None
 
     def _find_closed_windows(self, batch: RecordBatch, index: int) -> ClosedWindowBounds | None:
         own = self.fold.spec.get_closed_window_bounds(self._find_floor_ms(batch, index))
@@ -211,7 +259,8 @@ class FixedWindowPartition(AggregatePartition):
 
         The headers name the aggregate and the closed windows that the record missed.
         """
-        at_ms, closed = batch.timestamps[index], self._find_closed_windows(batch, index)
+        at_ms = self._times_ms[index]
+        closed = self._find_closed_windows(batch, index)
         pane = self.fold.spec.grid.find_slice_ms(at_ms), closed
         found = self._late_headers.get(pane)
         if found is None:
@@ -230,7 +279,6 @@ class FixedWindowPartition(AggregatePartition):
 
         Return the state changes and the output records.
         """
-        latest_ms = self.fold.latest_ms(self.number)
         folded = self.fold.collect_changes(self.number)
         rows = PartitionRowChanges()
         rows.store_keys = rows.changelog_keys = folded.store_keys
@@ -239,7 +287,7 @@ class FixedWindowPartition(AggregatePartition):
             starts = {key[:START_BYTES] for key in folded.store_keys}
             starts_ms = map(decode_window_start_ms, starts)
             self.grace.record_window_ends(map(calendar.get_end_ms, starts_ms))
-        closed = self._close_windows(rows, latest_ms, watermark_ms)
+        closed = self._close_windows(rows, watermark_ms)
         emitted = AggregateEpochResults(rows, len(closed), {})
         emitted.records[Emit.CHANGES] = folded.output_keys, folded.output_values, None
         final = self.outputs.get(Emit.FINAL)
@@ -250,33 +298,21 @@ class FixedWindowPartition(AggregatePartition):
         return emitted
 
     def _close_windows(
-        self, rows: PartitionRowChanges, latest_ms: int | None, watermark_ms: int | None
+        self, rows: PartitionRowChanges, watermark_ms: int | None
     ) -> dict[bytes, bytes]:
-        """Delete the closed or expired windows, and return the deleted store entries.
+        """Add the deletion of the closed windows to ``rows``, and return their entries.
 
-        With a grace period, windows close by ``watermark_ms``. Without a grace period, they
-        expire by the newest event time that this partition has seen.
-
-        Args:
-            rows: the current transaction's changes. The deletions are added to them.
-            latest_ms: the newest event time in the current transaction, if any.
-            watermark_ms: the aggregate's watermark; None if it is unknown.
+        Windows with ``expires=`` close by the partition's newest event time, not ``watermark_ms``.
         """
-        if latest_ms is not None:
-            seen_ms = self.stream_time_ms
-            self.stream_time_ms = latest_ms if seen_ms is None else max(latest_ms, seen_ms)
-        spec = self.fold.spec
-        if spec.grace_ms is not None:
-            closed = spec.get_closed_window_bounds(watermark_ms)
-            if closed is None:
-                return {}
-            return self._delete_windows_before(
-                rows, self.fold.evict_windows_before(self.number, closed.first_open_ms)
-            )
-        if latest_ms is None or self.stream_time_ms is None or self.keeps_expired:
+        if self.fold.spec.grace_ms is None:
+            watermark_ms = None if self.keeps_expired else self.stream_time_ms
+        closed = self.fold.spec.get_closed_window_bounds(watermark_ms)
+        if closed is None or watermark_ms is None:
             return {}
-        horizon = self.fold.expire_windows(self.number, self.stream_time_ms)
-        return {} if horizon is None else self._delete_windows_before(rows, horizon)
+        horizon = self.fold.evict_windows_before(self.number, closed.first_open_ms)
+        if deleted := self._delete_windows_before(rows, horizon):
+            self.grace.record_closed(watermark_ms)
+        return deleted
 
     def _delete_windows_before(
         self, rows: PartitionRowChanges, horizon: bytes
@@ -287,7 +323,7 @@ class FixedWindowPartition(AggregatePartition):
         """
         pairs = zip(rows.store_keys, rows.values, strict=True)
         late = {key: row for key, row in pairs if key < horizon}
-        # Writes to these windows become deletions, so a late record always finds its window empty.
+        # This transaction's writes to these windows become deletions.
         if late:
             pairs = zip(rows.store_keys, rows.values, strict=True)
             rows.values = [None if key in late else row for key, row in pairs]
@@ -406,6 +442,8 @@ class SessionAggregatePartition(AggregatePartition):
         rows = PartitionRowChanges()
         rows.store_keys = rows.changelog_keys = [*changes.rows]
         rows.values = [*changes.rows.values()]
+        if changes.ended and watermark_ms is not None:
+            self.grace.record_closed(watermark_ms)
         emitted = AggregateEpochResults(rows, len(changes.ended), {})
         for emit, output in self.outputs.items():
             if emit is Emit.FINAL:

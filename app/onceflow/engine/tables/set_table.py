@@ -20,6 +20,7 @@ from faust.tables import sets as faust_sets
 from faust.types import AppT, TopicT
 
 from onceflow.engine.api_types import K, V
+from onceflow.engine.event_time.expiring_windows import ExpiringWindowPartition
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.output.oversized_records import build_size_error
@@ -195,10 +196,8 @@ def _has_members(prefix: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | N
 class SetTablePartition(TablePartition):
     """A table partition whose changelog is a log of set operations."""
 
-    __slots__ = ("_changed", "_sizes", "_sorted")
-
-    def __init__(self, codec: Any, number: int, store: Any) -> None:
-        super().__init__(codec, number, store)
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self.has_composite_keys = True
         self._changed: dict[bytes, dict[bytes, TableCacheEntry]] = {}
         """The set members changed in the current transaction, grouped by their set's key prefix.
@@ -318,6 +317,8 @@ class SetTablePartition(TablePartition):
             )
         for store_key in self.expired.keys:
             self._add_changelog_operation(rows, store_key, ABSENT, codec)
+        if self.closed is not None:
+            self.closed.add_to(rows, b"")  # It writes a metadata record, and no row.
         return rows
 
     @staticmethod
@@ -333,6 +334,7 @@ class SetTablePartition(TablePartition):
 
     def clear_epoch_state(self) -> None:
         """Clear the index of changed set members, after a commit or abort."""
+        super().clear_epoch_state()
         self._changed.clear()
         self._sorted = 0
 
@@ -353,6 +355,10 @@ class SetTablePartition(TablePartition):
         for store_key, cell in changed.items():
             if cell.value is not ABSENT:
                 yield store_key
+
+
+class ExpiringSetPartition(SetTablePartition, ExpiringWindowPartition):
+    """One partition of a windowed set table with ``expires=``."""
 
 
 class TableBackedSet(MutableSet[V]):
@@ -472,18 +478,25 @@ class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[
     def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         table = self.table
-        return table[(self.key, wrapper.find_window_of_key(self.key, timestamp))]
+        window = wrapper.find_window_of_key(self.key, timestamp)
+        wrapper.check_window_is_open(self.key, window)
+        return table[(self.key, window)]
 
     @callable_from_any_thread
     def _apply_set_operation(self, op: str, element: Any, event: Any = None) -> None:
         wrapper: Any = self.wrapper
         table = self.table
         part = table.part_for_write(self.key)
-        timestamp = wrapper.get_timestamp(event or self.event)
-        for window_range in wrapper.find_windows(timestamp):
+        record = event or self.event
+        timestamp = wrapper.get_timestamp(record)
+        write = self.key, getattr(set, op), element
+        only = wrapper.select_open_windows(part, record, timestamp, write, event)
+        windows = wrapper.find_windows(timestamp) if only is None else only
+        for window_range in windows:
             getattr(table[(self.key, window_range)], op)(element)
-        wrapper.on_set_key(self.key, element)
-        part.stream_time = max(part.stream_time, timestamp)
+        if windows:
+            wrapper.on_set_key(self.key, element)
+        wrapper.advance_clock(part, timestamp)
 
 
 class WindowedSetTableWrapper(WindowWrapper):
@@ -496,6 +509,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
     """The base class of set tables and global set tables."""
 
     WindowWrapper = WindowedSetTableWrapper
+    expiring_partition = ExpiringSetPartition
     kind = TableKindBehavior(
         SetTablePartition, partial(SetTableCodec, is_windowed=False), StoreKeyLayout.SETS
     )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 from onceflow.engine.joins.foreign_key_join import ForeignKeyJoin, ForeignKeySubscriberPartition
 from onceflow.engine.joins.table_join import JoinRegistry
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.tables.expiring_chains import move_chains_to_watermark
 from onceflow.engine.tables.windowed_aggregate import AggregateRegistry, WindowedAggregate
 from onceflow.ids import Partition
 
@@ -36,11 +37,12 @@ class StatefulOperatorRegistry:
     def declare_hidden_state(self) -> None:
         """Declare the internal tables that agents need, for example for ``deduplicate()``.
 
-        These tables are found by inspecting the agents' code, so the whole app must be imported
-        first.
+        These tables, and chains of windows, are found by inspecting the agents' code. So the whole
+        app must be imported first.
         """
         for agent in [*self._app.agents.values()]:
             cast("Any", agent).declare_hidden_state()
+        move_chains_to_watermark(self.list_state_sources())
 
     def list_tables(self) -> list[StoredTable]:
         """Return the application's tables, from Faust's registry ``app.tables``."""
@@ -58,6 +60,11 @@ class StatefulOperatorRegistry:
     def materialized_topics(self) -> frozenset[str]:
         """The topics from which tables are materialized."""
         return frozenset[str]().union(*(each.materialized_topics for each in self.list_tables()))
+
+    @property
+    def has_windows(self) -> bool:
+        """Whether the time of a record selects a window, even one that no watermark closes."""
+        return bool(self.aggregates) or any(each.windows for each in self.list_tables())
 
     @property
     def has_expiring_windows(self) -> bool:

@@ -513,7 +513,8 @@ class StreamJoinBufferTable(Table):
 def _is_late(part: JoinBufferPartition, run: RecordRun, index: int) -> bool:
     late = part.late
     if part.floors is not None:
-        late = part.find_cutoffs(part.floors.find_for_key(run.partition, run.keys[index]))
+        floor_ms = part.floors.find_for_key(run.partition, run.keys[index])
+        late = max(late, part.grace.bounds(floor_ms))
     return run.event_times[index] / 1000 < late.late_before_s
 
 

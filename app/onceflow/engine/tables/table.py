@@ -17,6 +17,7 @@ from mode.utils.times import want_seconds
 from onceflow.decisions.event_time.fixed_windows import HoppingWindows, TableWindows
 from onceflow.engine.api_types import CalendarUnit, Clock, Duration, JoinType, K, Right, V
 from onceflow.engine.event_time import windowed_table
+from onceflow.engine.event_time.expiring_windows import ExpiringWindowPartition, with_window_expiry
 from onceflow.engine.event_time.grace_window_table import configure_grace_period
 from onceflow.engine.event_time.grid_windows import GridWindow, parse_calendar, parse_offset_ms
 from onceflow.engine.event_time.session_table import SessionWindowType, configure_sessions
@@ -25,7 +26,6 @@ from onceflow.engine.event_time.ttl_option_validation import TtlOptions, configu
 from onceflow.engine.event_time.windowed_table import (
     WINDOWED_KIND,
     WindowWrapper,
-    with_window_expiry,
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
@@ -67,10 +67,12 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
     Internal:
         windowed: the `TableKindBehavior` that the table gets if it is given windows without a
             grace period.
+        expiring_partition: the class of its partitions if those windows have ``expires=``.
     """
 
     WindowWrapper = WindowWrapper
     windowed: ClassVar[TableKindBehavior] = WINDOWED_KIND
+    expiring_partition: ClassVar[type[ExpiringWindowPartition]] = ExpiringWindowPartition
 
     def __init__(
         self,
@@ -98,9 +100,10 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             raise ConfigError(f"Table {self.name}: {error}") from error
         self.window = GridWindow(windows) if isinstance(window, GridWindow) else window
         self.windows = windows
-        self.set_kind(
-            with_window_expiry(self.windowed, windows) if windows.expires_s else self.windowed
-        )
+        if windows.expires_s:
+            self.set_kind(with_window_expiry(self, self.windowed, self.expiring_partition))
+        else:
+            self.set_kind(self.windowed)
 
     def _declare_window(self, size: Any, step: Any, expires: Any, zone: Any, offset: Any) -> Any:
         """Return the window object for the arguments of `hopping`, or of `tumbling` (no step)."""
@@ -225,9 +228,9 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             size: The length of a window, in whole seconds or as a `timedelta`.
             step: The distance between the starts of two windows, in whole seconds or as a
                 `timedelta`.
-            expires: How long a window is kept after its end, as in Faust. The window is deleted
-                when the event time of a write to the same partition reaches the window's end
-                plus `expires`. A late record creates the window again. Prefer `grace`.
+            expires: How long a window stays open after its end, as in Faust. It is like `grace`,
+                but the window closes only when the event time of a write to the same partition
+                reaches the window's end plus `expires`. Prefer `grace`.
             key_index: Whether to maintain an index of the keys that are written from now on.
                 Iterating over the keys of a windowed table requires the index.
             grace: The grace period, in seconds or as a `timedelta`. A window closes permanently
@@ -247,7 +250,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         )
 
     def sliding(
-        self, size: Duration, *, merge: Callable[[V, V], V], grace: Duration = 0
+        self, size: Duration, *, merge: Callable[[V, V], V], grace: Duration | None = None
     ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with sliding windows, which end at each record.
 
@@ -259,7 +262,8 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             merge: An associative function that combines an earlier and a later value, such as
                 `operator.add` or `max`.
             grace: How far a record may lag behind stream time, in seconds or as a `timedelta`. A
-                record that lags more changes nothing and goes to the table's `late` topic.
+                record that lags more changes nothing and goes to the table's `late` topic. None is
+                `size`. A longer period delays no result, but keeps values for longer.
 
         Returns:
             A windowed table that is used like a `WindowWrapper`, except that keys cannot be
@@ -267,7 +271,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         """
         parse_duration_ms(self.name, size=size)
         self.using_window(TumblingWindow(size))
-        return configure_sliding_windows(self, merge, grace)
+        return configure_sliding_windows(self, merge, size if grace is None else grace)
 
     def _create_window_wrapper(self, window: WindowT, grace: Any, *, key_index: bool) -> Any:
         if grace is None:

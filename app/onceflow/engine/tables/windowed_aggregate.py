@@ -37,7 +37,6 @@ from onceflow.columns.window_state_codec import (
     has_time_prefix,
 )
 from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
-from onceflow.decisions.event_time.old_partition_times import infer_stream_time_ms
 from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.engine.api_types import CalendarUnit, Duration
 from onceflow.engine.context.component_registry import get_component_registry
@@ -102,7 +101,7 @@ class Windows:
         size: The length of a window, or `"day"`, `"week"`, `"month"` or `"year"`.
         step: The distance between the starts of two hopping windows, at most `size`. None gives
             tumbling windows.
-        expires: How long a window is kept after its end, in event time.
+        expires: Like `grace`, but a window closes by the newest record of its partition.
         timestamp: `"record"` for the record's timestamp, or the name of a JSON field with the time
             in milliseconds since the Unix epoch.
         grace: The grace period. A window closes permanently when stream time reaches its end plus
@@ -279,7 +278,7 @@ class WindowedAggregate(LookupMixin):
         fold = ColumnarWindowAggregator(
             spec, output_keys=changes.keys, output_values=changes.values
         )
-        return partial(FixedWindowPartition, fold, self.outputs)
+        return partial(FixedWindowPartition, get_context(self.app), fold, self.outputs)
 
     @callable_from_any_thread
     def update(self, batch: RecordBatch) -> None:
@@ -435,9 +434,7 @@ class WindowedAggregate(LookupMixin):
             self.placement = create_key_placement(self)
         part = self.parts[number] = self._select_partition_factory(number, store)(number, store)
         if isinstance(part, FixedWindowPartition):
-            part.stream_time_ms = part.settled_ms = infer_stream_time_ms(
-                self._context.old_partition_times, self.name, part.settled_ms
-            )
+            part.resume_clock()
         if self.placement is not None:
             part.fold.extractor.check_keys = partial(self._check_keys, self.placement)
         if not self.spec.grid.is_regular:
@@ -548,8 +545,6 @@ class WindowedAggregate(LookupMixin):
             if self.follows_clock and part.expiry.backlog:
                 clocks.tasks[TaskId(self.partition_count, number)].has_backlog = True
             self._sealed[number] = emitted.rows
-            if emitted.closed and watermark_ms is not None:
-                part.grace.record_closed(watermark_ms)
             for emit, (keys, values, times_ms) in emitted.records.items():
                 if keys:
                     topic = self.outputs[emit].topic_name
@@ -561,7 +556,7 @@ class WindowedAggregate(LookupMixin):
     def seal(self) -> dict[int, PartitionRowChanges]:
         if self.placement is not None:
             self.placement.load_rules()
-        if self.follows_clock or self.spec.calendar is not None:
+        if self.spec.close_delay_ms is not None or self.spec.calendar is not None:
             for number, rows in self._sealed.items():
                 # A session that opens and closes in one transaction changes no row.
                 if len(rows) or self.parts[number].grace.is_new:

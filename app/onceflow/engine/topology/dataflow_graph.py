@@ -65,6 +65,11 @@ class TableAndAggregateProvider(Protocol):
         ...
 
     @property
+    def has_windows(self) -> bool:
+        """Whether the time of a record selects a window, even one that no watermark closes."""
+        ...
+
+    @property
     def has_expiring_windows(self) -> bool:
         """Whether any table or aggregate has ``expires=``."""
         ...
@@ -455,7 +460,7 @@ class DataflowGraph:
             self._flow = flow
             order = self._order = self._planner.build(flow, edges, self.sortable, self.join_steps)
             timed = order.timed_topics.union(flow.sources)
-            if has_event_time:
+            if has_event_time or self._state.has_windows:
                 others = flow.feedback_topics.union(self.origins, self._topology.repartition_topics)
                 timed |= self._topology.partition_counts.keys() - others
             sources = [*self.origins.values(), *[each.topics for each in flow.sources.values()]]

@@ -159,8 +159,8 @@ def report_stage_advice(
             diagnostics.report(
                 DiagnosticKind.EXPIRED_WINDOW_CHAINED,
                 table=table.name,
-                meaning=f"its results reach {' and '.join(later)} with the time of the partition's "
-                "newest record, and not that of their window. A backlog changes that time",
+                meaning=f"its results reach {' and '.join(later)}, which cannot wait for them. Its "
+                "windows close only when a newer record arrives",
             )
     declared = {e.name: _get_declared(e).name for e in state.list_state_sources()}
     for cycle in graph.cycles:

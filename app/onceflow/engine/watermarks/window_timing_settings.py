@@ -31,7 +31,8 @@ def get_closing_grid(table: StateSource, number: int | None = None) -> WindowGri
     """
     owner: Any = table if number is None else table.parts[number]
     if isinstance(table, StoredTable):
-        return owner.grace.windows.grid if isinstance(table.grace, WindowsWithGracePeriod) else None
+        has_grid = table.follows_clock and isinstance(table.grace, WindowsWithGracePeriod)
+        return owner.grace.windows.grid if has_grid else None
     if has_sessions(table) or not table.follows_clock:
         return None
     return (owner if number is None else owner.fold).spec.grid

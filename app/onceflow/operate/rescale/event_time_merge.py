@@ -22,8 +22,10 @@ from onceflow.decisions.event_time.old_partition_times import OldInput, OldParti
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.context.worker_context import wall_ms
+from onceflow.engine.event_time.close_time_records import read_close_time
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
+from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.window_expiry import merge_close_time_rows
 from onceflow.ids import Partition
@@ -156,6 +158,7 @@ def merge_table_metadata(
     expiring: Collection[str],
     inputs: dict[str, list[OldInput]],
     rescale: RescaleState,
+    metadata: MetadataRecords,
 ) -> tuple[list[OutgoingPartitionBatch], RescaleState]:
     """Return the metadata rows for all partitions, and a state with the times that they replace.
 
@@ -167,7 +170,11 @@ def merge_table_metadata(
     for rows in tables:
         expires = rows.table in expiring
         old = [_summarize(config, rows, number, expires=expires) for number in range(topic.before)]
-        times.closed_ms[rows.table] = [each.closed_ms for each in old]
+        recorded = [read_close_time(metadata, rows.table, len(old), n) for n in range(len(old))]
+        times.closed_ms[rows.table] = [
+            max_ignoring_none(each.closed_ms, row and row.closed_ms)
+            for each, row in zip(old, recorded, strict=True)
+        ]
         if expires:
             times.newest_ms[rows.table] = [each.newest_ms for each in old]
         if merged := _merge_metadata_rows(old):

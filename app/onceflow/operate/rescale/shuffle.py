@@ -98,7 +98,9 @@ class ShuffleExecutor(RescaleExecutor):
             tables = [self._create_row_mover(each).rows for each in sources]
             expiring = [each.name for each in registry.list_tables() if each.expires]
             expiring += [e.name for e in registry.aggregates if e.spec.expires_ms is not None]
-            merged = merge_table_metadata(self.config, tables, expiring, inputs, self.rescale)
+            merged = merge_table_metadata(
+                self.config, tables, expiring, inputs, self.rescale, self.facts.state.metadata
+            )
             self._write_with_progress(writer, *merged)
         super()._move_tables(writer)
 
