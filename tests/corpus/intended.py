@@ -48,6 +48,18 @@ OUTPUT, UPGRADE, DOWNGRADE, ROLLBACK = Comparison
 
 INTENDED = [
     Difference(
+        "Records in a late topic have [headers with their origin]",
+        ("0.6.0",),
+        each(("tumbling", "hopping", "session"), "late:headers", "closing_windows."),
+        (OUTPUT,),
+    ),
+    Difference(
+        "A late record was kept nowhere",
+        ("0.6.0",),
+        {"hopping_windows_with_an_offset": "shop-late:count"},
+        (OUTPUT,),
+    ),
+    Difference(
         "An unknown argument of `App` or of an agent",
         ("0.6.0",),
         {"ignored_arguments": "results:value"},
