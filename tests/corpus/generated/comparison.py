@@ -23,7 +23,7 @@ BACKOFF_S_MAX = 5
 FRESH_MS = 900
 """A timestamp that is younger at its commit comes from the wall clock, since input is older."""
 EVENT_TIME_STEP_MS = 50
-TIMED_HEADERS = {"onceflow-order", "onceflow-offset", "onceflow-log-offset"}
+TIMED_HEADERS = {"onceflow-order", "onceflow-offset", "onceflow-log-offset", "onceflow-late-offset"}
 """The values of these headers have offsets, which depend on where commits fall."""
 IDENTIFYING_FIELD = re.compile(r'"(n|user|start|last)": ?([^,}]+)')
 
@@ -50,7 +50,8 @@ def list_results(outcome):
         elif not name.endswith((*BOOKKEEPING, "-rows")):
             for record in records:
                 row = _to_row(record)
-                source = dict(row.headers).get("onceflow-topic", b"").decode()
+                named = dict(row.headers)
+                source = named.get("onceflow-topic", named.get("onceflow-late-table", b"")).decode()
                 found.setdefault(f"{name} {source}".strip(), []).append((row, record[-1]))
     for name, rows in outcome.rows.items():
         found[name] = [(Row(value=_to_text(row)), at_s) for at_s, row in rows]
@@ -171,9 +172,11 @@ def find_diagnostic_differences(expected, found, has_cause=lambda selector: Fals
     confirmed = {*filter(has_cause, found.diagnostics | found.advice)}
     wrong_results = {each for each in confirmed if each.partition(":")[0] in WRONG_RESULTS}
     advice = {each for each in found.advice if each.partition(":")[0] not in ONLY_LOGGED}
+    # The late topic has the records that this diagnostic reported as dropped.
+    kept = {each for each in expected.diagnostics if not each.startswith("late_records_dropped")}
     changes = {
         "diagnostics:new": found.diagnostics - expected.diagnostics - wrong_results,
-        "diagnostics:missing": expected.diagnostics - found.diagnostics - found.advice,
+        "diagnostics:missing": kept - found.diagnostics - found.advice,
         "advice:new": advice - expected.advice - expected.diagnostics - confirmed,
     }
     return {

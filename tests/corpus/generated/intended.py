@@ -20,8 +20,13 @@ def _is_time_of_a_send(design, part, name, text):
     return sends_to_itself and name.endswith(":timestamp") and "expected ['wall clock']" in text
 
 
+def _is_kept_late_record(design, part, name, text):
+    return "-late " in name and name.endswith(":count") and "expected []" in text
+
+
 CHANGES = {
-    "Sends to a sorted topic inherit the event time of their input": _is_time_of_a_sorted_send
+    "A late record was kept nowhere": _is_kept_late_record,
+    "Sends to a sorted topic inherit the event time of their input": _is_time_of_a_sorted_send,
 }
 """Maps a quotation from an upgrade step of the changelog to the rule for its differences."""
 
