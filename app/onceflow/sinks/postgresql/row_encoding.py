@@ -103,6 +103,8 @@ class RowEncodingPlan:
     """
     integer_indexes: tuple[int, ...] = ()
     """The positions of the integers that ``str()`` formats, which it does only up to a length."""
+    instant_indexes: tuple[int, ...] = ()
+    """The positions of the datetimes that ``str()`` formats, which is right only with a zone."""
     must_exist: bool = False
     """Whether the row had `Unchanged` values, and so may only update a stored row."""
 
@@ -219,6 +221,8 @@ class PostgreSQLRowEncoder:
         """Return the type code of a column, and a value encoded for that column."""
         shape = self._create_encoding_plan((name,), (value,), is_delete=False)
         try:
+            if shape.instant_indexes:
+                return shape.type_codes, self._time_formatters[name](value)
             return shape.type_codes, shape.convert_values((value,))[0]
         except (ValueError, TypeError, OverflowError) as error:
             raise self._build_unwritable_value_error(error) from error
@@ -278,6 +282,9 @@ class PostgreSQLRowEncoder:
             for index in shape.integer_indexes:
                 if values[index].bit_length() > _SHORT_INTEGER_BITS:
                     str(values[index])  # If this fails, it must not wait until the commit.
+            for index in shape.instant_indexes:
+                if values[index].tzinfo is None:
+                    self._time_formatters[shape.columns[index]](values[index])  # It says why not.
             return shape, shape.convert_values(values) if shape.conversions else values
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
             raise self._build_unwritable_value_error(error) from error
@@ -361,13 +368,17 @@ class PostgreSQLRowEncoder:
         conversions: list[tuple[int, Callable[[Any], str]]] = []
         texts: list[int] = []
         integers: list[int] = []
+        instants: list[int] = []
         for index, (name, value) in enumerate(zip(names, values, strict=True)):
             parts.append("\\N%.0s" if value is None else "%s")
             if value is None:
                 continue
             kind = self._columns[name].kind
             python = cast("type[object]", type(value))
-            if self._needs_time_reader(name, python) or not can_format_with_str(kind, python):
+            is_instant = python is datetime and kind is ColumnTypeCategory.TIMESTAMP
+            if is_instant and self.time_readers[name].zone is None:
+                instants.append(index)
+            elif self._needs_time_reader(name, python) or not can_format_with_str(kind, python):
                 conversions.append((index, self._get_converter_or_raise(name, python)))
                 texts.append(index)
             elif python is str:
@@ -383,6 +394,7 @@ class PostgreSQLRowEncoder:
             tuple(texts),
             self.get_type_codes(names),
             tuple(integers),
+            tuple(instants),
         )
 
     def _get_converter_or_raise(self, name: str, python: type) -> Callable[[Any], str]:

@@ -194,7 +194,7 @@ async def test_timers_can_be_read_and_accept_several_time_formats(tmp_path):
                 timers[key] = at
 
     async with TopologyDriver(app, tmp_path) as driver:
-        await driver.feed("input", "2030-01-01T00:00:00", key="a", timestamp=1000.0)
+        await driver.feed("input", "2030-01-01T01:00:00+01:00", key="a", timestamp=1000.0)
         await driver.feed("input", 1_893_456_000_000, key="b", timestamp=1000.0)
         await driver.feed("input", "soon", key="b", timestamp=1000.0)
         await driver.settle()
