@@ -161,7 +161,7 @@ class Dataflow:
     ) -> None:
         self._observed_ms = observed_ms or {}
         self.tables = tables
-        self._topics = topics
+        self.topics = topics
         self.origins = origins
         self._awaited = awaited
         self._targets = defaultdict[tuple[str, Access], set[str]](set)
@@ -220,7 +220,7 @@ class Dataflow:
     def get_feeds(self, table: str) -> frozenset[str]:
         """Return the topics whose records reach a table; all topics if none is known."""
         is_used = self._processors[Access.USES, table] or self.tables.get(table, _PLAIN).fed_by
-        return (self._known_feeds.get(table) if is_used else None) or self._topics
+        return (self._known_feeds.get(table) if is_used else None) or self.topics
 
     def get_known_feeds(self, table: str) -> frozenset[str]:
         """Return `get_feeds` without its fallback."""
@@ -230,7 +230,7 @@ class Dataflow:
         """Return the topics that drive a processor. Any topic may fill an in-memory channel."""
         if processor.startswith(CALLBACK):
             return self.get_feeds(processor.removeprefix(CALLBACK))
-        return self.get_targets(processor, Access.READS) or self._topics
+        return self.get_targets(processor, Access.READS) or self.topics
 
     @cached_property
     def history_readers(self) -> Mapping[str, HistoryReaders]:
@@ -249,7 +249,7 @@ class Dataflow:
     def aggregate_leads_ms(self) -> Mapping[str, int]:
         """Maps each aggregate to the part of its grace period that its readers do not cover."""
         pairs = frozenset[str]().union(*[each.pairs for each in self.tables.values()])
-        onward = {e: self._get_reader_targets([e], Access.SENDS) - pairs for e in self._topics}
+        onward = {e: self._get_reader_targets([e], Access.SENDS) - pairs for e in self.topics}
         for topic in self.origins.keys() - pairs:
             for source in self.origins[topic]:
                 onward.setdefault(source, set()).add(topic)
@@ -268,7 +268,7 @@ class Dataflow:
     def _senders(self) -> Mapping[str, Mapping[str, int]]:
         """Maps each intermediate topic to its source topics, each with its longest delay."""
         found = defaultdict[str, dict[str, int]](dict)
-        for topic in sorted(self._topics - self.origins.keys()):
+        for topic in sorted(self.topics - self.origins.keys()):
             aggregates = {
                 CALLBACK + e for e, facts in self.tables.items() if topic in facts.results
             }

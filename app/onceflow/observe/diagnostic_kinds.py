@@ -288,7 +288,7 @@ class DiagnosticKind(StrEnum):
     DEDUPLICATION_LATE = _row(
         "deduplication_late",
         Severity.ADVICE,
-        "Increase ``grace=``, or set ``late=`` to keep such records from the agent.",
+        "Increase ``grace=``, and check the records in the late topic.",
     )
     """A record arrived too late for ``deduplicate`` to check whether it is a duplicate. It is
     ``lag_s`` seconds behind stream time, which exceeds the grace period.

@@ -12,8 +12,8 @@ from math import inf
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX, REPARTITION_SUFFIX
 from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.inputs import partition_of
-from simulation.workers.ledger import Delivery, Ledger
-from simulation.workers.library import failure_of
+from simulation.workers.ledger import Delivery, Ledger, delivery_of
+from simulation.workers.library import SENTINEL, failure_of
 from simulation.workers.model import ALWAYS, Agent, Deduplication, IdScope, Record
 from simulation.workers.oracle import compare, dropped_positions, is_from
 from simulation.workers.oracle_ttl import Bounds
@@ -72,7 +72,10 @@ def _without_failed(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) ->
 def _check_verdicts(
     ledger: Ledger, call: Deduplication, checked: list[Delivery], passed: list[str]
 ) -> Iterator[GuaranteeViolation]:
-    late = [each.id for each in ledger.deliveries(f"late-{call.agent.name}")]
+    late_topic = f"late-{call.agent.name}" if call.has_late_topic else "late"
+    table = "onceflow-late-table", f"{call.agent.name}-deduplicate".encode()
+    copies = [delivery_of(each).id for each in ledger.topic(late_topic) if table in each.headers]
+    late = [each for each in copies if SENTINEL not in each]
     kept = [each.id for each in checked if each.id in passed or each.id in late]
     yield from compare("deduplicate: passed and late records", [*passed, *late], kept)
     within_ms = call.within_s * 1000
@@ -83,15 +86,11 @@ def _check_verdicts(
         others_ms = passed_ms.setdefault(_get_id(call, record), [])
         first_ms = max([e for e in others_ms if abs(own_ms - e) < within_ms], default=-inf)
         is_duplicate, expiry_ms = own_ms - first_ms < within_ms, first_ms + within_ms + grace_ms
-        # Without a late topic, a duplicate passes once the entry of its id has expired.
-        may_pass_unchecked = expiry_ms <= now.max_ms and not call.has_late_topic
         problems = {
             "unique record dropped": record.id not in kept and not is_duplicate,
             "expired id used": record.id not in kept and expiry_ms <= now.min_ms,
-            "duplicate passed on": record.id in passed and is_duplicate and not may_pass_unchecked,
-            "late record passed on": (
-                record.id in passed and call.has_late_topic and now.min_ms - own_ms > grace_ms
-            ),
+            "duplicate passed on": record.id in passed and is_duplicate,
+            "late record passed on": record.id in passed and now.min_ms - own_ms > grace_ms,
             "late within the grace period": record.id in late and now.max_ms - own_ms <= grace_ms,
             "known duplicate is late": record.id in late
             and is_duplicate

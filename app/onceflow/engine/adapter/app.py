@@ -921,7 +921,7 @@ class App(faust.App):
         within: Duration,
         grace: Duration | None = None,
         scope: Literal["topic", "key"] = "topic",
-        late: SubscribedTopic | str | None = None,
+        late: SubscribedTopic | str | Literal[False] | None = None,
         order: Literal["time", "arrival"] | None = None,
     ) -> Topic[K, V]:
         """Return an internal topic that has the records of a topic without their duplicates.
@@ -936,10 +936,11 @@ class App(faust.App):
             name: The base name of the state, of the internal topics and of the agent that writes
                 them.
             within: The length of the interval in which duplicates are dropped, in event time.
-            grace: How far a record may lag behind stream time. None means `within`.
+            grace: How far a record may lag behind stream time. None means `within`. It is
+                extended to cover the windows and joins that get the records.
             scope: `"topic"` looks for duplicates in all partitions. `"key"` compares only records
                 with the same record key.
-            late: The topic for late records. With None, they are counted and passed on.
+            late: The topic for late records. None means `<app id>-late`, and False drops them.
             order: Whether the repartitioned records are sorted; see `App.agent`.
 
         Example:

@@ -42,11 +42,11 @@ from onceflow.engine.execution.original_topics import declare_original_topic
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.stores.table_base import parse_duration_ms, resolve_late_topic
 from onceflow.engine.tables.deduplication_table import (
-    DeduplicationInterval,
     DeduplicationTable,
     DeduplicationTopics,
     Verdict,
 )
+from onceflow.engine.tables.id_retention import DeduplicationInterval
 from onceflow.engine.topology.agent_inspection import DeduplicateCall
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, SerializationError
@@ -112,10 +112,8 @@ def declare_state(agent: Any, call: DeduplicateCall | None) -> None:
         raise _build_error(
             agent.name, f"needs the table {name}, which already exists", "Pass another name="
         )
-    table = agent.deduplication = DeduplicationTable(app, name)
+    table = agent.deduplication = DeduplicationTable(app, name, call.late)
     app.tables.add(table)
-    if call.late is not None:
-        table.late = resolve_late_topic(app, call.late, name)
     table.fed_by = frozenset(source.topics)
     if call.is_repartitioned:
         table.topics = _declare_topics(table, source)
@@ -161,6 +159,7 @@ def _declare_unique_topic(table: DeduplicationTable, source: Any) -> Any:
     table.context.topology.repartition_topics.add(name)
     declare_original_topic(source, name)
     get_dataflow_graph(source.app).sortable.add(name)
+    table.retention.outputs.append(name)
     return unique
 
 
@@ -344,11 +343,12 @@ class _DeduplicationSteps:
             raise _build_record_error(
                 "has the id None", "Return an id for every value, or filter() the stream first"
             )
+        order = self.table.field_orders.get_order
         if not check_key_lossless(found):
-            return encode_canonical_key(found), None
-        whole = encode_canonical_key(get_full_key_structure(found))
+            return encode_canonical_key(found, order), None
+        whole = encode_canonical_key(get_full_key_structure(found), order)
         has_short_ids = self.table.context.facts.has_ids_without_private_fields
-        return whole, encode_canonical_key(found) if has_short_ids else None
+        return whole, encode_canonical_key(found, order) if has_short_ids else None
 
     async def _encode_tombstone_id(self, value: Any) -> _EncodedId | None:
         """Return the id that ``key=`` gives a tombstone, or None if it gives none."""
@@ -357,10 +357,7 @@ class _DeduplicationSteps:
         return None
 
     async def check_in_place(self, value: Any) -> Any:
-        """Return ``value``, or raise `Skip` if the current record is a duplicate.
-
-        If there is a topic for late records, a late record is sent there and skipped too.
-        """
+        """Return ``value``, or raise `Skip` if the current record is a duplicate or late."""
         event = _get_current_record()
         key = event.batch.run.keys[event.index]
         if _is_tombstone(event) and await self._encode_tombstone_id(value) is None:
@@ -375,13 +372,11 @@ class _DeduplicationSteps:
             (b"", None) if self.get_id is None else await self._encode_id(self.get_id, value)
         )
         verdict = self.table.check_record(event, id_json, self.interval, short_json)
-        if verdict is Verdict.LATE and self.table.late is not None:
-            headers = self.table.build_late_headers(_get_headers(event))
-            await forward_unchanged(event, self.table.late, key, None, headers)
-            raise Skip
-        if verdict is Verdict.DUPLICATE:
-            raise Skip
-        return value
+        if verdict is Verdict.FIRST:
+            return value
+        if verdict is Verdict.LATE:
+            self.table.divert_late_record(event, key, _get_headers(event))
+        raise Skip
 
     async def send_to_same_partition(self, topic: str, value: Any) -> Any:
         """Forward the current record to the partition of ``topic`` that has its number."""
@@ -414,7 +409,7 @@ class _DeduplicationSteps:
         """Check a record for duplicates, and send it back to its original key and partition.
 
         The record was repartitioned by its deduplication id for this check. A duplicate is
-        not sent. A late record goes to the topic for late records instead, if there is one.
+        not sent. A late record goes to the late topic instead.
         """
         event = _get_current_record()
         headers = _get_headers(event)
@@ -429,9 +424,8 @@ class _DeduplicationSteps:
         number, has_key, raw_key = by_name[ORIGIN_HEADER].partition(b" ")
         key = raw_key if has_key else None
         headers = [each for each in headers if each[0] not in (ORIGIN_HEADER, _WHOLE_ID_HEADER)]
-        if verdict is Verdict.LATE and self.table.late is not None:
-            headers = self.table.build_late_headers(headers)
-            await forward_unchanged(event, self.table.late, key, None, headers)
+        if verdict is Verdict.LATE:
+            self.table.divert_late_record(event, key, headers)
         else:
             unique = str(self._get_topics().unique)
             await forward_unchanged(event, unique, key, int(number), headers or None)

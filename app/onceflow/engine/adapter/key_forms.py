@@ -66,7 +66,7 @@ class KeyFormWatch:
 
     def _add_sighting(self, sightings: KeySightings, key: Any, raw: bytes) -> None:
         number = partition_for(raw, self._count) or 0
-        sightings.add(encode_canonical_key(key, sorts_fields=True), number, crc32(raw))
+        sightings.add(encode_canonical_key(key, order=sorted), number, crc32(raw))
 
     @property
     def has_keys(self) -> bool:

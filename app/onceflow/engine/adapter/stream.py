@@ -782,7 +782,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         within: Duration,
         grace: Duration | None = None,
         scope: Literal["topic", "key"] = "topic",
-        late: Topic | str | None = None,
+        late: Topic | str | Literal[False] | None = None,
         name: str | None = None,
     ) -> Stream[V_co]:
         """Return a stream that drops each record whose id has already occurred.
@@ -798,13 +798,14 @@ class Stream(UnsupportedJoinsMixin[V_co]):
             key: The id: a field of the topic's model, a field's name, or a function that takes a
                 value. The function may be `async`. With None, the record key is the id.
             within: The length of the interval in which duplicates are dropped, in event time.
-            grace: How far a record may lag behind stream time. None means `within`. A record that
-                lags further is late, unless it is recognized as a duplicate.
+            grace: How far a record may lag behind stream time. None means `within`. It is
+                extended to cover the windows and joins that get the records. A record that lags
+                further is late, unless it is recognized as a duplicate.
             scope: Where to look for duplicates of the id that `key` selects. `"topic"` looks in
                 all partitions, by repartitioning the records by id and back. The records keep
                 their keys, partitions and order. `"key"` compares only records with the same record
                 key, and needs no repartitioning.
-            late: The topic for late records. With None, they are counted and passed on.
+            late: The topic for late records. None means `<app id>-late`, and False drops them.
             name: The base name of the state and of the internal topics. None uses the agent's
                 name.
 

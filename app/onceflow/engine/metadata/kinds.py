@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogRepair
 from onceflow.decisions.commit.sink_commit_history import SinkCommitHistory
+from onceflow.decisions.event_time.id_retention import IdRetention
 from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.outbox_progress import MarkerRange
@@ -252,6 +253,18 @@ CLOSE_TIME = Kind(
     Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.MERGED, Fate.COPIED, Renaming.adapt_entry,
 )
 """How far windows with ``expires=`` are closed. The key has ``<partition count> <number>``."""
+
+ID_RETENTION = Kind(
+    "manifest id retention ", keys.NUMBERED, values.json(IdRetention),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.MERGED, Fate.COPIED, Renaming.adapt_entry,
+)
+"""How long a partition of a deduplication has kept its ids; see `tables.id_retention`."""
+
+ID_FIELD_ORDERS = Kind(
+    "manifest id fields ", keys.NAME, values.json(list[list[str]]),
+    Fate.DELETED_WITH_TABLES, Fate.KEPT, Fate.MERGED, Fate.COPIED, Renaming.adapt_table,
+)
+"""The orders in which a deduplication encodes the fields of its ids; see `id_field_orders`."""
 
 BACKFILL_FAILURE = Kind(
     "manifest backfill failure ", keys.ENTRY, values.json(tuple[str, int]),

@@ -140,7 +140,7 @@ class ConflictDetector:
         while isinstance(key, tuple | list) and key and self._has_nested_keys():
             key = key[0]  # pyright: ignore[reportUnknownVariableType]
         try:
-            text = encode_canonical_key(key, sorts_fields=True)
+            text = encode_canonical_key(key, order=sorted)
         except Exception:  # noqa: BLE001 - the table itself decides whether it accepts the key
             return ALL_KEYS
         return json.loads(text) if text.startswith(b'"') else text

@@ -111,7 +111,7 @@ class SpellingCheck:
             self._waiting[use.raw] = use
             return True
         with suppress(TypeError, ValueError, OnceflowError):  # It needs a serializer of its own.
-            text = encode_canonical_key(use.key, sorts_fields=True)
+            text = encode_canonical_key(use.key, order=sorted)
             sighting = text, use.source.number, crc32(use.raw)
             if self._sightings.has_conflict(*sighting):
                 return False

@@ -10,8 +10,8 @@ timestamp divided by ``within``, which no two of them have in common.
 
 Entries expire through the table's TTL. Normally, an entry expires at its stored write time plus
 the TTL. This table sets the TTL to zero, and stores each entry's expiry time as the write time. So
-an entry alone shows when it expires, and tools need not know the ``within`` argument of
-``deduplicate``.
+an entry alone shows when it expires, and tools need not know the arguments of
+``deduplicate``. `id_retention` decides that time.
 """
 
 from __future__ import annotations
@@ -23,20 +23,37 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from faust.types import AppT
 
 from onceflow.decisions.event_time.window_closing_rules import LATE_TABLE_HEADER
+from onceflow.engine.context.component_registry import get_component_registry
+from onceflow.engine.event_time.late_records import (
+    LateRecord,
+    build_origin_headers,
+    send_late_record,
+)
 from onceflow.engine.event_time.ttl_option_validation import enable_ttl
 from onceflow.engine.execution.engine_faults import report_engine_fault
-from onceflow.engine.execution.record_event import RecordEvent, filter_inherited_headers
+from onceflow.engine.execution.original_topics import find_original_topic
+from onceflow.engine.execution.record_event import (
+    RecordEvent,
+    filter_inherited_headers,
+    get_inherited_send_args,
+)
 from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.tables.id_field_orders import IdFieldOrders
+from onceflow.engine.tables.id_retention import DeduplicationInterval, IdRetentionTracker
 from onceflow.engine.tables.table import Table
+from onceflow.engine.watermarks.task_watermarks import TaskWatermarks
 from onceflow.environment import env
+from onceflow.ids import Partition
+from onceflow.kafka.backlog import find_origin
 from onceflow.observe import metric_definitions
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.stored_value import is_row_expired
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.ttl_partition import TtlPartition
+    from onceflow.kafka.records import Headers
 
 
 _SEPARATOR: Final = b"\t"
@@ -56,13 +73,6 @@ class Verdict(Enum):
 
     Its id is not in the table, but it may have been there and expired.
     """
-
-
-class DeduplicationInterval(NamedTuple):
-    """The ``within`` and ``grace`` arguments of ``Stream.deduplicate``."""
-
-    within_ms: int
-    grace_ms: int
 
 
 class DeduplicationTopics(NamedTuple):
@@ -126,16 +136,25 @@ class DeduplicationTable(Table[bytes, int]):
     topics: DeduplicationTopics | None = None
     is_internal = True
 
-    def __init__(self, app: AppT, name: str) -> None:
+    def __init__(self, app: AppT, name: str, late: Any) -> None:
         super().__init__(
             app,
             name=name,
             key_type=bytes,
+            late=late,
             beacon=app.tables.beacon,
             help="The ids that deduplicate() has passed on.",
         )
         enable_ttl(self, 0, ExpiryTimeSource.TASK)
+        stages = get_component_registry(app)[TaskWatermarks].stages
+        self.retention = IdRetentionTracker(name, stages)
+        self.field_orders = IdFieldOrders(name, stages.metadata)
         self._duplicate_count = 0
+
+    @property
+    def can_have_late_records(self) -> bool:
+        """True, because a record that is older than the stored ids cannot be checked."""
+        return True
 
     def check_record(
         self,
@@ -148,9 +167,6 @@ class DeduplicationTable(Table[bytes, int]):
 
         The id of a new record is stored, so that later duplicates are detected. ``short_json`` is
         a second form of the id, which is only looked up.
-
-        If there is no topic for late records, a late record reaches the agent too. Its id is
-        then stored as well, unless the id has already expired.
         """
         part, run = cast("TtlPartition", self.parts[event.batch.number]), event.batch.run
         key = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, id_json)
@@ -175,23 +191,23 @@ class DeduplicationTable(Table[bytes, int]):
             if is_duplicate:
                 self._duplicate_count += event.batch.attempt_id is self.gate.attempt_id
                 return Verdict.DUPLICATE
-            expiry_ms = at_ms + interval.within_ms + interval.grace_ms
-            is_late = now_ms - at_ms > interval.grace_ms
-            if is_late:
-                self._count_late_record(event, now_ms - at_ms, at_ms + interval.grace_ms)
-            # Without a topic for late records, a late record is passed on to the agent too.
-            if not is_late or (self.late is None and expiry_ms > now_ms):
-                self.part_for_write(key)
-                latest_ms = _read_unless_purgeable(part, key) if latest_ms is ABSENT else latest_ms
-                if latest_ms is not ABSENT:
-                    earlier_ms, at_ms = sorted([at_ms, latest_ms])
-                    earlier = part.cell_to_write(_get_earlier_key(key, earlier_ms, interval))
-                    part.write_at(earlier, earlier_ms, earlier_ms + sum(interval))
-                part.write_at(part.cell_to_write(key), at_ms, at_ms + sum(interval))
+            retention = self.retention.get(part, interval, now_ms)
+            grace_ms = retention.get_grace_ms(at_ms, interval.within_ms)
+            if now_ms - at_ms > grace_ms:
+                self._count_late_record(event, now_ms - at_ms, at_ms + grace_ms)
+                return Verdict.LATE
+            self.part_for_write(key)
+            kept_ms = interval.within_ms + retention.current_ms
+            latest_ms = _read_unless_purgeable(part, key) if latest_ms is ABSENT else latest_ms
+            if latest_ms is not ABSENT:
+                earlier_ms, at_ms = sorted([at_ms, latest_ms])
+                earlier = part.cell_to_write(_get_earlier_key(key, earlier_ms, interval))
+                part.write_at(earlier, earlier_ms, earlier_ms + kept_ms)
+            part.write_at(part.cell_to_write(key), at_ms, at_ms + kept_ms)
         except Exception as error:
             report_engine_fault(error)
             raise
-        return Verdict.LATE if is_late else Verdict.FIRST
+        return Verdict.FIRST
 
     def _count_late_record(self, event: RecordEvent, lag_ms: int, limit_ms: int) -> None:
         admit_send_or_write(self.gate, event, LATE_RECORD, self.name)
@@ -201,18 +217,26 @@ class DeduplicationTable(Table[bytes, int]):
                 DiagnosticKind.DEDUPLICATION_LATE,
                 table=self.name,
                 lag_s=lag_ms / 1000,
-                meaning="a record lags more than grace= behind stream time, so it is unknown "
+                meaning="a record is older than the ids that are kept, so it is unknown "
                 "whether it is a duplicate; it was "
-                + ("passed on" if self.late is None else f"sent to {self.late}"),
+                + ("dropped" if self.late is None else f"sent to {self.late}"),
             )
 
-    def build_late_headers(self, headers: Any) -> list[Any]:
-        """Return the headers for a late record's copy in the topic for late records.
-
-        The copy inherits ``headers`` like any output record, and gets one more header with
-        this table's name.
-        """
-        return [*filter_inherited_headers(headers), (LATE_TABLE_HEADER, self.name.encode())]
+    def divert_late_record(self, event: RecordEvent, key: bytes | None, headers: Headers) -> None:
+        """Send a late record to the late topic, if any, with its original key and headers."""
+        run, index = event.batch.run, event.index
+        # A record that was read from the late topic is kept there already.
+        if self.late is None or find_original_topic(self.app, run, index) == self.late:
+            return
+        number, offset = find_origin(run, index)
+        headers = [
+            *filter_inherited_headers(headers),
+            (LATE_TABLE_HEADER, self.name.encode()),
+            *build_origin_headers(Partition(run.topic, number), offset),
+        ]
+        timestamp = get_inherited_send_args(event)["timestamp"]
+        record = LateRecord(key, run.values[index], timestamp, headers)
+        send_late_record(self.context, self.sender, self.late, event.batch, record)
 
     def on_commit(self) -> None:
         """Mark the pending changes as committed, and update the metric of dropped duplicates."""

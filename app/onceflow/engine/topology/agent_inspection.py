@@ -350,7 +350,7 @@ def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> Deduplicat
     return DeduplicateCall(
         cast("str | None", name),
         has_key and scope == "topic",
-        late if isinstance(late, str | TopicT) else None,
+        late if late is False or isinstance(late, str | TopicT) else None,
     )
 
 

@@ -53,7 +53,7 @@ class ChainedStages:
         tasks: OpenTasks,
         metadata: MetadataStore,
     ) -> None:
-        self._context, self._state, self._tasks, self._metadata = context, state, tasks, metadata
+        self._context, self.state, self._tasks, self.metadata = context, state, tasks, metadata
         self.graph = NO_STAGES
         self._as_of: object = None
 
@@ -69,12 +69,12 @@ class ChainedStages:
         """Prepare ``graph`` for a new epoch, and return the tables that must be reopened."""
         before, context, flow = self.graph, self._context, order.flow
         if flow is not before.flow:
-            self.graph = build_stage_graph(order, self._state)
-            report_stage_advice(self.graph, self._state, context.diagnostics)
-        as_of = flow, self._metadata.snapshot, context.upgrade.policy, [*self._tasks.values()]
+            self.graph = build_stage_graph(order, self.state)
+            report_stage_advice(self.graph, self.state, context.diagnostics)
+        as_of = flow, self.metadata.snapshot, context.upgrade.policy, [*self._tasks.values()]
         if self.graph.emitting and as_of != self._as_of:
             self._as_of, timings = as_of, {**self.graph.timings}
-            for table in self._state.list_state_sources():
+            for table in self.state.list_state_sources():
                 if table.name in self.graph.emitting:
                     delay_ms = get_window_timing(_get_declared(table)).lag_ms
                     declared = CloseDelay(delay_ms, flow.aggregate_leads_ms.get(table.name, 0))
@@ -86,7 +86,7 @@ class ChainedStages:
         if self.graph is before:
             return set()
         changed = {name for name, _ in self.graph.holds.items() ^ before.holds.items()}
-        for table in self._state.list_tables():
+        for table in self.state.list_tables():
             if table.callback == "on_due" and table.name in self.graph.receiving - before.receiving:
                 table.gets_results = True
                 changed.add(table.name)
@@ -96,7 +96,7 @@ class ChainedStages:
         """Yield the delay of each partition, and store those of newly owned ones."""
         name, count = table.name, table.partition_count
         for number in range(count):
-            delay = self._metadata.get(kinds.CLOSE_DELAY, (name, number))
+            delay = self.metadata.get(kinds.CLOSE_DELAY, (name, number))
             task = self._tasks.get(TaskId(count, number))
             if task is not None and name in self._context.upgrade.policy.frozen_tables:
                 task.close_delays.pop(name, None)  # Its entries come from the other version.
@@ -104,7 +104,7 @@ class ChainedStages:
                 known = task.close_delays.get(name)
                 if known is None or known.lead_ms != declared.lead_ms:
                     known = _compute_close_delay(table, task, known or delay, declared)
-                    self._metadata.put(kinds.CLOSE_DELAY, (name, number), known)
+                    self.metadata.put(kinds.CLOSE_DELAY, (name, number), known)
                 delay = task.close_delays[name] = known
             if delay is not None:
                 yield delay

@@ -14,7 +14,7 @@ direction:
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import is_dataclass
@@ -22,6 +22,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum
 from functools import cache, lru_cache
+from itertools import repeat
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
@@ -489,34 +490,33 @@ def _is_json_encodable(part: Any) -> bool:
     return True
 
 
-def _encode_with_sorted_fields(key: Any) -> bytes:
-    return encode_canonical_key(key, sorts_fields=True)
+type FieldOrder = Callable[[tuple[str, ...]], Iterable[str]]
+"""Takes the field names of a class, and returns them in the order in which to encode them."""
 
 
-def encode_canonical_key(key: Any, *, sorts_fields: bool = False) -> bytes:
+def encode_canonical_key(key: Any, order: FieldOrder = tuple) -> bytes:
     """Encode a key as JSON in a canonical form, so that equal keys give the same bytes.
 
     For example, the members of dicts and sets are sorted, and timezone-aware datetimes are
     converted to UTC. Stored ids and partitions depend on the order of a dataclass's fields, so
-    ``sorts_fields`` is only for comparisons.
+    those follow ``order``.
     """
-    encode = _encode_with_sorted_fields if sorts_fields else encode_canonical_key
     key = get_key_structure(key)
     if isinstance(key, FixedJsonKeyPart):
         return key.text
     if isinstance(key, OrderedKeyMembers | dict):
         named = key.named if isinstance(key, OrderedKeyMembers) else cast("dict[Any, Any]", key)
+        names = tuple([name for name, part in named.items() if part is not IGNORED])
+        is_ordered = isinstance(key, OrderedKeyMembers)
         members = [
-            b"%b:%b" % (encode_key_json(format_json_key(name)), encode(part))
-            for name, part in named.items()
-            if part is not IGNORED
+            b"%b:%b" % (encode_key_json(format_json_key(e)), encode_canonical_key(named[e], order))
+            for e in (order(names) if is_ordered else names)
         ]
-        is_ordered = isinstance(key, OrderedKeyMembers) and not sorts_fields
         return b"{%b}" % b",".join(members if is_ordered else sorted(members))
     if isinstance(key, SetKeyMembers):
-        return b"[%b]" % b",".join(sorted(map(encode, key.parts)))
+        return b"[%b]" % b",".join(sorted(map(encode_canonical_key, key.parts, repeat(order))))
     if isinstance(key, list):
-        return b"[%b]" % b",".join(map(encode, cast("list[Any]", key)))
+        return b"[%b]" % b",".join(map(encode_canonical_key, cast("list[Any]", key), repeat(order)))
     if isinstance(key, datetime) and key.utcoffset() is not None:
         return encode_key_json(key.astimezone(UTC))
     return (

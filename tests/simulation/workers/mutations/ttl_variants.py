@@ -26,7 +26,7 @@ MUTATIONS = (
         "deduplicate() forgets an id after within=, so a duplicate that lags behind passes.",
         Edit(
             "engine.tables.deduplication_table",
-            "at_ms, at_ms + sum(interval)",
+            "at_ms, at_ms + kept_ms",
             "at_ms, at_ms + interval.within_ms",
         ),
     ),

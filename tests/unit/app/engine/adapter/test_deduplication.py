@@ -121,18 +121,18 @@ async def test_ids_are_deleted_after_the_interval_and_the_grace_period(tmp_path,
 
 
 @in_every_mode
-@pytest.mark.parametrize("late", [None, "too-late"])
+@pytest.mark.parametrize("late", [None, False, "too-late"])
 async def test_a_record_that_cannot_be_checked_is_late(tmp_path, caplog, mode, late):
     app = make_app(mode, grace=10, late=late)
     async with TopologyDriver(app, tmp_path) as driver:
         await process(driver, (1, "a", 0), (2, "b", 50))
         await driver.advance(40)
         await process(driver, (3, "a", 1), (4, "b", 51), (5, "c", 45), (6, "c", 46))
-        diverted = driver.outputs("too-late") if late else []
-        assert booked(driver) == ([1, 2] if late else [1, 2, 3, 5])
-        assert read_metric(app, LATE) == (3 if late else 2)
+        diverted = [] if late is False else driver.outputs(late or "shop-late")
+        assert booked(driver) == [1, 2]
+        assert read_metric(app, LATE) == 3
     assert sorted((each.key, json.loads(each.value)["n"]) for each in diverted) == (
-        [(b"a", 3), (b"c", 5), (b"c", 6)] if late else []
+        [(b"a", 3), (b"c", 5), (b"c", 6)] if late is not False else []
     )
     assert all("onceflow-origin" not in dict(each.headers) for each in diverted)
     assert caplog.text.count("deduplication_late") == 1

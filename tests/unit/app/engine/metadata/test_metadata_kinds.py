@@ -13,6 +13,7 @@ import pytest
 from onceflow.decisions.changelog_loss import ChangelogRepair
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.dataflow import Access, Edge, EdgeOrigin, WatermarkLink
+from onceflow.decisions.event_time.id_retention import IdRetention
 from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.outbox_progress import MarkerRange
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
@@ -77,6 +78,8 @@ EXAMPLES = {
     "EDGE": (EDGE.key, EDGE),
     "HORIZON": ((WatermarkLink("my table", "a"), 3), 5),
     "CLOSE_DELAY": (("t", 1), CloseDelay(2, 1, 500, 9)),
+    "ID_RETENTION": (("my table", 1), IdRetention(9, 2, 500)),
+    "ID_FIELD_ORDERS": ("my table", [["b", "a"]]),
     "BACKFILL_FAILURE": (("my table", b"1 changes"), ("0a", 7)),
     "SIGHTINGS": (("a sink rows", 1), values.PublishedSightings("i", "ab", 5, bytes(16))),
     "OTHER_KEYS": ("t", 1),
@@ -195,13 +198,20 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
     ("empties_tables", "is_standby", "also"),
     [
         (False, True, ""),
-        (True, False, "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST KEY_RULE RIGHT_KEYS"),
+        (
+            True,
+            False,
+            (
+                "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST KEY_RULE RIGHT_KEYS "
+                "ID_RETENTION ID_FIELD_ORDERS"
+            ),
+        ),
         (
             True,
             True,
             (
                 "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST STANDBY_PLAN "
-                "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS"
+                "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS ID_RETENTION ID_FIELD_ORDERS"
             ),
         ),
     ],
@@ -221,11 +231,14 @@ def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
     }
 
 
-def test_a_standby_inherits_only_the_corrections_and_key_rules_of_copied_tables():
+def test_a_standby_inherits_only_the_records_of_copied_tables():
     carried = ShadowTablePlan(TableTreatment.CARRIED, TableDefinition("log", 1), "my table")
     records = fates.iter_cutover_records(EVERYTHING, ShadowPlan(tables={"new": carried}))
-    examples = {name: EXAMPLES[name] for name in ("CORRECTION", "KEY_RULE", "RIGHT_KEYS")}
+    examples = {
+        name: EXAMPLES[name] for name in ("CORRECTION", "KEY_RULE", "RIGHT_KEYS", "ID_RETENTION")
+    }
     expected = [KINDS[n].encode(("new", key[1]), value) for n, (key, value) in examples.items()]
+    expected.append(kinds.ID_FIELD_ORDERS.encode("new", EXAMPLES["ID_FIELD_ORDERS"][1]))
     assert sorted(records) == sorted(expected)
 
 
