@@ -178,7 +178,8 @@ class Run:
         store.update(zip(folded.store_keys, folded.rows, strict=True))
         if self.expires_ms is not None and model.latest_ms is not None:
             model.expire(self.expires_ms)
-            horizon = self.fold.expire_windows(partition, model.latest_ms)
+            closed = self.fold.spec.get_closed_window_bounds(model.latest_ms)
+            horizon = self.fold.evict_windows_before(partition, closed.first_open_ms)
             for key in [key for key in store if key < horizon]:
                 del store[key]
         stored = {(decode_window_start_ms(key), key[8:].decode()) for key in store}

@@ -14,15 +14,29 @@ from math import gcd, inf
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
+from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import MetadataRecords, MetadataStore
 from onceflow.engine.stores.window_expiry import ClosedWindowsRow, WindowCloseTimeStore
 from onceflow.state.window_key_codec import GRACE_KEY
 
 if TYPE_CHECKING:
-    from onceflow.engine.metadata.store import MetadataRecords, MetadataStore
     from onceflow.engine.stores.changelog_flush import PartitionRowChanges
     from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.state.task_store import TaskStore
+
+
+def _build_key(table: str, count: int, number: int) -> tuple[str, bytes]:
+    return table, f"{count} {number}".encode()
+
+
+def get_own_close_time(
+    metadata: MetadataRecords, table: str, count: int, number: int
+) -> ClosedWindowsRow | None:
+    """Return how far partition ``number`` of ``count`` has itself closed expiring windows."""
+    row = metadata.get(kinds.CLOSE_TIME, _build_key(table, count, number))
+    return None if row is None else ClosedWindowsRow(*row)
 
 
 def read_close_time(
@@ -30,8 +44,11 @@ def read_close_time(
 ) -> ClosedWindowsRow | None:
     """Return how far partition ``number`` of ``count`` is closed for all of its keys.
 
-    It inherits the lowest time among the partitions of another count that its keys can come from.
+    Until it has closed a window itself, it inherits the lowest time among the partitions of another
+    count that its keys can come from.
     """
+    if (own := get_own_close_time(metadata, table, count, number)) is not None:
+        return own
     stored: dict[int, dict[int, ClosedWindowsRow]] = {}
     for (name, place), row in metadata.scan(kinds.CLOSE_TIME).items():
         if name == table:
@@ -78,8 +95,9 @@ class RecordedCloseTime(WindowCloseTimeStore):
     def _adopt_records(self) -> None:
         if not self._source.context.mode.reads_close_times:
             return
+        read = get_own_close_time if self._source.context.rescale is None else read_close_time
         count = self._source.partition_count
-        recorded = read_close_time(self._metadata.snapshot, self._table, count, self._number)
+        recorded = read(self._metadata.snapshot, self._table, count, self._number)
         self._committed = _choose_latest([self._committed, recorded])
         self.closed_before_ms = max_ignoring_none(
             self.closed_before_ms, None if recorded is None else recorded.closed_ms
@@ -94,9 +112,9 @@ class RecordedCloseTime(WindowCloseTimeStore):
         del rows, changelog_key
         self._written = row
         if row.closed_ms is not None:
-            place = f"{self._source.partition_count} {self._number}".encode()
+            key = _build_key(self._table, self._source.partition_count, self._number)
             value = row.grace_ms, row.closed_ms, [*row.boundaries_ms]
-            self._metadata.put_once(kinds.CLOSE_TIME, (self._table, place), value)
+            self._metadata.put_once(kinds.CLOSE_TIME, key, value)
 
     def on_commit(self) -> None:
         self._committed = self._written or self._committed
@@ -105,3 +123,11 @@ class RecordedCloseTime(WindowCloseTimeStore):
     def on_abort(self) -> None:
         super().on_abort()
         self._written = None
+
+
+def inherit_close_time(table: StoredTable, part: TablePartition) -> None:
+    """Keep the windows closed that a table with a grace period closed while it had ``expires=``."""
+    if part.closed is not None and table.context.mode.reads_close_times:
+        metadata = get_component_registry(table.app)[MetadataStore].snapshot
+        row = get_own_close_time(metadata, table.name, table.partition_count, part.number)
+        part.closed.inherited_ms = None if row is None else row.closed_ms

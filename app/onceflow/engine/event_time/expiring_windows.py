@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, cast
 
 from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
@@ -58,9 +59,14 @@ class ExpiringWindowPartition(GraceWindowPartition, is_undoable=True):
         name = self.codec.name
         if (oldest := self.store.first_key(name)) is None:
             return
-        now_s = find_time_limit_s(self._table, decode_window_start_s(oldest), ahead_ms=0)
-        if (newest := self.store.last_key(name, encode_sortable_seconds(now_s))) is not None:
-            self.resume_expiry_at(round(decode_window_start_s(newest) * 1000))
+        oldest_s = decode_window_start_s(oldest)
+        now_s = find_time_limit_s(self._table, oldest_s, ahead_ms=0)
+        if (newest := self.store.last_key(name, encode_sortable_seconds(now_s))) is None:
+            return
+        at_ms = round(decode_window_start_s(newest) * 1000)
+        if self._table.context.rescale is not None:  # Older records may wait in a new partition.
+            at_ms = min(at_ms, self.grace.due_ms(oldest_s) - 1)
+        self.resume_expiry_at(at_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:
         self._watermark_ms = watermark_ms
@@ -71,7 +77,8 @@ class ExpiringWindowPartition(GraceWindowPartition, is_undoable=True):
         if self._table.follows_clock:
             super().set_watermark(self._watermark_ms)
             return
-        is_known = self.settled_time > float("-inf")
+        # No window closes while a rescale settles.
+        is_known = self.settled_time > -inf and not self._table.context.is_rescale_settling
         settled_ms = round(self.settled_time * 1000) if is_known else None
         super().set_watermark(settled_ms)
         if self.floors is not None and not self.floors.may_exceed(settled_ms, frozenset()):

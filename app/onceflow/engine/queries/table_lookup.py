@@ -60,7 +60,9 @@ async def look_up_key(
         for row in rows
     ]
     results = tuple(window_type.query_results(found, window_ms))
-    valued = results if window_ms is not None else _select_current_rows(window_type, found)
+    has_windows = not isinstance(source, StoredTable) or source.windows or window_type.gap_ms
+    is_current = has_windows and window_ms is None
+    valued = _select_current_rows(window_type, found) if is_current else results
     return Found(
         results,
         ",".join(each["after"] for each in as_of if each.get("after")),
@@ -69,13 +71,13 @@ async def look_up_key(
 
 
 def _select_current_rows(window_type: WindowType, found: list[FoundRow]) -> list[FoundRow]:
-    """Return the results that have no window, or one that contains the current time."""
+    """Return the results whose window contains the current time."""
     now_ms = int(env.time() * 1000)
     ended_s = now_ms // 100 / 10  # A table's window ends a tenth of a second early.
     return [
         each
         for each in window_type.query_results(found, now_ms)
-        if each.window is None or (each.window[0] <= now_ms / 1000 and ended_s <= each.window[1])
+        if each.window and each.window[0] <= now_ms / 1000 and ended_s <= each.window[1]
     ]
 
 

@@ -393,6 +393,8 @@ class WindowCloseTimeStore:
         self._closed_ms: int | None = None
         """The event time up to which the current transaction closes windows."""
         self._is_stored = False
+        self.inherited_ms: int | None = None
+        """The event time up to which windows were closed before the table had this row."""
         self.calendar: CalendarGrid | None = None
         self._ends_ms: list[int] = []
 
@@ -425,7 +427,7 @@ class WindowCloseTimeStore:
     def closed_before_ms(self) -> int | None:
         """The event time up to which windows are closed, counting the current transaction."""
         stored = self._read_row()
-        return None if stored is None else stored.closed_ms
+        return max_ignoring_none(self.inherited_ms, None if stored is None else stored.closed_ms)
 
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.

@@ -184,7 +184,11 @@ class FixedWindowPartition(AggregatePartition):
         context = self._context
         oldest = self.store.first_key(self.name)
         if oldest is not None and oldest < WINDOW_KEYS_END:
-            now_ms = self._find_time_limit_ms(decode_window_start_ms(oldest), ahead_ms=0)
+            oldest_ms = decode_window_start_ms(oldest)
+            now_ms = self._find_time_limit_ms(oldest_ms, ahead_ms=0)
+            if context.rescale is not None and self.fold.spec.expires_ms is not None:
+                # Older records may wait in a new partition.
+                now_ms = min(now_ms, self.fold.spec.compute_window_close_time_ms(oldest_ms) - 1)
             newest = self.store.last_key(self.name, encode_window_key_prefix(now_ms + 1))
             start_ms = None if newest is None else decode_window_start_ms(newest)
             self.settled_ms = infer_stream_time_ms(context.old_partition_times, self.name, start_ms)
@@ -246,7 +250,7 @@ class FixedWindowPartition(AggregatePartition):
 
     def _close_by_own_clock(self) -> None:
         """Do for windows with ``expires=`` what a watermark does at the start of a transaction."""
-        self.set_watermark(self.settled_ms)
+        self.set_watermark(None if self.keeps_expired else self.settled_ms)
         if self.floors is not None and not self.floors.may_exceed(self.settled_ms, frozenset()):
             self.floors = None
 

@@ -15,8 +15,10 @@ from faust.windows import HoppingWindow, TumblingWindow
 from mode.utils.times import want_seconds
 
 from onceflow.decisions.event_time.fixed_windows import HoppingWindows, TableWindows
+from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
 from onceflow.engine.api_types import CalendarUnit, Clock, Duration, JoinType, K, Right, V
 from onceflow.engine.event_time import windowed_table
+from onceflow.engine.event_time.close_time_records import inherit_close_time
 from onceflow.engine.event_time.expiring_windows import ExpiringWindowPartition, with_window_expiry
 from onceflow.engine.event_time.grace_window_table import configure_grace_period
 from onceflow.engine.event_time.grid_windows import GridWindow, parse_calendar, parse_offset_ms
@@ -123,6 +125,8 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
 
     def open_part(self, number: int, store: Any) -> TablePartition:
         part = super().open_part(number, store)
+        if isinstance(self.grace, WindowsWithGracePeriod) and not self.expires:
+            inherit_close_time(self, part)
         if isinstance(self.window, GridWindow):
             self.window.open_part(part, self.context.diagnostics)
         return part

@@ -75,6 +75,12 @@ SPLIT = (("topic_partitions", 4),)
 PRICES = "prices = topic('prices')\nt = app.Table('t').follow(prices)"
 
 ERRORS = {
+    "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
+    "expired_window_chained": Program(
+        f"{TUMBLING}\n{FORWARD}first = count('first', on_window_close=forward)"
+        ".tumbling(60, expires=30).relative_to_now()",
+        "first[k] += x",
+    ),
     "ambiguous_time": Program(
         "t = count().tumbling('day', grace=0)",
         "t[k] += x",
@@ -131,10 +137,6 @@ ERRORS = {
         (("usage", "ann", 5, 0), ("usage", "ann", 5, 70)),
         loop="batch in stream.batches()",
     ),
-}
-
-SUSPICIONS = {
-    "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
 }
 
 ADVICE = {
@@ -195,11 +197,6 @@ ADVICE = {
         "t[k] += x",
         (),
     ),
-    "expired_window_chained": Program(
-        f"{TUMBLING}\n{FORWARD}first = count('first', on_window_close=forward)"
-        ".tumbling(60, expires=30)",
-        "first[k] += x",
-    ),
     "concurrency_ignored": Program(
         TUMBLING, "t[k] += x", agent="usage, concurrency=2, in_order='key'"
     ),
@@ -213,7 +210,7 @@ ADVICE = {
     ),
 }
 
-PROGRAMS = {"error": ERRORS, "suspicion": SUSPICIONS, "advice": ADVICE}
+PROGRAMS = {"error": ERRORS, "advice": ADVICE}
 
 ELSEWHERE = {
     "error": {

@@ -1,11 +1,14 @@
 from __future__ import annotations
 
+from math import floor
+
 import pytest
 from faust.windows import HoppingWindow
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from onceflow.decisions.event_time.fixed_windows import HoppingWindows, WindowRange
+from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
 from onceflow.errors import ConfigError
 
 WHOLE = st.integers(1, 100_000)
@@ -52,8 +55,8 @@ def test_windows_expire_when_their_end_is_older_than_expires(size, step, expires
     windows = HoppingWindows(size, step, expires)
     starts = [start for start in range(-300, 101) if (start + size) % step == 0 and start <= at]
     kept = [start for start in starts if start + size > at - expires]
-    assert [start for start in starts if start >= windows.compute_expiry_cutoff_s(at)] == kept
-    assert [start for start, _ in windows.iter_retained_windows(at)] == kept[::-1]
+    closed = WindowsWithGracePeriod(windows, round(expires * 1000)).bounds(floor(at * 1000))
+    assert [start for start in starts if start >= closed.first_open_s] == kept
 
 
 def test_a_record_lies_in_as_many_windows_as_the_size_has_steps():

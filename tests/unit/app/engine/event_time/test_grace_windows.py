@@ -69,7 +69,7 @@ async def test_a_callback_finds_its_window_deleted(tmp_path):
         app = onceflow.App("found", topic_partitions=1)
 
         def look(key, count):
-            found.append((key[0], count, minute[key[0]].value()))
+            found.append((key[0], count, minute.table[key]))
 
         minute = app.Table("minute", default=int, on_window_close=look).tumbling(60, grace=0)
 

@@ -60,6 +60,7 @@ async def test_a_late_record_changes_nothing_and_is_set_aside(tmp_path):
             "onceflow-late-topic": b"payments",
             "onceflow-late-partition": b"0",
             "onceflow-late-offset": b"2",
+            "onceflow-late-unprocessed": b"true",
         }
 
 

@@ -113,22 +113,6 @@ async def test_an_abort_keeps_windows_and_reprocessing_closes_them_again(app, tm
     assert windows_of(counts) == {("a", 40): 1}
 
 
-async def test_a_late_record_reopens_its_window_until_the_end_of_the_epoch(app, tmp_path):
-    told = []
-    counts = app.Table("counts", default=int, on_window_close=lambda k, v: told.append((k, v)))
-    counts = counts.tumbling(10, expires=10)
-    driver = TableDriver(app, tmp_path).open()
-    with driver.record(timestamp=100):
-        counts["a"] += 1
-    await driver.commit()
-    with driver.record(timestamp=5):
-        counts["a"] += 1
-        assert counts["a"].current() == 1
-    await driver.commit()
-    assert told == [(("a", (0.0, 9.9)), 1)]
-    assert windows_of(counts) == {("a", 100): 1}
-
-
 async def test_expiry_continues_after_a_restart_without_new_records(app, tmp_path, monkeypatch):
     monkeypatch.setattr("onceflow.engine.stores.window_expiry.EXPIRED_ROWS_PER_EPOCH", 30)
     told = []

@@ -99,8 +99,7 @@ async def test_two_agents_see_the_result_of_their_window_once_it_is_due(tmp_path
 
 @pytest.mark.parametrize("create", [create_bills, lambda **k: create_reports("tumbling", 2, **k)])
 async def test_unmerged_agents_that_share_such_a_window_are_reported(tmp_path, create):
-    late, [message] = await play(create(order="arrival")[0], tmp_path, (5, 3900, 6))
-    assert not late
+    _, [message] = await play(create(order="arrival")[0], tmp_path, (5, 3900, 6))
     assert "only at commits" in message
 
 

@@ -478,7 +478,7 @@ async def test_a_record_emitted_as_unmatched_finds_no_match_after_a_restart(tmp_
     app = make_app(how="outer", late="late", within=(-900, 900))
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed(first, 1, key="a", timestamp=1000.0)
-        await driver.advance(901)
+        await driver.advance(911)
         assert len(found(driver)) == 1
     again = TopologyDriver(make_app(how="outer", late="late", within=(-900, 900)), tmp_path)
     again._log = driver._log

@@ -80,6 +80,7 @@ EXAMPLES = {
     "CLOSE_DELAY": (("t", 1), CloseDelay(2, 1, 500, 9)),
     "ID_RETENTION": (("my table", 1), IdRetention(9, 2, 500)),
     "ID_FIELD_ORDERS": ("my table", [["b", "a"]]),
+    "CLOSE_TIME": (("my table", b"4 1"), (10_000, 60_000, [60_000])),
     "BACKFILL_FAILURE": (("my table", b"1 changes"), ("0a", 7)),
     "SIGHTINGS": (("a sink rows", 1), values.PublishedSightings("i", "ab", 5, bytes(16))),
     "OTHER_KEYS": ("t", 1),
@@ -202,7 +203,7 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
             True,
             False,
             (
-                "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST KEY_RULE RIGHT_KEYS "
+                "CORRECTION HORIZON CLOSE_DELAY CLOSE_TIME CLOSED_ON_REQUEST KEY_RULE RIGHT_KEYS "
                 "ID_RETENTION ID_FIELD_ORDERS"
             ),
         ),
@@ -210,7 +211,7 @@ def test_a_fate_allows_values_or_tombstones(command, name, values_and_tombstones
             True,
             True,
             (
-                "CORRECTION HORIZON CLOSE_DELAY CLOSED_ON_REQUEST STANDBY_PLAN "
+                "CORRECTION HORIZON CLOSE_DELAY CLOSE_TIME CLOSED_ON_REQUEST STANDBY_PLAN "
                 "DEACTIVATION COPY_POSITION KEY_RULE RIGHT_KEYS ID_RETENTION ID_FIELD_ORDERS"
             ),
         ),

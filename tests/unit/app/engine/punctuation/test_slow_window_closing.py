@@ -27,7 +27,9 @@ def no_time(monkeypatch):
 def open_windows(tmp_path, **options):
     told = []
     app = make_app()
-    table = app.Table("counts", default=int, on_window_close=lambda k, v: told.append((k, v)))
+    table = app.Table(
+        "counts", default=int, on_window_close=lambda k, v: told.append((k, v)), late=False
+    )
     counts = table.tumbling(10, expires=30)
     return TableDriver(app, tmp_path, **options).open(), counts, told
 
@@ -94,13 +96,11 @@ async def test_an_epoch_closes_more_windows_if_it_created_as_many_or_no_record_w
     assert 30 + changed - len(list(counts.table.parts[0].items())) == closed
 
 
-async def test_late_records_before_the_closed_range_are_emitted_despite_the_time_budget(
+async def test_closed_windows_of_one_transaction_are_emitted_despite_the_time_budget(
     no_time, tmp_path
 ):
     driver, counts, told = open_windows(tmp_path)
-    write(driver, counts, 100)
-    await driver.commit()
-    write(driver, counts, 5, 15, 25)
+    write(driver, counts, 100, 5, 15, 25)
     for _ in range(4):
         await driver.commit()
     assert starts(told) == [0, 10, 20]
@@ -133,22 +133,22 @@ async def test_each_window_is_emitted_with_its_last_value_and_store_and_changelo
     random_ = random.Random(seed)
     latest, written = 0.0, {}
     for _ in range(60):
+        open_from = max(written, default=0) - 30
         for _ in range(random_.randrange(3)):
             latest += random_.choice((0, 1, 12))
             moment = max(0.0, latest - random_.choice((0, 0, 3, 60)))
             write(driver, counts, moment)
             start = int(moment // 10) * 10
-            written[start] = written.get(start, 0) + 1
+            if start >= open_from:
+                written[start] = written.get(start, 0) + 1
         await driver.commit()
         if random_.random() < 0.1:
             driver.close()
             driver.open()
     while counts.table.is_dirty():
         await driver.commit()
-    closed = {}
-    for (_, (start, _)), value in told:
-        closed[int(start)] = closed.get(int(start), 0) + value
-    assert {**closed, **{s: n + closed.get(s, 0) for s, n in rows(counts).items()}} == written
+    closed = [(int(start), value) for (_, (start, _)), value in told]
+    assert sorted([*closed, *rows(counts).items()]) == sorted(written.items())
     folded = dict(driver.changelogs["counts", 0])
     assert sum(value is not None for value in folded.values()) == len(rows(counts))
 

@@ -108,7 +108,7 @@ async def test_windows_sessions_and_histories_are_queried_by_time(app):
         {"count": 1, "sum": 5},
         {"count": 1, "sum": 7},
     ]
-    assert (await app.visits.lookup("ann")).value == 5
+    assert (await app.visits.lookup("ann", window=T0)).value == 5
     assert [row.value for row in (await app.sliding.lookup("ann")).rows] == [7]
     assert (await app.sliding.lookup("ann", window=moment)).value == 5
     assert not await app.sliding.lookup("ann", window=T0 + 200)

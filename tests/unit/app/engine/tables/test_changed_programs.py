@@ -455,14 +455,11 @@ async def test_a_longer_grace_counts_from_its_first_commit_on(tmp_path, declare)
 
 
 @pytest.mark.parametrize(("closing", "keeping"), [(fixed, expiring), (columns, expiring_columns)])
-async def test_windows_that_did_not_close_meanwhile_still_accept_records(
-    tmp_path, closing, keeping
-):
-    """Between two programs with grace there was one without."""
+async def test_windows_stay_closed_between_grace_and_expires(tmp_path, closing, keeping):
     log, *_ = await live(tmp_path, None, closing, 0, 1000.0, 2000.0)
     log, *_ = await live(tmp_path, log, keeping, None, 2500.0, 3000.0)
-    _, _, missed = await live(tmp_path, log, closing, 1500, 2501.0, 1001.0)
-    assert missed == [1001]
+    _, _, missed = await live(tmp_path, log, closing, 1500, 2950.0, 2501.0, 1001.0)
+    assert missed == [2501, 1001]
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.errors import ConfigError, DeserializationError, OutsideRecord
+from onceflow.errors import ClosedWindowError, ConfigError, DeserializationError, OutsideRecord
 from onceflow.state.set_table_codec import build_set_key_prefix, set_operations_to_rows
 from onceflow.state.task_store import TableChanges
 
@@ -135,14 +135,13 @@ async def test_sets_in_windows_expire_with_operations_in_the_changelog(app, tmp_
     with driver.record(timestamp=55):
         seen["a"].add("y")
         assert seen["a"].current() == {"y"}
-        assert seen["a"].delta(50) == {"x"}
     produced = await driver.commit()
     assert produced[("seen", 0)] == [
         (b'[1,["a",[50.0,59.9]]]', b'"y"'),
         (b'[2,["a",[0.0,9.9]]]', b'"x"'),
     ]
-    with driver.record(timestamp=55):
-        assert seen["a"].delta(50) == set()
+    with driver.record(timestamp=5), pytest.raises(ClosedWindowError):
+        seen["a"].current()
 
 
 async def test_writing_a_set_outside_of_a_record_is_rejected(app, tmp_path):

@@ -143,7 +143,7 @@ async def test_timers_and_windows_fire_in_time_order(tmp_path):
 
 
 @pytest.mark.parametrize("orders", [1, 20])
-async def test_a_timers_write_to_an_expired_window_is_emitted_too(tmp_path, orders):
+async def test_a_window_with_expires_waits_for_the_writes_of_timers(tmp_path, orders):
     app = onceflow.App("shop", topic_partitions=1)
     told = app.topic("told", key_type=str, value_serializer="json")
 
@@ -174,8 +174,7 @@ async def test_a_timers_write_to_an_expired_window_is_emitted_too(tmp_path, orde
         await driver.settle()
         found = [(each.key.decode(), *json.loads(each.value)) for each in driver.outputs("told")]
         assert sorted(found) == sorted(
-            [(key, 960.0, count) for key in keys for count in (1, 100)]
-            + [("mid", 1080.0, 1), ("new", 1020.0, 100)]
+            [*[(key, 960.0, 101) for key in keys], ("mid", 1080.0, 1), ("new", 1020.0, 100)]
         )
         assert driver.table("minute") == {("new", (4980.0, 5039.9)): 1}
 

@@ -42,3 +42,4 @@ async def test_windows_expire_only_when_all_partitions_are_read(growth, wanted, 
                 await driver.feed(topic, 1, key="ann", timestamp=at_s)
                 await driver.settle()
             assert json.loads(driver.outputs("told")[-1].value)["n"] == wanted
+        assert len(driver.outputs("shop-late")) == (2 if growth is None else 0)

@@ -204,7 +204,7 @@ async def test_reading_an_earlier_stage_is_no_cycle(tmp_path):
         totals[key[0]] += count
 
     async def emit(key, count):
-        await app.send("out", value=count + 10 * minutes[key[0]].value())
+        await app.send("out", value=count or minutes[key[0]].value())
 
     totals = app.Table("totals", default=int, on_window_close=emit).tumbling(120, grace=0)
     minutes = app.Table("minutes", default=int, on_window_close=roll_up).tumbling(60, grace=30)
@@ -284,7 +284,7 @@ async def test_a_write_that_looks_like_a_read_is_awaited_once_it_is_observed(tmp
         window += count
 
     async def emit(key, count):
-        await app.send("out", value=count + 10 * minutes[key[0]].value())
+        await app.send("out", value=count or minutes[key[0]].value())
 
     totals = app.Table("totals", default=int, on_window_close=emit).tumbling(120, grace=0)
     minutes = app.Table("minutes", default=int, on_window_close=roll_up).tumbling(60, grace=30)
@@ -294,7 +294,7 @@ async def test_a_write_that_looks_like_a_read_is_awaited_once_it_is_observed(tmp
 
 
 @pytest.mark.parametrize("link", ["table", "topic", "read"])
-async def test_results_of_windows_with_expires_get_advice_in_a_chain(tmp_path, link):
+async def test_windows_with_expires_use_the_watermark_in_a_chain(tmp_path, link):
     app, a, _, results = make_app()
     totals = declare_totals(app, 0)
 
@@ -312,8 +312,8 @@ async def test_results_of_windows_with_expires_get_advice_in_a_chain(tmp_path, l
     add_up(app, a, minutes)
     add_up(app, results, totals)
     async with TopologyDriver(app, tmp_path) as driver:
-        found = [each.subject for each in driver.advice if each.name == "expired_window_chained"]
-        assert found == ["minutes"] * (link != "read")
+        assert minutes.table.follows_clock
+        assert not driver.diagnostics
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])
