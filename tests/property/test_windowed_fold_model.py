@@ -130,6 +130,8 @@ class Run:
         for partition, count in batches:
             first = positions[partition]
             records = self.logs[partition][first : first + count]
+            if not records:
+                continue
             positions[partition] += len(records)
             store = self.stores[partition]
             self.fold.update(

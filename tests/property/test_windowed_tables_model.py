@@ -74,9 +74,9 @@ class Model:
         """Windows end at multiples of the step."""
         return [at for at in range(low, high) if (at + self.size) % self.step == 0]
 
-    def add(self, key, at_s):
+    def add(self, key, at_s, closed_s=float("-inf")):
         for start in self.starts(-200, 200):
-            if start <= at_s < start + self.size:
+            if start <= at_s < start + self.size and start + self.size > closed_s:
                 self.counts[key, start] += 1
 
     def newest(self, key, at_s):
@@ -186,10 +186,11 @@ async def run_epochs(shape, expires, epochs):
         async with TopologyDriver(new_app(*shape, expires), Path(directory)) as driver:
             for records in epochs:
                 touched = Model(*shape)
+                closed_s = latest_s - expires
                 for key, at_s in records:
                     await driver.feed("in", 1, key=key, timestamp=at_s)
-                    model.add(key, at_s)
-                    touched.add(key, at_s)
+                    model.add(key, at_s, closed_s)
+                    touched.add(key, at_s, closed_s)
                     latest_s = max(latest_s, at_s)
                 await driver.settle()
                 changed += [(f"{k}@{s * 1000}", model.counts[k, s]) for k, s in touched.counts]

@@ -284,7 +284,7 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
             write = key, op, value
             windows = wrapper.select_open_windows(part, record, timestamp, write, event)
             cells = wrapper.get_window_cells(part, key, timestamp, windows)
-        if wrapper.key_index_table is not None and cells:
+        if wrapper.key_index_table is not None and (cells or timestamp >= part.late.late_before_s):
             wrapper.on_set_key(key, value)
         for cell in cells:
             present = cell.value if cell.fresh else part.decode_cell(cell)
@@ -688,7 +688,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         timestamp = self.get_timestamp()
         windows = self.select_open_windows(part, current_record(), timestamp, (key, None, value))
         cells = self.get_window_cells(part, key, timestamp, windows)
-        if cells and self.key_index_table is not None:
+        if self.key_index_table is not None and (cells or windows is None):
             self.on_set_key(key, value)
         for cell in cells:
             part.write(cell, value)

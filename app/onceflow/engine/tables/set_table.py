@@ -494,7 +494,7 @@ class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[
         windows = wrapper.find_windows(timestamp) if only is None else only
         for window_range in windows:
             getattr(table[(self.key, window_range)], op)(element)
-        if windows:
+        if windows or only is None:
             wrapper.on_set_key(self.key, element)
         wrapper.advance_clock(part, timestamp)
 

@@ -53,6 +53,7 @@ def test_timestamps_of_one_pane_are_in_the_same_windows(size, step, at, part):
 @given(SMALL, SMALL, EXPIRY, TIMES)
 def test_windows_expire_when_their_end_is_older_than_expires(size, step, expires, at):
     windows = HoppingWindows(size, step, expires)
+    at = floor(at * 8) / 8  # Event times are whole milliseconds.
     starts = [start for start in range(-300, 101) if (start + size) % step == 0 and start <= at]
     kept = [start for start in starts if start + size > at - expires]
     closed = WindowsWithGracePeriod(windows, round(expires * 1000)).bounds(floor(at * 1000))

@@ -235,9 +235,8 @@ def test_a_reset_deletes_what_it_outdates(empties_tables, is_standby, also):
 def test_a_standby_inherits_only_the_records_of_copied_tables():
     carried = ShadowTablePlan(TableTreatment.CARRIED, TableDefinition("log", 1), "my table")
     records = fates.iter_cutover_records(EVERYTHING, ShadowPlan(tables={"new": carried}))
-    examples = {
-        name: EXAMPLES[name] for name in ("CORRECTION", "KEY_RULE", "RIGHT_KEYS", "ID_RETENTION")
-    }
+    inherited = "CORRECTION", "KEY_RULE", "RIGHT_KEYS", "CLOSE_TIME", "ID_RETENTION"
+    examples = {name: EXAMPLES[name] for name in inherited}
     expected = [KINDS[n].encode(("new", key[1]), value) for n, (key, value) in examples.items()]
     expected.append(kinds.ID_FIELD_ORDERS.encode("new", EXAMPLES["ID_FIELD_ORDERS"][1]))
     assert sorted(records) == sorted(expected)

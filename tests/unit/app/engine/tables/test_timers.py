@@ -173,9 +173,8 @@ async def test_a_window_with_expires_waits_for_the_writes_of_timers(tmp_path, or
         await driver.feed("orders", 1030, key="new", timestamp=5000.0)
         await driver.settle()
         found = [(each.key.decode(), *json.loads(each.value)) for each in driver.outputs("told")]
-        assert sorted(found) == sorted(
-            [*[(key, 960.0, 101) for key in keys], ("mid", 1080.0, 1), ("new", 1020.0, 100)]
-        )
+        assert sorted(found) == sorted([*[(key, 960.0, 101) for key in keys], ("mid", 1080.0, 1)])
+        assert [each.value for each in driver.outputs("shop-late")] == [b"100"]
         assert driver.table("minute") == {("new", (4980.0, 5039.9)): 1}
 
 
