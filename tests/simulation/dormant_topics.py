@@ -212,7 +212,7 @@ def nothing_forwarded(billing):
 def other_producer(billing):
     """Only the records that another producer writes to the target of a send are live."""
     billing.send("small", DAY_S)
-    billing.topics["big"] = "parsed"
+    billing.topics["big"] = "extra"
     billing.start()
     billing.stay_live(5)
     billing.expect_result_within(STALL_S)
