@@ -19,7 +19,7 @@ LEVELS_KEPT = {
     "critical": "worker_failed invariant_violated heuristic_outcome",
     "error": """
         store_damaged
-        record_failed record_dead_lettered records_given_up outbox_refused
+        record_failed record_dead_lettered records_given_up outbox_refused run_dead_lettered
         window_close_failed partitions_held_back branch_in_doubt coordinator_refused
         result_too_large
         stands_still sends_undelivered
@@ -52,7 +52,7 @@ LEVELS_KEPT = {
         topic_released iceberg_table_created iceberg_columns_added
         topic_created worker_started worker_stopping worker_stopped partitions_assigned
         partitions_revoked task_taken_over task_restoring task_restored task_running
-        task_closed record_retried run_goes_on run_over nothing_subscribed
+        task_closed record_retried run_goes_on run_over run_left_open nothing_subscribed
         setting_without_effect incarnation_fenced branches_resolved replica_following
         http_listening http_stopped participants_opened outbox_opened outbox_moved
         coordinator_connected role_changed savepoint_hold_ended

@@ -57,10 +57,12 @@ class UpgradeChecker:
             ledger.activate(version)
 
     def check_finished(self, version: Version) -> Iterator[GuaranteeViolation]:
-        """Check that Kafka has nothing of a version any more."""
+        """Check that Kafka has nothing of a version any more, except its late topic."""
         kafka = self._simulation.kafka
         self.roles.pop(version.number, None)
-        if left := [name for name in kafka.topics() if owner_of(name) == version.number]:
+        # A late topic stays if it has offsets, even if only those of aborted records.
+        topics = kafka.topics().keys() - {f"{app_id(version.number)}-late"}
+        if left := sorted(name for name in topics if owner_of(name) == version.number):
             yield GuaranteeViolation("finish: topics remain", str(left))
         if offsets := kafka.committed(app_id(version.number)):
             yield GuaranteeViolation("finish: offsets remain", str(sorted(offsets)))
