@@ -31,6 +31,7 @@ SOURCE = """
     YEARS = 10 * 365 * 86_400
     plain = app.Table("plain", default=int)
     tumbling = app.Table("tumbling", default=int).tumbling(10, expires=YEARS)
+    closing = app.Table("closing", default=int, value_type=int).tumbling(1, expires=1)
     hopping = app.Table("hopping", default=int).hopping(20, 10)
     members = app.SetTable("members")
 
@@ -39,6 +40,7 @@ SOURCE = """
         async for key, value in stream.items():
             plain[key] += 1
             tumbling[key] += 1
+            closing[key] += 1
             hopping[key] += 1
             members[key].add(value)
             if value % 3 == 2:

@@ -171,7 +171,7 @@ class PatternResolver:
                 break
         return found, app_ids, names
 
-    def _is_unwanted_late_topic(self, name: str, app_ids: set[str]) -> bool:
+    def _is_unwanted_late_topic(self, name: str, app_ids: Collection[str]) -> bool:
         """A late topic repeats input records, so only a pattern that spells its suffix reads it."""
         return is_late_topic(name, app_ids) and not all(
             LATE_SUFFIX in each.regex.pattern for each in self._topology.find_patterns(name)
