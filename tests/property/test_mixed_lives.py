@@ -33,6 +33,7 @@ class LifeOfResults(EventTimeScenario):
         """Declare the tables and their agent."""
         if self.is_changing:
             self.grace, self.gap = self.random.choice((0, 3, 60)), self.random.choice((1, 4, 9))
+        self.default_late_topic = f"{app.conf.id}-late"
         sums = app.topic("sums", key_type=str, value_serializer="json")
 
         def table(name, **options):
@@ -78,6 +79,9 @@ class LifeOfResults(EventTimeScenario):
         for record in driver.outputs("sums"):
             sums[record.key.decode()] += json.loads(record.value)
         sums["again"] += sum(driver.table("again").values())
+        for record in driver.outputs(self.default_late_topic):
+            is_of_callback = "onceflow-late-callback" in dict(record.headers)
+            sums["again"] += json.loads(record.value) if is_of_callback else 1
         for record in driver.outputs("lost"):
             assert self.is_changing
             sums[dict(record.headers)["onceflow-late-table"].decode()] += json.loads(record.value)
