@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.event_time.window_closing_rules import (
     NOTHING_LATE,
+    LatenessCutoffs,
     WindowsWithGracePeriod,
 )
 from onceflow.decisions.joins.stream_join import JoinInterval
@@ -103,6 +104,16 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
         if as_of != self._late_as_of:
             self._late_as_of = as_of
             self.late = self.grace.bounds(self.lateness_watermark_ms(watermark_ms))
+
+    def update_cutoffs(self) -> None:
+        """Bring ``late`` up to date, if it depends on more than `set_watermark`."""
+
+    def find_cutoffs(self, record: object) -> LatenessCutoffs:
+        """Return the cutoffs for a record, whose key may be ahead of the partition."""
+        self.update_cutoffs()
+        if self.floors is None:
+            return self.late
+        return max(self.late, self.grace.bounds(self.floors.find_for_event(record)))
 
     def clear_epoch_state(self) -> None:
         """Forget which records were reported as late, because the transaction has ended."""

@@ -404,7 +404,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
     def _check_is_open(self, key: Any, timestamp: float) -> None:
         """Raise if the window that ends at ``timestamp`` may have lost values."""
         record = current_record()
-        part = None if record is None else self.table.parts.get(record.batch.number)
+        part: Any = None if record is None else self.table.parts.get(record.batch.number)
         if record and part and timestamp < part.find_cutoffs(record).late_before_s:
             window = timestamp - self._sliding.size_ms / 1000, timestamp
             reject_closed_read(self.table, record, key, window)

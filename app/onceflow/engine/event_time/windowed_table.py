@@ -531,7 +531,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         return part.cell_to_read((key, self.find_windows(timestamp)[0]))
 
     def select_open_windows(
-        self, part: TablePartition, record: Any, timestamp: float, write: Any, named: Any = None
+        self, part: Any, record: Any, timestamp: float, write: Any, named: Any = None
     ) -> list[WindowRange] | None:
         """Admit a write for a record. If it is late, divert it and return its open windows.
 
@@ -544,7 +544,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             late = part.late
         else:
             self.check_write(part, record, is_named=named is not None)
-            late = part.find_cutoffs(record)
+            late = part.late if part.grace is None else part.find_cutoffs(record)
         if timestamp >= late.late_before_s:
             return None
         found = split_open_and_missed_windows(self.find_windows(timestamp), late)
@@ -578,7 +578,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         """Raise if a window that a read has found empty is closed."""
         record = current_record()
         if record is not None and self.table.grace is not None:
-            part = self.table.parts.get(record.batch.number)
+            part: Any = self.table.parts.get(record.batch.number)
             if part is not None and window[0] < part.find_cutoffs(record).first_open_s:
                 window_diagnostics.reject_closed_read(self.table, record, key, window)
 
@@ -588,7 +588,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         record = current_record()
         if record is None or self.table.grace is None:
             return True
-        part = self.table.part_for_write(key)
+        part: Any = self.table.part_for_write(key)
         is_open = window[0] >= part.find_cutoffs(record).first_open_s
         if not is_open:
             divert_late_record(self.table, part, record, [window], LateWrite(key, None, value))

@@ -844,16 +844,6 @@ class TablePartition(ExpiringPartition):
     def set_watermark(self, watermark_ms: int | None) -> None:
         """Set the watermark that decides which records are late. Most table kinds ignore it."""
 
-    def update_cutoffs(self) -> None:
-        """Bring ``late`` up to date, if it depends on more than `set_watermark`."""
-
-    def find_cutoffs(self, record: object) -> LatenessCutoffs:
-        """Return the cutoffs for a record, whose key may be ahead of the partition."""
-        self.update_cutoffs()
-        if self.floors is None:
-            return self.late
-        return max(self.late, self.grace.bounds(self.floors.find_for_event(record)))
-
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
