@@ -36,6 +36,7 @@ from onceflow.engine.execution.record_event import (
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
+from onceflow.engine.failures.error_origin import find_closed_read
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable
@@ -469,12 +470,12 @@ class WindowAndTimerCallbackRunner:
         failure: BaseException,
     ) -> None:
         self.context.diagnostics.raise_if_refused()
-        if isinstance(failure, ClosedWindowError) and failure.set_aside:
+        if (closed := find_closed_read(failure)) and closed.set_aside:
             if event.has_no_sends_or_writes:
-                failure.set_aside(event.batch, 0)
+                closed.set_aside(event.batch, 0)
             else:
                 self.skipped.add(target)
-                self.skipped.diverted[target] = failure.with_traceback(None)
+                self.skipped.diverted[target] = closed.with_traceback(None)
             return
         action = OversizedResultHandler(self.context, self.sender, table).action
         if isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER:

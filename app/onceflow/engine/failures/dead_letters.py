@@ -34,13 +34,13 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     SuspectedFailureRecords,
 )
-from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS
+from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS, find_closed_read
 from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.failures.outage_advice import OutageAdvisor
 from onceflow.engine.failures.service_errors import find_failure_cause
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation, Fingerprint
-from onceflow.errors import ClosedWindowError, SerializationError
+from onceflow.errors import SerializationError
 from onceflow.ids import PENDING_AGENT_SUFFIX, OnRetriesExhausted, Partition
 from onceflow.kafka.backlog import find_origin, get_original_headers
 from onceflow.kafka.records import Headers, RecordRun
@@ -453,9 +453,9 @@ class DeadLetterWriter(EpochListener):
         agent, _, culprits = suspected
         key = culprits.partition, culprits.offset, agent
         text = format_error(error, redact_text)
-        if isinstance(error, ClosedWindowError):  # The record is late, and has not failed.
+        if closed := find_closed_read(error):  # The record is late, and has not failed.
             if culprits.records == 1:
-                self.errors[key] = _LastError(text, set_aside=error.set_aside)
+                self.errors[key] = _LastError(text, set_aside=closed.set_aside)
             return text
         if self.tracing.traces is not None:
             self.tracing.traces.record_error(suspected, error)

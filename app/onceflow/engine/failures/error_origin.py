@@ -11,6 +11,7 @@ from http import HTTPStatus
 from typing import Final, cast
 
 from onceflow.errors import (
+    ClosedWindowError,
     ConfigError,
     DataAtRisk,
     Fenced,
@@ -40,6 +41,18 @@ def is_outage(error: BaseException | None) -> bool:
     return isinstance(error, Unreachable) or (
         isinstance(error, Unanswered) and error.status == HTTPStatus.SERVICE_UNAVAILABLE
     )
+
+
+def find_closed_read(error: BaseException) -> ClosedWindowError | None:
+    """Return a late record's read of a closed window, if ``error`` consists only of such reads.
+
+    A task group wraps the errors of its tasks in a group.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        parts = cast("BaseExceptionGroup[BaseException]", error).exceptions
+        found = [*map(find_closed_read, parts)]
+        return None if None in found else found[0]
+    return error if isinstance(error, ClosedWindowError) and error.set_aside else None
 
 
 def find_engine_error(error: BaseException) -> BaseException | None:

@@ -23,10 +23,10 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
     SuspectedFailureRecords,
 )
+from onceflow.engine.failures.error_origin import find_closed_read
 from onceflow.engine.failures.service_errors import read_retry_after_s
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.errors import (
-    ClosedWindowError,
     ColumnDecodeError,
     DeserializationError,
     RecordError,
@@ -280,7 +280,7 @@ def build_record_failure(
     agent, _, culprits = suspected
     if isinstance(error, RecordTooLarge):
         kind = kind or FailureKind.TOO_LARGE
-    elif isinstance(error, ClosedWindowError):
+    elif find_closed_read(error):
         kind = kind or FailureKind.LATE
     is_permanent = isinstance(error, _UNREADABLE) or (
         isinstance(error, (RowsRefused, SerializationError)) and error.is_lasting
