@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
 from onceflow.decisions.query_routing import ReadConsistency
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.event_time.time_arguments import read_query_time
 from onceflow.engine.event_time.windowed_table import WindowedCodec
 from onceflow.engine.execution.external_call_guard import unguarded
@@ -23,7 +24,6 @@ from onceflow.engine.tables.row_decoders import (
 )
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
-from onceflow.environment import env
 from onceflow.errors import Unanswered
 from onceflow.http.query_api import InputPosition, StateQuery
 from onceflow.ids import Partition
@@ -61,18 +61,22 @@ async def look_up_key(
     ]
     results = tuple(window_type.query_results(found, window_ms))
     has_windows = not isinstance(source, StoredTable) or source.windows or window_type.gap_ms
-    is_current = has_windows and window_ms is None
-    valued = _select_current_rows(window_type, found) if is_current else results
-    return Found(
-        results,
-        ",".join(each["after"] for each in as_of if each.get("after")),
-        valued[0].value if valued else None,
-    )
+    reflected = ",".join(each["after"] for each in as_of if each.get("after"))
+    valued: Sequence[FoundRow] = results
+    if has_windows and window_ms is None:
+        now_ms = get_context(source.app).mode.clock.wall_ms()
+        if len(rows) < STATE_ROWS_MAX:
+            valued = _select_current_rows(window_type, found, now_ms)
+        else:  # The response ends before the newest windows.
+            present = request._replace(window=now_ms / 1000, after=reflected)
+            valued = (await look_up_key(execute, source, present)).rows
+    return Found(results, reflected, valued[0].value if valued else None)
 
 
-def _select_current_rows(window_type: WindowType, found: list[FoundRow]) -> list[FoundRow]:
+def _select_current_rows(
+    window_type: WindowType, found: list[FoundRow], now_ms: int
+) -> list[FoundRow]:
     """Return the results whose window contains the current time."""
-    now_ms = int(env.time() * 1000)
     ended_s = now_ms // 100 / 10  # A table's window ends a tenth of a second early.
     return [
         each
