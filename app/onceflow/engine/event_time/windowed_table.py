@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, KeysView
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, Self, cast
 
 from faust.tables.wrappers import WindowSet as FaustWindowSet
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
@@ -174,7 +174,7 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
     - With sliding windows, it uses the window that ends at that time.
     - With session windows, it uses the session that a record at that time would belong to.
 
-    `if`, `len()`, `in`, loops and comparisons use the result of `value`.
+    `if`, `len()`, `in`, loops, comparisons and formatting use the result of `value`.
 
     Internal:
         cell: the cache entry of the newest window that `apply` has changed, if any.
@@ -207,6 +207,16 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
         return cast("StoredTable", self.wrapper.table)
 
     data = table
+
+    def _reject_method_of_value(self, *_arguments: Any, **_options: Any) -> Never:
+        name = self.table.name
+        raise TypeError(
+            f"Table {name} is windowed, so {name}[key] represents all windows of the key and lacks "
+            f"the methods of a value. Call them on {name}[key].value()"
+        )
+
+    # The inherited methods would act on the whole table.
+    clear = copy = update = _reject_method_of_value
 
     def __getitem__(self, w: Any) -> Any:
         if not isinstance(self._validate_window(w), EventT) and (self.key, w) not in self.table:

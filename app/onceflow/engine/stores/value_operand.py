@@ -8,7 +8,7 @@ from typing import Any
 
 
 class ValueOperand:
-    """Applies tests, loops and comparisons to the value that `get_operand` returns."""
+    """Applies tests, loops, comparisons and formatting to the value that `get_operand` returns."""
 
     __slots__ = ()
 
@@ -18,6 +18,12 @@ class ValueOperand:
 
     def __bool__(self) -> bool:
         return bool(self.get_operand())
+
+    def __str__(self) -> str:
+        return str(self.get_operand())
+
+    def __format__(self, spec: str) -> str:
+        return format(self.get_operand(), spec)
 
     def __len__(self) -> int:
         return len(self.get_operand())

@@ -339,7 +339,7 @@ def _floor_to_ms(at_s: float) -> int:
 class KeyVersions(ValueOperand, Generic[V_co]):
     """The current and earlier values of one key. `table[key]` of a `VersionedTable` returns it.
 
-    `if`, `len()`, `in`, loops and comparisons use the result of `value`.
+    `if`, `len()`, `in`, loops, comparisons and formatting use the result of `value`.
     """
 
     __slots__ = ("_key", "_table")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import operator
 import time
@@ -12,6 +13,7 @@ import pytest
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ClosedWindowError, ConfigError
+from onceflow.limits import STATE_ROWS_MAX
 from onceflow.testing import TopologyDriver
 
 T0 = 1_700_000_040
@@ -249,3 +251,90 @@ async def test_lookup_has_the_value_of_the_present(tmp_path, windows):
         await driver.feed("orders", 1, key="ann", timestamp=time.time())
         await driver.settle()
         assert (await driver.until(recent.lookup("ann"))).value == 1
+
+
+def build_lookup_app(size):
+    app = onceflow.App("shop", topic_partitions=1)
+    recent = app.Table("recent", default=int).tumbling(size, grace=10**9)
+
+    @app.agent(app.topic("orders", key_type=str, value_type=int))
+    async def add(stream):
+        async for customer, cents in stream.items():
+            recent[customer] += cents
+
+    return app, recent
+
+
+async def test_lookup_follows_the_test_clock(tmp_path):
+    app, recent = build_lookup_app(3600)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.advance(86400)
+        for ahead in (0, 3600):  # The hour may end meanwhile.
+            await driver.feed("orders", 3, key="ann", timestamp=time.time() + 86400 + ahead)
+        await driver.settle()
+        assert (await driver.until(recent.lookup("ann"))).value == 3
+
+
+async def test_lookup_finds_the_present_beyond_the_row_limit(tmp_path):
+    app, recent = build_lookup_app(3600)
+    now = time.time()
+    async with TopologyDriver(app, tmp_path) as driver:
+        for hour in range(-STATE_ROWS_MAX - 5, 2):
+            await driver.feed(
+                "orders", 3 if hour >= 0 else 1, key="ann", timestamp=now + hour * 3600
+            )
+        await driver.settle()
+        assert (await driver.until(recent.lookup("ann"))).value == 3
+
+
+@pytest.mark.parametrize("in_timer", [False, True])
+async def test_read_in_a_task_group_is_late_too(tmp_path, in_timer):
+    app = onceflow.App("shop", topic_partitions=1, on_error="stop")
+    out = app.topic("out", key_type=str, value_serializer="json")
+    minutes = app.Table("minutes", default=int).tumbling(60, grace=10)
+
+    async def send(customer):
+        await out.send(key=customer, value=minutes[customer].value())
+
+    async def report(customer, _=None):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(send(customer))
+
+    reports = app.Timers("reports", on_due=report)
+
+    @app.agent(app.topic("orders", key_type=str, value_type=int))
+    async def add(stream):
+        async for event in stream.events():
+            minutes[event.key] += event.value
+            if in_timer:
+                reports.set(event.key, at=event.timestamp + 1)
+            else:
+                await report(event.key)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, (1, 100))
+        await driver.advance(1000)
+        await feed(driver, (2, 7))
+        await driver.advance(10)
+        assert list_sent(driver) == [100]
+        assert sum(is_unprocessed for _, is_unprocessed in list_late(driver)) == 1
+
+
+@pytest.mark.parametrize("windows", WINDOWS)
+async def test_formatted_entry_is_its_value(tmp_path, windows):
+    app = build_app(windows, lambda table, key: f"{table[key]} {table[key]:.1f} {table[key]!s}")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, (1, 100))
+        assert list_sent(driver) == [[100, "100 100.0 100"]]
+
+
+@pytest.mark.parametrize("method", ["clear", "copy", "update"])
+async def test_method_of_an_entry_never_reaches_other_keys(tmp_path, method):
+    def read(table, key):
+        with pytest.raises(TypeError, match=r"recent\[key\]\.value\(\)"):
+            getattr(table[key], method)()
+        return table[key].value()
+
+    async with TopologyDriver(build_app(read=read, on_error="stop"), tmp_path) as driver:
+        await feed(driver, (1, 100))
+        assert list_sent(driver) == [[100, 100]]
