@@ -3,6 +3,7 @@
 Topics *meet* where they feed one event-time table, or send to one topic on the way to it. The
 *peers* of a topic are the topics that it meets, itself or through its results. A topic is no peer
 merely because it sends to the other: its Kafka timestamps may be live while its values are history.
+The results of windows and timers are an exception (`map_result_sources`).
 
 A *dormant* partition is read to its end, and has had no record for `get_dormant_after_ms`. It
 follows its peers while they are live, as a quiet partition follows its topic (`topic_delay`).
@@ -11,11 +12,11 @@ follows its peers while they are live, as a quiet partition follows its topic (`
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from functools import cache
 from typing import Final
 
-from onceflow.decisions.dataflow import Access, Dataflow, find_transitive_closure
+from onceflow.decisions.dataflow import CALLBACK, Access, Dataflow, find_transitive_closure
 from onceflow.decisions.event_time.watermarks import (
     HOLD_MS_MAX,
     InputWatermark,
@@ -53,6 +54,26 @@ def map_peers(flow: Dataflow) -> dict[str, frozenset[str]]:
         return frozenset[str]().union(*groups)
 
     return {topic: unite(frozenset(groups)) for topic, groups in meetings.items()}
+
+
+def map_result_sources(flow: Dataflow, timed_by_value: Container[str]) -> dict[str, frozenset[str]]:
+    """Map each topic that gets only the results of callbacks to the inputs that lead to them.
+
+    After a backfill, such a topic has only old records until the next window closes, which can take
+    a month. Its live inputs show that the history is over. A topic in ``timed_by_value`` has
+    ``time=``, so its records need not have the time of their callback.
+    """
+    senders = {
+        topic: each.topics
+        for topic, each in flow.sources.items()
+        if topic not in timed_by_value
+        and all(e.startswith(CALLBACK) for e in flow.get_possible_processors(Access.SENDS, topic))
+    }
+    passed = senders.keys() | flow.origins.keys()
+    return {
+        topic: frozenset(find_transitive_closure(sources, senders, flow.origins) - passed)
+        for topic, sources in senders.items()
+    }
 
 
 def find_topics_meeting(flow: Dataflow, topics: Iterable[str]) -> frozenset[str]:

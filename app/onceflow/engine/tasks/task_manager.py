@@ -104,7 +104,9 @@ class TaskManager:
         self._replicas = replicas
         self.open: OpenTasks = {}
         inputs = progress.inputs
-        following = UpstreamWatermarks(context, graph, inputs, sorts, poller)
+        following = UpstreamWatermarks(
+            context, graph, inputs, sorts, poller, topic_registry.time_extractors
+        )
         self.watermarks = TaskWatermarks(
             context, state_registry, graph, following, progress, self.open, offset_backup, inbox
         )

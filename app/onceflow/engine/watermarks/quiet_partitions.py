@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
@@ -12,9 +12,11 @@ from onceflow.decisions.event_time.topic_peers import (
     DORMANT_AFTER_MS,
     get_dormant_after_ms,
     map_peers,
+    map_result_sources,
 )
 from onceflow.decisions.event_time.watermarks import (
     CURRENT_AGE_MS_MAX,
+    HOLD_MS_MAX,
     PartitionIdleTimeout,
     max_ignoring_none,
 )
@@ -63,13 +65,15 @@ class QuietPartitions:
     The rules are in `decisions.event_time.topic_delay` and `topic_peers`. It sends no request.
     """
 
-    def __init__(self, context: WorkerContext) -> None:
+    def __init__(self, context: WorkerContext, timed_by_value: Container[str]) -> None:
         self._context = context
+        self._timed_by_value = timed_by_value
         self._inputs: Mapping[Partition, InputWatermark] = {}
         self._topic_watches: dict[_IdlePeriod, _Watch] = {}
         self._peer_watches: dict[_IdlePeriod, _Watch] = {}
         self._flow: Dataflow | None = None
         self._peers: Mapping[str, frozenset[str]] = {}
+        self._result_sources: Mapping[str, frozenset[str]] = {}
         self._loaded_ms: dict[str, int] = {}
         """When a poll has last shown that a topic got old records."""
         self._offsets: dict[Partition, tuple[int, int]] = {}
@@ -112,6 +116,7 @@ class QuietPartitions:
         if flow is not self._flow:
             self._flow = flow
             self._peers = map_peers(flow)
+            self._result_sources = map_result_sources(flow, self._timed_by_value)
 
         @cache  # Partitions that begin together would see the same polls.
         def create(topics: frozenset[str], *, has_own_samples: bool, has_senders: bool) -> _Watch:
@@ -137,7 +142,7 @@ class QuietPartitions:
                     has_own_samples=bool(at.ages_ms),
                     has_senders=topic in flow.sources,
                 )
-            peers = self._peers.get(topic, frozenset())
+            peers = self._find_peers(topic, at)
             has_peers = len(peers) > 1 or (is_exact and has_siblings and bool(peers))
             if is_behind and has_peers:
                 known = self._peer_watches.get(period)
@@ -148,6 +153,12 @@ class QuietPartitions:
                 )
         self._topic_watches = topic_watches
         self._peer_watches = peer_watches
+
+    def _find_peers(self, topic: str, at: InputWatermark) -> frozenset[str]:
+        """Return a topic's peers. If its results are history, their inputs are among them."""
+        peers = self._peers.get(topic, frozenset())
+        sources = self._result_sources.get(topic)
+        return peers | sources if peers and sources and at.delay_ms > HOLD_MS_MAX else peers
 
     def can_be_followed(self, topic: str) -> bool:
         """Return whether a partition of ``topic`` has siblings or peers."""

@@ -11,7 +11,7 @@ out the polls that can bring no news.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Generator, Mapping
+from collections.abc import Callable, Collection, Container, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -77,6 +77,7 @@ class UpstreamWatermarks:
         inputs: InputPartitions,
         sorts: SortedPartitions,
         poller: ProgressPoller,
+        timed_by_value: Container[str],
     ) -> None:
         self._context = context
         self._graph = graph
@@ -88,7 +89,7 @@ class UpstreamWatermarks:
         """
         self.sorted = sorts
         self.poller = poller
-        self.quiet = QuietPartitions(context)
+        self.quiet = QuietPartitions(context, timed_by_value)
         self.scans = ScanLimit(context, graph)
         self.backlogged_topics: set[str] = set()
         """The topics whose senders have yet to process input that the previous poll has seen."""

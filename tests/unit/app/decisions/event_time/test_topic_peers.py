@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from onceflow.decisions.dataflow import AGENT, Access, Dataflow, Edge, TableFacts
-from onceflow.decisions.event_time.topic_peers import find_topics_meeting, map_peers
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, Edge, TableFacts
+from onceflow.decisions.event_time.topic_peers import (
+    find_topics_meeting,
+    map_peers,
+    map_result_sources,
+)
 
 
 def build_flow(*agents, origins=None):
@@ -34,3 +38,22 @@ def test_a_sender_is_no_evidence_for_the_topics_behind_it():
     peers = map_peers(flow)
     assert peers["parsed"] == peers["b"] == {"parsed", "b"}
     assert peers["raw"] == {"raw", "parsed", "b"}
+
+
+def test_only_results_with_the_time_of_their_callback_follow_the_inputs_before_them():
+    def find_sources(*more, timed_by_value=()):
+        readers = {"usage": "days", "daily": "weeks", "weekly": "months"}
+        edges = [
+            Edge(CALLBACK + "days", Access.SENDS, "daily"),
+            Edge(CALLBACK + "weeks", Access.SENDS, "weekly"),
+            *more,
+        ]
+        for topic, table in readers.items():
+            edges.append(Edge(AGENT + topic, Access.READS, topic))
+            edges.append(Edge(AGENT + topic, Access.USES, table))
+        tables = dict.fromkeys(readers.values(), TableFacts(has_event_time=True))
+        return map_result_sources(Dataflow(edges, tables, frozenset(readers), {}), timed_by_value)
+
+    assert find_sources() == {"daily": {"usage"}, "weekly": {"usage"}}
+    assert find_sources(timed_by_value=["daily"]) == {"weekly": {"daily"}}
+    assert find_sources(Edge(AGENT + "usage", Access.SENDS, "daily")) == {"weekly": {"daily"}}
