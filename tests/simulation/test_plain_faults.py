@@ -161,6 +161,84 @@ FAULTS = {
         "missing result of agents_from_a_loop",
         "agents_from_a_loop",
     ),
+    "a late record is kept nowhere": (
+        2,
+        "tumbling_windows stragglers",
+        "wrong result of totals",
+        "stragglers",
+    ),
+    "an expired window closes twice": (
+        0,
+        "tumbling_windows expires stragglers",
+        "second result of totals",
+        "stragglers",
+    ),
+    "a timestamp of the far future expires all windows": (
+        1,
+        "tumbling_windows expires far_future",
+        "early result of totals",
+        "far_future",
+    ),
+    "an expired window is rolled up at another time": (
+        1,
+        "tumbling_windows expires chained_windows",
+        "wrong result of rollups",
+        "expires",
+    ),
+    "a late record reads a total of zero": (
+        0,
+        "tumbling_windows running_totals stragglers",
+        "wrong running total of totals",
+        "stragglers",
+    ),
+    "a sliding window drops a record that is out of order": (
+        0,
+        "sliding_windows disorder",
+        "wrong running total of lately",
+        "disorder",
+    ),
+    "a join drops a record that is out of order": (
+        0,
+        "stream_join disorder",
+        "missing result of matches",
+        "disorder",
+    ),
+    "a local time is taken for UTC": (
+        1,
+        "calendar_windows local_time_without_zone",
+        "wrong result of periods",
+        "local_time_without_zone",
+    ),
+    "a dormant topic keeps all windows open": (
+        1,
+        "dormant_topic tumbling_windows regrouped",
+        "missing result of totals",
+        "dormant_topic",
+    ),
+    "the first records of a new topic are late": (
+        2,
+        "new_topic tumbling_windows",
+        "wrong result of totals",
+        "new_topic",
+    ),
+    "a copy is counted after its id is forgotten": (
+        1,
+        "tumbling_windows duplicates",
+        "copy counted",
+        "duplicates",
+    ),
+    "a windowed set table cannot be opened again": (
+        0,
+        "windowed_sets",
+        "worker exited: ValueError",
+        LIVE | {"has_faults": False},
+    ),
+    "an aggregate with expires loses the event time behind send()": (
+        1,
+        "calendar_windows expires aggregates relayed",
+        "wrong open window of periods",
+        "relayed",
+    ),
 }
 """For each cause: a seed, the features that it drew, its first problem, and a control.
 

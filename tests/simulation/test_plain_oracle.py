@@ -199,7 +199,7 @@ def test_a_failing_record_must_be_dead_lettered_without_an_effect():
 
 
 def test_every_feature_is_drawn_and_every_program_has_results():
-    designs = [draw_design(seed) for seed in range(300)]
+    designs = [draw_design(seed, has_windows=False) for seed in range(300)]
     assert {name for each in designs for name in each.features} == FEATURES.keys()
     for design in designs:
         program = design.build_program()

@@ -11,8 +11,8 @@ import sys
 from collections import Counter
 
 from harness.releases.versions import COMMITS
-from simulation.plain.design import ARRIVALS, draw_design
-from simulation.plain.features import FEATURES
+from simulation.plain.conditions import ARRIVALS
+from simulation.plain.design import ALL_FEATURES, draw_design
 from simulation.plain.sweep import reduce_failures, run_plain
 
 _DETAIL_CHARACTERS = 300
@@ -28,8 +28,15 @@ def parse(arguments):
     add("--log", action="store_true", help="run the first seed, and print its program and events")
     add("--release", nargs="?", const=[*COMMITS][-1], help="run a release, by default the last")
     add("--reduce", action="store_true", help="simplify each seed that fails")
-    add("--having", choices=FEATURES, metavar="FEATURE", help="skip the seeds without a feature")
-    add("--features", nargs="+", choices=FEATURES, metavar="FEATURE", help="replace the features")
+    feature = {"choices": ALL_FEATURES, "metavar": "FEATURE"}
+    add("--having", **feature, help="skip the seeds without a feature")
+    add("--features", nargs="+", **feature, help="replace the features")
+    add(
+        "--windows",
+        dest="has_windows",
+        action=argparse.BooleanOptionalAction,
+        help="give every seed, or none, a program with windows and irregular input",
+    )
     add("--partitions", type=int, help="replace the number of partitions")
     add("--workers", type=int, help="replace the number of workers")
     add("--arrival", choices=ARRIVALS, help="replace how the input arrives")
@@ -76,7 +83,7 @@ def print_statistics(totals):
 
 def main(arguments):
     options = parse(arguments)
-    names = "features", "partitions", "workers", "arrival", "has_faults"
+    names = "features", "partitions", "workers", "arrival", "has_faults", "has_windows"
     changes = {name: value for name in names if (value := getattr(options, name)) is not None}
     seeds = options.only or range(options.first, options.first + (options.log or options.seeds))
     designs = {seed: draw_design(seed, **changes) for seed in seeds}

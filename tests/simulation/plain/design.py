@@ -6,32 +6,22 @@ Each choice has its own random generator, so that leaving out a feature changes 
 from __future__ import annotations
 
 import zlib
-from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
 from onceflow.kafka.partitioner import partition_for
-from onceflow.simulation.faults import Fault, FaultKind, draw_faults
+from simulation.plain.conditions import ARRIVALS, STALL_S, Conditions
 from simulation.plain.features import FEATURES
 from simulation.plain.program import Program
+from simulation.plain.verdict import Committed, Judge
+from simulation.plain.windows import design as windows
 
-ARRIVALS = "live", "first start", "outage"
+ALL_FEATURES = FEATURES | windows.FEATURES
+WINDOW_SHARE = 1 / 3
 RECORDS = 36
 _NAMES = "ann", "bob", "cyd", "dee", "eve"
 _NUMBERS = 17, 18, 19, 20, 21
 _ITEMS = "tea", "rum", "jam"
-_FAULT_KINDS = (
-    FaultKind.KILL,
-    FaultKind.STOP,
-    FaultKind.PAUSE,
-    FaultKind.LOST_DISK,
-    FaultKind.ABORTABLE_ERROR,
-    FaultKind.COMMIT_RESPONSE_LOST,
-    FaultKind.BROKER_OUTAGE,
-    FaultKind.NETWORK_PARTITION,
-)
-_FAULTS_MAX = 2
-_FAULT_S_MAX = 1.0
 
 
 class Record(NamedTuple):
@@ -45,20 +35,20 @@ class Record(NamedTuple):
     value: object
 
     @property
+    def timestamp_s(self):
+        return self.at_s
+
+    @property
     def is_failing(self):
         return isinstance(self.value, dict) and self.value.get("quantity") == "many"
 
 
-@dataclass(frozen=True)
-class Design:
-    """One run. With the ``arrival`` "outage", no worker runs during the middle of the input."""
+class Design(Conditions):
+    """A run of a program that is compared with its run on dictionaries."""
 
-    seed: int
-    features: list[str]
-    partitions: int
-    workers: int
-    arrival: str
-    has_faults: bool
+    start_s = None
+    """The input begins once the workers have started."""
+    stall_s = STALL_S
 
     def build_program(self):
         program = Program(self.partitions)
@@ -68,13 +58,11 @@ class Design:
                 feature.add(program, Random(f"{self.seed} {name} form"))
         return program
 
-    def draw_faults(self):
-        random = Random(f"{self.seed} faults")
-        faults = draw_faults(random, self.workers, 1.5, _FAULT_KINDS) if self.has_faults else []
-        return [
-            Fault(e.kind, e.at_s, e.worker, min(e.duration_s, _FAULT_S_MAX), e.point)
-            for e in faults[:_FAULTS_MAX]
-        ]
+    def create_committed(self):
+        return Committed()
+
+    def create_judge(self, program, records, start_s):
+        return Judge(program, records, start_s)
 
     def draw_records(self, program):
         """Return the input. No two records, and no record and callback, have the same time."""
@@ -101,8 +89,11 @@ class Design:
         return records
 
 
-def draw_design(seed, **changes):
-    """Return the design of a seed, with ``changes`` in place of what it would draw."""
+def draw_design(seed, *, has_windows=None, **changes):
+    """Return the design of a seed, with ``changes`` in place of what it would draw.
+
+    ``has_windows`` chooses between the two kinds of programs, as does a list of features.
+    """
     random = Random(f"{seed} design")
     partitions = random.choice((1, 2, 2, 2, 2, 3, 3, 3))
     drawn = {
@@ -112,7 +103,13 @@ def draw_design(seed, **changes):
         "arrival": random.choice(ARRIVALS),
         "has_faults": random.random() < 0.6,
     }
-    return Design(seed, **drawn | changes)
+    if has_windows is None:
+        has_windows = Random(f"{seed} windows").random() < WINDOW_SHARE
+    if has_windows:
+        drawn["features"] = windows.draw_features(seed)
+    drawn |= changes
+    kind = Design if drawn["features"][0] in FEATURES else windows.WindowDesign
+    return kind(seed, **drawn)
 
 
 def _draw_features(seed, count):

@@ -40,7 +40,10 @@ _PAUSE = 'await asyncio.sleep(order["wait"])'
 
 @dataclass
 class Input:
-    """An input topic. The values of a reference topic are numbers, and all others are orders."""
+    """An input topic. The values of a reference topic are numbers, and all others are orders.
+
+    A topic that ``is_new`` is created just before its first record.
+    """
 
     keyed_by: str
     partitions: int
@@ -48,6 +51,7 @@ class Input:
     is_reference: bool = False
     has_json_keys: bool = False
     weight: int = 1
+    is_new: bool = False
 
     def encode_key(self, key):
         return key and (json.dumps(key) if self.has_json_keys else key).encode()

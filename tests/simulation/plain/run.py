@@ -18,18 +18,14 @@ from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.plain import database
+from simulation.plain.conditions import STALL_S
 from simulation.plain.design import draw_design
 from simulation.plain.program import RESULTS
-from simulation.plain.verdict import Committed, Judge
 
 STEP_S = 0.25
-STALL_S = 120
-"""How long after the last record and fault a result may come.
-
-A crash can delay the input by the transaction timeout, and its idle timeout is twice that delay.
-"""
 AFTER_REFUSAL_S = 1.0
 """How long a run goes on after a refusal, in which workers restart and might commit."""
+_SHOWN_SUFFIXES = "-changelog", "-dead-letter", "-late"
 
 
 class Run:
@@ -38,9 +34,10 @@ class Run:
         self._simulation = simulation
         self._program = design.build_program()
         self._records = design.draw_records(self._program)
-        self._committed = Committed()
-        self._start_s = 0
+        self._committed = design.create_committed()
+        self._start_s = design.start_s
         self._has_assignment = False
+        self._existing_topics = set()
         self._path = simulation.directory / "shop.py"
         self._path.write_text(self._program.write_source(), "utf-8")
         simulation.kafka.on_commit.append(self._on_commit)
@@ -53,11 +50,14 @@ class Run:
         self._create_surroundings()
         if design.arrival != "first start":
             self._start_workers()
-            simulation.wait_until(self._have_workers_started, STALL_S)
-        self._start_s = math.ceil(simulation.scheduler.now)
+            if self._start_s is None:
+                simulation.wait_until(self._have_workers_started, STALL_S)
+        if self._start_s is None:
+            self._start_s = math.ceil(simulation.scheduler.now)
         simulation.sleep(self._start_s - simulation.scheduler.now)
-        for record in self._records:
-            simulation.scheduler.call_later(record.at_s, self._write, record)
+        for record in [*self._records, *design.list_background(self._program, self._records)]:
+            if record.at_s >= 0:
+                simulation.scheduler.call_later(record.at_s, self._write, record)
         length_s = self._records[-1].at_s
         if design.arrival == "outage":
             simulation.sleep(length_s * 0.3)
@@ -74,9 +74,11 @@ class Run:
 
     def _wait_for_verdict(self, calm_s):
         simulation, committed = self._simulation, self._committed
-        judge = Judge(self._program, self._records, START_WALL_S + self._start_s)
+        judge = self._design.create_judge(
+            self._program, self._records, START_WALL_S + self._start_s
+        )
         judged = None
-        while simulation.scheduler.now < calm_s + STALL_S and not simulation.problems:
+        while simulation.scheduler.now < calm_s + self._design.stall_s and not simulation.problems:
             if judged != committed.size:
                 judged = committed.size
                 verdict = judge.judge(committed)
@@ -92,7 +94,12 @@ class Run:
     def _create_surroundings(self):
         simulation = self._simulation
         for name, topic in self._program.inputs.items():
-            simulation.kafka.create_topic(name, topic.partitions)
+            if not topic.is_new:
+                simulation.kafka.create_topic(name, topic.partitions)
+                self._existing_topics.add(name)
+        for record in self._records:
+            if record.at_s < 0:
+                self._write(record)
         database.tables.clear()
         for name in self._program.sinks:
             database.tables[name] = SimulatedDatabase(simulation.scheduler, name)
@@ -114,8 +121,12 @@ class Run:
         return module.app
 
     def _write(self, record):
-        at_ms = round((START_WALL_S + self._start_s + record.at_s) * 1000)
-        key = self._program.inputs[record.topic].encode_key(record.key)
+        at_ms = round((START_WALL_S + self._start_s + record.timestamp_s) * 1000)
+        topic = self._program.inputs[record.topic]
+        if record.topic not in self._existing_topics:
+            self._simulation.kafka.create_topic(record.topic, topic.partitions)
+            self._existing_topics.add(record.topic)
+        key = topic.encode_key(record.key)
         value = json.dumps(record.value).encode()
         self._simulation.kafka.append(
             record.topic, key, value, partition=record.partition, timestamp_ms=at_ms
@@ -136,28 +147,8 @@ class Run:
         return True
 
     def _on_commit(self, transaction):
-        committed = self._committed
-        for each in transaction.records:
-            if each.topic == RESULTS:
-                key = each.key.decode()
-                committed.results.append([key, json.loads(each.value)])
-                committed.first_result_s.setdefault(
-                    key, self._simulation.scheduler.now - self._start_s
-                )
-            elif each.topic.endswith("-changelog"):
-                table = each.topic.removeprefix("shop-").removesuffix("-changelog")
-                entry = each.partition, _decode(each.key), _decode(each.value)
-                committed.entries.setdefault(table, []).append(entry)
-            elif each.topic.endswith("-dead-letter"):
-                value = _decode(each.value)
-                committed.dead_letters.append(value["id"] if isinstance(value, dict) else value)
-
-
-def _decode(data):
-    try:
-        return data and json.loads(data)
-    except ValueError:
-        return data.decode(errors="replace")
+        for record in transaction.records:
+            self._committed.add(record, START_WALL_S + self._simulation.scheduler.now)
 
 
 def run_request(request):
@@ -192,7 +183,7 @@ def _print_events(simulation):
 
     def show_commit(transaction):
         for each in transaction.records:
-            if each.topic == RESULTS or each.topic.endswith(("-changelog", "-dead-letter")):
+            if each.topic.startswith((RESULTS, "final.")) or each.topic.endswith(_SHOWN_SUFFIXES):
                 show(f"committed {each.topic}[{each.partition}] {each.key} {each.value}")
 
     simulation.on_log.append(show_log_record)

@@ -9,8 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from harness.releases.checkouts import REPOSITORY, unpack_release
-from simulation.plain.design import draw_design
-from simulation.plain.features import FEATURES
+from simulation.plain.design import ALL_FEATURES, draw_design
 from simulation.workers.sweep import run_requests
 
 TARGET = "simulation.plain.run:run_request"
@@ -56,7 +55,7 @@ def _simplify(design, name):
         simpler = design | {name: {"has_faults": False, "workers": 1, "arrival": "live"}[name]}
     else:
         simpler = design | {"features": [each for each in design["features"] if each != name]}
-    has_step = any(FEATURES[each].is_step for each in simpler["features"])
+    has_step = any(ALL_FEATURES[each].is_step for each in simpler["features"])
     return simpler if has_step and simpler != design else None
 
 

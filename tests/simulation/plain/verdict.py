@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from simulation.plain.dictionaries import Lookup
 from simulation.plain.oracle import run_on_dictionaries
+from simulation.plain.program import RESULTS
 
 EXCEPTIONS = {
     "conditional assignment": "A change that the code assigns back only on some paths is "
@@ -26,8 +27,22 @@ EXCEPTIONS = {
     "write to one of their keys.",
     "rows before a refusal": "Two partitions that write one row are noticed only after both have "
     "written it, so an older row may have replaced a newer one by then.",
+    "late record": "A record beyond the grace period may miss a window, if the late topic says so.",
+    "read of a closed window": "If the agent does not catch the error, the late record has no "
+    "effect at all, and the late topic says so.",
+    "closed session": "A record beyond the grace period may start a session of its own beside one "
+    "that has closed.",
+    "last windows with expires": "Outside a chain, they stay open until a newer record is written "
+    "to their partition of the table.",
+    "late copy": "A copy may pass `deduplicate()` if it is late for all of its windows.",
+    "unchecked record": "`deduplicate()` may send a record to the late topic if it is beyond the "
+    "grace period of all its windows, even if one of them is still open.",
+    "order of records": "Running totals may count the records of different input partitions in "
+    "another order than that of writing.",
+    "repeated hour": "A historical local time that the clocks have shown twice is dead-lettered.",
+    "local time without a zone": "It may be dead-lettered if the error names `time_zone`.",
 }
-"""All differences from the run on dictionaries that the judge accepts."""
+"""All differences from the oracles that the judge accepts."""
 
 
 @dataclass
@@ -36,7 +51,7 @@ class Committed:
 
     Attributes:
         results: The key and value of each result.
-        first_result_s: For each key, how long after the input's start its first result committed.
+        first_result_s: For each key, the time at which its first result committed.
         entries: For each table, the partition, key and value of each changelog record.
         rows: For each sink, the rows in the order in which they were applied.
         dead_letters: The ids of the dead-lettered records.
@@ -54,6 +69,19 @@ class Committed:
     def size(self):
         parts = self.results, self.dead_letters, *self.entries.values(), *self.rows.values()
         return sum(map(len, parts))
+
+    def add(self, record, now_s):
+        if record.topic == RESULTS:
+            key = record.key.decode()
+            self.results.append([key, json.loads(record.value)])
+            self.first_result_s.setdefault(key, now_s)
+        elif record.topic.endswith("-changelog"):
+            table = record.topic.removeprefix("shop-").removesuffix("-changelog")
+            entry = record.partition, _decode(record.key), _decode(record.value)
+            self.entries.setdefault(table, []).append(entry)
+        elif record.topic.endswith("-dead-letter"):
+            value = _decode(record.value)
+            self.dead_letters.append(value["id"] if isinstance(value, dict) else value)
 
 
 @dataclass
@@ -73,6 +101,15 @@ class Verdict:
         assert exception in EXCEPTIONS
         self.exceptions.add(exception)
 
+    def judge_refusals(self, mistakes, refusals):
+        for message in refusals:
+            causes = [cause for cause in mistakes if any(e in message for e in mistakes[cause])]
+            if causes:
+                self.refused_for = self.refused_for or " or ".join(causes)
+            else:
+                kind = "refusal names no mistake" if mistakes else "right program refused"
+                self.wrong.append((kind, message))
+
 
 class Judge:
     """Judges the runs of a program on an input that begins at the time ``start_s``."""
@@ -85,11 +122,11 @@ class Judge:
 
     def judge(self, committed):
         verdict = Verdict()
-        self._judge_refusals(committed, verdict)
+        verdict.judge_refusals(self._program.mistakes, committed.refusals)
         expected = self._expect(self._find_left_out(committed, verdict))
         if self._program.conditionally_assigned:
             verdict.allow("conditional assignment")
-        _compare_results(expected, committed, verdict)
+        _compare_results(expected, committed, verdict, self._start_s)
         self._judge_order(committed, verdict)
         for table in expected.entries:
             _compare_entries(table, expected, committed, verdict)
@@ -122,16 +159,6 @@ class Judge:
             )
         return self._expected[left_out]
 
-    def _judge_refusals(self, committed, verdict):
-        mistakes = self._program.mistakes
-        for message in committed.refusals:
-            causes = [cause for cause in mistakes if any(e in message for e in mistakes[cause])]
-            if causes:
-                verdict.refused_for = verdict.refused_for or " or ".join(causes)
-            else:
-                kind = "refusal names no mistake" if mistakes else "right program refused"
-                verdict.wrong.append((kind, message))
-
     def _find_left_out(self, committed, verdict):
         """Return the ids of the records that an exception allows to have no effect."""
         keyless = {each.id for each in self._records if each.key is None}
@@ -153,13 +180,13 @@ class Judge:
         return frozenset(left_out)
 
 
-def _compare_results(expected, committed, verdict):
+def _compare_results(expected, committed, verdict, start_s):
     awaited = {}
     for key, value in expected.results:
         awaited.setdefault((key, *value[:2]), []).append(value)
     for key, value in committed.results:
         candidates = awaited.get((key, *value[:2]), [])
-        started_s = committed.first_result_s.get(key, 0.0)
+        started_s = committed.first_result_s.get(key, start_s) - start_s
         for candidate in candidates:
             if len(candidate) == len(value) and all(
                 _is_allowed(*pair, started_s, verdict)
@@ -235,6 +262,13 @@ def _compare_rows(sink, expected, committed, verdict, *, is_split):
             verdict.missing.append((f"missing row of {sink}", detail))
         elif found != right:
             verdict.allow("skipped row")
+
+
+def _decode(data):
+    try:
+        return data and json.loads(data)
+    except ValueError:
+        return data.decode(errors="replace")
 
 
 def _show_key(key):
