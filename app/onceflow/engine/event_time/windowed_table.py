@@ -601,7 +601,8 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         part: Any = self.table.part_for_write(key)
         is_open = window[0] >= part.find_cutoffs(record).first_open_s
         if not is_open:
-            divert_late_record(self.table, part, record, [window], LateWrite(key, None, value))
+            for each in list_delivered_records(record):
+                divert_late_record(self.table, part, each, [window], LateWrite(key, None, value))
         return is_open
 
     def get_window_cells(

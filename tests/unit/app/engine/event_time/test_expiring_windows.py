@@ -152,14 +152,18 @@ async def test_changelog_has_only_windows(tmp_path):
     assert {json.loads(each.key)[0] for each in changelog} == {"ann"}
 
 
-async def test_every_record_of_a_late_list_is_kept(tmp_path):
+@pytest.mark.parametrize("names_window", [False, True])
+async def test_every_record_of_a_late_list_is_kept(tmp_path, names_window):
     app, clicks, _ = declare()
     minutes = app.Table("minutes", default=int).tumbling(60, expires=10)
 
     @app.agent(clicks)
     async def count(stream):
         async for listed in stream.take(2, within=60):
-            minutes["ann"] += len(listed)
+            if names_window and listed[0].at < T0 + 60:
+                minutes["ann"][float(T0), T0 + 59.9] = len(listed)
+            else:
+                minutes["ann"] += len(listed)
 
     async with TopologyDriver(app, tmp_path) as driver:
         for times in ([200, 201], [1, 2]):
