@@ -150,11 +150,15 @@ def test_dead_letters_fail_the_run_that_wrote_them_unless_they_are_accepted(prog
         rows = [(b"", b'"never"', number, AT_S * 1000) for number in (0, 1)]
         program.send(f"{program.app_id}-orders", rows)
 
+    totals = f"{program.app_id}-totals"
+    program.send(f"{program.app_id}-orders", [(b"k", b'"berlin"', 0, AT_S * 1000)])
     fail_in_both_partitions()
     run = program.run("all", OPTIONS="--processes 2", ONCEFLOW_RETRIES_MAX="0")
     assert run.wait() == 1, program.tails()
     assert "run_dead_lettered" in run.log()
     assert "restarted" not in run.log()
+    assert not program.read(totals, 2), "the window must stay open for a replay"
     assert program.run("all").wait() == 0, program.tails()
+    assert len(program.read(totals, 2)) == 1
     fail_in_both_partitions()
     assert program.run("all", ONCEFLOW_ON_ERROR="dead_letter").wait() == 0, program.tails()

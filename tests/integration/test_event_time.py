@@ -49,7 +49,7 @@ SOURCE = """
     async def report(key, cents):
         await totals.send(key=key[0], value=[*key[1], cents])
 
-    second = app.Table("second", default=int, on_window_close=report, late=topic("late"))
+    second = app.Table("second", default=int, on_window_close=report, late=topic("missed"))
     second = second.tumbling(1, grace=0)
 
     fired, ended, recent = topic("fired"), topic("ended"), topic("recent")
@@ -119,11 +119,11 @@ def test_one_record_closes_its_window_and_the_next_worker_knows_it(kafka, unique
 
         program.send(orders, [(b"a", b"8", 0, AT_S * 1000 + 500)])
         program.start("two", QUIET_S="1")
-        program.wait_values(f"{app_id}-late", 1, partitions=2)
-        [late] = read_committed_records(kafka.bootstrap, f"{app_id}-late", 2)
+        program.wait_values(f"{app_id}-missed", 1, partitions=2)
+        [late] = read_committed_records(kafka.bootstrap, f"{app_id}-missed", 2)
         assert (late.key, late.value) == (b"a", b"8")
         # The late topic has Kafka's default retention, which would delete a record of that time.
-        assert parse_time_header(f"{app_id}-late", late.headers) == EventTimeHeader(
+        assert parse_time_header(f"{app_id}-missed", late.headers) == EventTimeHeader(
             AT_S * 1000 + 500
         )
         assert late.timestamp_ms > AT_S * 1000 + 500

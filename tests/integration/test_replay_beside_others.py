@@ -16,7 +16,7 @@ TOTALS = """
     out = app.topic(app.conf.id + "-out", value_serializer="json", partitions=1)
     totals = app.Table("totals", default=int)
 
-    @app.agent(app.topic({topic!r}, key_type=str, value_type=int))
+    @app.agent(app.topic({topic!r}, key_type=str, value_type=int), on_error="dead_letter")
     async def add(stream):
         async for event in stream.events():
             key, value = event.key, event.value

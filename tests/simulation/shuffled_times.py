@@ -98,7 +98,12 @@ class Run:
         return [each for each in self.read() if not any(key in each for key in others)]
 
     def read(self):
-        late = [f"late {e.value} {e.headers}" for e in self.kafka.records("late")]
+        """Return the results and late records. The place of a late record depends on the count."""
+        places = "onceflow-late-partition", "onceflow-late-offset"
+        late = [
+            f"late {each.value} {[header for header in each.headers if header[0] not in places]}"
+            for each in self.kafka.records("late")
+        ]
         return sorted([*late, *(f"{e.key} {e.value}" for e in self.kafka.records("out"))])
 
 

@@ -53,6 +53,7 @@ def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes
 
 def purge_expired_entries(part: TtlPartition, watermark_ms: int) -> int:
     """Delete the stored entries that have expired at a watermark, and return their number."""
+    watermark_ms = part.limit_time_ms(watermark_ms)
     if not (part.is_dirty or part.has_due_rows(watermark_ms)):
         part.skip_search(watermark_ms)
         return 0

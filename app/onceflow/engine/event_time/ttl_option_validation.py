@@ -80,12 +80,17 @@ def _check_table_supports_ttl(table: StoredTable) -> None:
         )
 
 
-def enable_ttl(table: StoredTable, ttl_ms: int, time_source: ExpiryTimeSource) -> None:
+def enable_ttl(
+    table: StoredTable,
+    ttl_ms: int,
+    time_source: ExpiryTimeSource,
+    plain_part: type[TtlPartition] = TtlPartition,
+) -> None:
     """Make a plain table's entries expire ``ttl_ms`` after their write time."""
     has_callback = table.closes_windows()
     watermarks = get_component_registry(table.app)[TaskWatermarks]
     part = partial(
-        TtlCallbackPartition if has_callback else TtlPartition, ttl_ms, time_source, watermarks
+        TtlCallbackPartition if has_callback else plain_part, ttl_ms, time_source, watermarks
     )
     due = DueTtlEntries if has_callback else None
     table.set_kind(TableKindBehavior(part, time_source=time_source, due=due, ttl_ms=ttl_ms))

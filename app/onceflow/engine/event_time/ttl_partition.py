@@ -192,6 +192,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             return None if now_ms == NO_TIMESTAMP else now_ms
         return record_ms if now_ms == NO_TIMESTAMP or record_ms > now_ms else now_ms
 
+    def limit_time_ms(self, time_ms: int) -> int:
+        """Return the time up to which entries may expire when the table's clock shows this one."""
+        return time_ms
+
     def _is_ahead(self, time_ms: int) -> bool:
         """Return whether a timestamp is too far in the future to count, as for the watermark."""
         self._limit_ms = self._watermarks.get_latest_valid_ms()

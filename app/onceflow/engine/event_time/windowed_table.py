@@ -31,6 +31,7 @@ from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grid_windows import GridWindow
 from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
 from onceflow.engine.event_time.time_arguments import read_window_time
+from onceflow.engine.event_time.window_and_timer_callbacks import NO_TIMESTAMP, get_record_time_ms
 from onceflow.engine.event_time.window_values import (
     hold_window_value,
     prepare_assignment,
@@ -302,10 +303,10 @@ class WindowSet(ValueOperand, FaustWindowSet[Any, V]):
                 present = table.__missing__(key)
             part.write(cell, op(present, value))
         if wrapper.has_own_clock and timestamp > part.stream_time:
-            if timestamp <= wrapper.time_limit_s:
+            if timestamp <= wrapper.time_limit_s and record.value is not None:
                 part.stream_time = timestamp
             else:
-                wrapper.advance_clock(part, timestamp)
+                wrapper.advance_clock(part, record, timestamp)
         if event is None and wrapper.is_by_record and cells:
             self.cell, self.part, self.panes = cells[-1], part, panes
         return self
@@ -574,8 +575,14 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
                 window_diagnostics.check_times_in_one_pane(self.table, times_s, self._windows.grid)
             self._checked_list = reference
 
-    def advance_clock(self, part: TablePartition, timestamp: float) -> None:
-        """Move the partition's ``stream_time`` up to a written time, unless it is implausible."""
+    def advance_clock(self, part: TablePartition, record: Any, timestamp: float) -> None:
+        """Move the partition's ``stream_time`` up to a written time, unless it is implausible.
+
+        A tombstone has no event time in a topic with ``time=``, and so does not count either.
+        """
+        is_own = self.is_by_record and record.__class__ is RecordEvent
+        if is_own and get_record_time_ms(record) == NO_TIMESTAMP:
+            return
         if timestamp > self.time_limit_s:
             ahead_ms = self.table.context.settings.clock_ahead_ms
             limit_s = find_time_limit_s(self.table, timestamp, ahead_ms)
@@ -704,7 +711,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         for cell in cells:
             part.write(cell, value)
         if self.has_own_clock:
-            self.advance_clock(part, timestamp)
+            self.advance_clock(part, current_record(), timestamp)
 
     @callable_from_any_thread
     def __delitem__(self, key: K) -> None:

@@ -235,16 +235,18 @@ class BoundedRunDriver:
         )
         if self.until.closes_windows and may_close:
             await self._close_all_windows()
-            self._report_open_tables()
         while left := await self._find_pending_sinks():
             await self._wait_for_progress(left)
         while self.has_unstored_facts():
             await self._wait_for_progress({"the first claim after an upgrade": 1})
         await self._wait_until_markers_are_passed()
-        if self.dead_letters is not None:
-            self.has_dead_letters = await self.dead_letters.report_unaccepted()
+        await self._check_dead_letters()
         self.is_over, self.context.is_bounded = True, False
         log.info(LogEvent.RUN_OVER)
+
+    async def _check_dead_letters(self) -> None:
+        if self.dead_letters is not None and not self.has_dead_letters:
+            self.has_dead_letters = await self.dead_letters.report_unaccepted()
 
     def _find_due_times(self) -> DueTimeRange | None:
         watermarks = self.tasks.watermarks
@@ -389,7 +391,8 @@ class BoundedRunDriver:
         """Close the windows that are still open at the end of a bounded run.
 
         This worker first waits until the other workers have left and it owns all partitions.
-        If it no longer owns all partitions after closing the windows, it starts again.
+        If it no longer owns all partitions after closing the windows, it starts again. After a dead
+        letter, the windows stay open for its replay.
         """
         is_whole = False
         while not is_whole:
@@ -399,10 +402,14 @@ class BoundedRunDriver:
             is_limited = self.until is WorkerExitCondition.PRESENT
             self.tasks.watermarks.final.present_ms = now_ms if is_limited else None
             await self._wait_until_input_is_read()  # records that came while other workers left
+            await self._check_dead_letters()
+            if self.has_dead_letters:
+                return
             await self._wait_for_ttl_expiry()
             await self._close_local_windows()
             await self._wait_for_ttl_expiry()  # Closing the windows has advanced the watermarks.
             is_whole = not self._find_unowned_partitions()
+        self._report_open_tables()
 
     async def _wait_for_ttl_expiry(self) -> None:
         """Wait until tables with an event-time TTL have deleted their expired entries.

@@ -30,6 +30,7 @@ from onceflow.engine.event_time.late_records import (
     send_late_record,
 )
 from onceflow.engine.event_time.ttl_option_validation import enable_ttl
+from onceflow.engine.event_time.ttl_partition import TtlPartition
 from onceflow.engine.execution.engine_faults import report_engine_fault
 from onceflow.engine.execution.original_topics import find_original_topic
 from onceflow.engine.execution.record_event import (
@@ -52,7 +53,6 @@ from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.serialization.stored_value import is_row_expired
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.ttl_partition import TtlPartition
     from onceflow.kafka.records import Headers
 
 
@@ -123,6 +123,32 @@ def _is_duplicate(
     return any(e is not ABSENT and abs(e - at_ms) < within_ms for e in map(part.get_value, keys))
 
 
+class _IdPartition(TtlPartition, is_plain=True, is_undoable=True):
+    """A partition whose time never passes the wall clock.
+
+    One producer with a fast clock would otherwise make all punctual records too old for a check.
+    """
+
+    __slots__ = ("_wall_ms",)
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._wall_ms = 0
+
+    def limit_time_ms(self, time_ms: int) -> int:
+        if time_ms > self._wall_ms:
+            self._wall_ms = self._watermarks.context.mode.clock.wall_ms()
+        return min(time_ms, self._wall_ms)
+
+    def get_reader_time_ms(self) -> int | None:
+        time_ms = super().get_reader_time_ms()
+        is_past = time_ms is None or time_ms <= self._wall_ms
+        return time_ms if is_past else self.limit_time_ms(time_ms or 0)
+
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        return super().horizon_key(watermark_ms and self.limit_time_ms(watermark_ms))
+
+
 class DeduplicationTable(Table[bytes, int]):
     """Remembers the ids of the records that ``Stream.deduplicate`` has let through.
 
@@ -145,7 +171,7 @@ class DeduplicationTable(Table[bytes, int]):
             beacon=app.tables.beacon,
             help="The ids that deduplicate() has passed on.",
         )
-        enable_ttl(self, 0, ExpiryTimeSource.TASK)
+        enable_ttl(self, 0, ExpiryTimeSource.TASK, _IdPartition)
         stages = get_component_registry(app)[TaskWatermarks].stages
         self.retention = IdRetentionTracker(name, stages)
         self.field_orders = IdFieldOrders(name, stages.metadata)

@@ -496,7 +496,7 @@ class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[
             getattr(table[(self.key, window_range)], op)(element)
         if windows or only is None:
             wrapper.on_set_key(self.key, element)
-        wrapper.advance_clock(part, timestamp)
+        wrapper.advance_clock(part, record, timestamp)
 
 
 class WindowedSetTableWrapper(WindowWrapper):
@@ -531,7 +531,10 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         super().__init__(app, **options)
         # Faust binds both to the current event loop, but another one will run them.
         self.loop = None
-        cast("faust_sets.SetTable", self).manager.loop = None
+        manager: Any = cast("faust_sets.SetTable", self).manager
+        manager.loop = None
+        if manager.enabled:
+            manager.agent.uses = (self,)  # Inspection does not follow Faust's code.
         if not is_json_serializer(self.key_serializer) or not is_json_serializer(
             self.value_serializer
         ):

@@ -271,3 +271,19 @@ async def test_window_of_the_next_hour_closes_nothing_after_a_restart(tmp_path):
     now = int(time.time()) - T0
     lives = [(build_table_app(), [now + 7200]), (build_table_app(), [now])]
     assert not (await run(tmp_path, lives)).outputs("shop-late")
+
+
+async def test_tombstone_without_an_event_time_closes_nothing(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1)
+    minutes = app.Table("minutes", default=int).tumbling(60, expires=10)
+
+    @app.agent(app.topic("clicks", key_type=str, value_serializer="json", time="at"))
+    async def count(stream):
+        async for event in stream.events():
+            minutes[event.key] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for value in ({"at": T0}, None, {"at": T0 + 1}):
+            await driver.feed("clicks", value, key="ann", timestamp=time.time() - 60)
+            await driver.settle()
+        assert driver.table("minutes")["ann", (T0, T0 + 59.9)] == 2

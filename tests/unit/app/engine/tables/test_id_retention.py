@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from dataclasses import make_dataclass
 from operator import add
 
@@ -246,3 +247,22 @@ async def test_reordering_the_fields_of_an_id_keeps_the_stored_ids(tmp_path, sco
         async with new as driver:
             await feed(driver, *[(0, number) for number in range(4)])
     assert seen == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("scope", ["key", "topic"])
+async def test_a_fast_clock_makes_no_punctual_record_late(tmp_path, scope):
+    app = onceflow.App("meter", topic_partitions=1)
+    seen = app.topic("seen", key_type=str, value_serializer="json")
+
+    @app.agent(app.topic("usage", key_type=str, value_serializer="json"))
+    async def pass_on(stream):
+        async for use in stream.deduplicate("id", within=60, scope=scope):
+            await seen.send(value=use["id"])
+
+    now_s = time.time()
+    async with TopologyDriver(app, tmp_path) as driver:
+        for name, ahead_s in [("a", 0), ("fast", 600), ("b", 0), ("a", 0), ("b", 0), ("fast", 600)]:
+            await driver.feed("usage", {"id": name}, key="ann", timestamp=now_s + ahead_s)
+            await driver.settle()
+        assert [json.loads(each.value) for each in driver.outputs("seen")] == ["a", "fast", "b"]
+        assert not list_late_ids(driver)
