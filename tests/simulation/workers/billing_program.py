@@ -12,6 +12,7 @@ from datetime import timedelta
 from zoneinfo import ZoneInfo
 
 import onceflow
+from onceflow.errors import ClosedWindowError
 from simulation.workers.billing_calendar import Windows
 from simulation.workers.billing_design import APP_ID, GAP_MS, VISIT_GRACE_MS, VISITS, Design, Event
 
@@ -132,8 +133,15 @@ def _declare_visits(app: onceflow.App, design: Design, failures: Failures, log, 
     visits = app.Table(VISITS, default=list, on_window_close=report, late=late)
     visits = visits.session(gap=GAP_MS / 1000, grace=VISIT_GRACE_MS / 1000, merge=operator.add)
 
+    def read(event: Event) -> list[int]:
+        try:
+            return [*visits[event.customer].value()]
+        except ClosedWindowError:
+            return []
+
     async def close(event: Event) -> None:
-        numbers, was_open = [*visits[event.customer].value()], visits[event.customer].close()
+        numbers = read(event)
+        was_open = visits[event.customer].close()
         await log.send(value=["close", event.number, numbers, was_open], partition=0)
 
     async def visit(event: Event) -> None:
@@ -141,7 +149,7 @@ def _declare_visits(app: onceflow.App, design: Design, failures: Failures, log, 
             await close(event)
         if event.action != "logout":
             visits[event.customer] += [event.number]
-            numbers = [*visits[event.customer].value()]
+            numbers = read(event)
             await log.send(value=["click", event.number, numbers], partition=0)
             is_full = len(numbers) >= CLICKS_MAX and not design.has("close by logout")
             if is_full or event.action == "click and logout":

@@ -161,6 +161,8 @@ class ProgramWriter:
         stages = self.design.stages
         if not self.design.has("reads_back") or stages[number].link != "direct":
             return ""
+        if stages[number - 1].kind in WINDOWS:  # The callback's own window has closed there.
+            return f"    (key, (0, 1)) in stage{number - 1}.table\n"
         return f"    key in stage{number - 1}\n" * (stages[number - 1].kind in _RESULTS)
 
     def write_update(self, number: int) -> str:

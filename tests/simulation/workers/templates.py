@@ -20,7 +20,7 @@ from simulation.workers.model import (
 HEADER = """\
 import asyncio, operator, time
 import faust, onceflow, onceflow.sinks
-from onceflow.errors import HistoryGone
+from onceflow.errors import ClosedWindowError, HistoryGone
 from simulation.workers.library import Entry
 from simulation.workers.table_models import operate
 from simulation.workers.library import id_of, items, pairs_in, passes_filter, values_in, weight
@@ -132,7 +132,7 @@ async def fire_{table}(tag, key):{fee}
     Step.SLOW_SESSION: _SESSIONS,
     Step.EXPIRING: _ON_CLOSE
     + """\
-{table} = app.Table("{name}", default=list, on_window_close=close_{table})
+{table} = app.Table("{name}", default=list, on_window_close=close_{table}, late="late-{table}")
 {table} = {table}.tumbling({size}, expires=15{key_index})""",
     Step.SLIDING: """\
 {table} = app.Table("{name}", default=str, late="late-{table}")
@@ -267,12 +267,19 @@ await service.sleep(item.tag)
     Step.DOWNSTREAM: "{table}[item.key] += [item.tag]",
     Step.CHAINED: "{table}[item.key] += [item.tag]",
     Step.SLOW_SESSION: """\
-tags = {table}[item.key].value()
+try:
+    tags = {table}[item.key].value()
+except ClosedWindowError:
+    tags = []
 await service.sleep(item.tag)
 {table}[item.key] = [*tags, item.tag]""",
     Step.SLIDING: """\
 {table}[item.key] += item.tag + " "
-await out.send(key=item.key, value=["sliding", item.tag, {table}[item.key].value()])""",
+try:
+    found = {table}[item.key].value()
+except ClosedWindowError:
+    found = ""
+await out.send(key=item.key, value=["sliding", item.tag, found])""",
     Step.LOOKUP: """\
 found = latest.get(item.key)
 await out.send(key=item.key, value=["lookup", item.tag, found and found["id"]])""",

@@ -21,6 +21,7 @@ def test_errors_of_one_record_are_record_errors_and_no_others():
     }
     assert blaming == {
         "ChangeEventError",
+        "ClosedWindowError",
         "ColumnDecodeError",
         "DeserializationError",
         "HistoryGone",

@@ -496,6 +496,16 @@ class InputWatermark(Struct, frozen=True):
             return self.base_ms
         return self.base_ms + idle_ms - (0 if idle_timeout.is_exact else 2 * delay_ms)
 
+    def _is_leap_from_history(self, progress: Progress) -> bool:
+        """Return whether the first record is recent, and skips most of a delay of over an hour.
+
+        A daily batch also ends with recent records, but reaches them step by step.
+        """
+        if not self.ages_ms or progress.first_age_ms is None:
+            return False
+        leap_ms = progress.prior_age_ms - progress.first_age_ms
+        return progress.first_age_ms <= HOLD_MS_MAX < self.delay_ms < 2 * leap_ms
+
     def _with_age_sample(
         self, progress: Progress, now_ms: int, idle_timeout: PartitionIdleTimeout
     ) -> InputWatermark:
@@ -504,6 +514,8 @@ class InputWatermark(Struct, frozen=True):
         ended_ms = self._ended_idleness_ms
         if idle_since_ms is None and ended_ms and now_ms - ended_ms[1] <= _SAMPLE_WAIT_MS_MAX:
             idle_since_ms = ended_ms[0]
+        if idle_since_ms is None and self._is_leap_from_history(progress):
+            idle_since_ms = now_ms - idle_timeout.idle_after_ms  # No worker saw the idle period.
         is_forwarded_late = progress.has_sender_backlog or progress.limit_ms == 0
         if idle_since_ms is None or is_forwarded_late:
             # These records belong to a backlog. Estimate the delay from the last record, because
