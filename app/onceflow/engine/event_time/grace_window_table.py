@@ -21,6 +21,7 @@ from onceflow.decisions.event_time.window_closing_rules import (
     WindowsWithGracePeriod,
 )
 from onceflow.decisions.joins.stream_join import JoinInterval
+from onceflow.engine.event_time.late_records import SentLateRecords
 from onceflow.engine.event_time.window_values import store_window_changes
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
@@ -31,7 +32,6 @@ from onceflow.engine.execution.record_event import (
     RecordEvent,
     is_part_of_batch,
 )
-from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
@@ -78,8 +78,7 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
 
     Fields:
         late: The current cutoff times that decide whether a record is late.
-        late_records: The (batch, index) of each record that was reported as late in the
-            current transaction. The set keeps a record from being reported twice.
+        late_records: The records that have been reported as late in the current transaction.
     """
 
     __slots__ = ("_late_as_of", "late", "late_records")
@@ -95,7 +94,7 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
         self.grace = grace
         self.late = NOTHING_LATE
         self._late_as_of: tuple[int | None, int | None] | None = None
-        self.late_records: set[tuple[InFlightBatch, int]] = set()
+        self.late_records = SentLateRecords()
         self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, grace.grace_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:

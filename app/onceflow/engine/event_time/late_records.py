@@ -19,10 +19,10 @@ from onceflow.engine.execution.side_effect_guard import (
     admit_send_or_write,
     mark_attempt_uncommittable,
 )
+from onceflow.engine.execution.undo_log import RollbackPoint
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.oversized_results import PART_HEADER
-from onceflow.engine.stores.table_partition import create_rollback_point
 from onceflow.errors import ClosedWindowError, SerializationError, StaleAttempt
 from onceflow.ids import Partition
 from onceflow.kafka.backlog import find_origin
@@ -78,6 +78,35 @@ class LateTopicMissing(StaleAttempt):
         self.batch = batch
 
 
+class SentLateRecords:
+    """The (batch, index) of each record that a table partition has set aside in this transaction.
+
+    A record is sent only once. If its send is rolled back, its entry is too.
+    """
+
+    def __init__(self) -> None:
+        self._records: dict[tuple[InFlightBatch, int], None] = {}
+
+    def __contains__(self, record: tuple[InFlightBatch, int]) -> bool:
+        return record in self._records
+
+    def add(self, record: tuple[InFlightBatch, int]) -> None:
+        self._records[record] = None
+
+    def clear(self) -> None:
+        self._records.clear()
+
+    def save(self) -> RollbackPoint:
+        count = len(self._records)
+
+        def roll_back() -> bool:
+            while len(self._records) > count:
+                self._records.popitem()
+            return True
+
+        return RollbackPoint(roll_back)
+
+
 def divert_late_record(
     table: StoredTable,
     part: Any,
@@ -96,10 +125,11 @@ def divert_late_record(
     where = event.batch, event.index
     if where in part.late_records and (write is None or not isinstance(where[0], CallbackBatch)):
         return
-    admit_send_or_write(table.gate, event, LATE_RECORD, table.name, part, create_rollback_point)
+    sent = part.late_records
+    admit_send_or_write(table.gate, event, LATE_RECORD, table.name, sent, SentLateRecords.save)
     _count_late_record(table, part, event)
     _send_event(table, event, build_late_headers(table.name, missed), write)
-    part.late_records.add(where)
+    sent.add(where)
 
 
 def build_closed_window_error(

@@ -37,7 +37,7 @@ from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
     check_write_has_single_record,
 )
-from onceflow.engine.event_time.late_records import LateWrite, divert_late_record
+from onceflow.engine.event_time.late_records import LateWrite, SentLateRecords, divert_late_record
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
@@ -191,7 +191,7 @@ class SessionTablePartition(TimerOrSessionPartition):
         self._closed_as_of: tuple[int | None, int | None] | None = None
         """The watermark and the stored close time from which ``closed_until_ms`` was computed."""
         self.checked_batch: InFlightBatch | None = None
-        self.late_records: set[tuple[InFlightBatch, int]] = set()
+        self.late_records = SentLateRecords()
         self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, windows.grace_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:
