@@ -1,7 +1,8 @@
-"""Lets windows with ``expires=`` close by the watermark if a callback links them to other state.
+"""Lets windows with ``expires=`` close by the watermark if their own clock would be too early.
 
 A callback may write or read other windows, or set timers, also through topics. Only watermarks
 order such stages, so that no result is late for the next one. Both ends of a link must use them.
+Likewise, only watermarks wait for the new topics of a pattern.
 """
 
 from __future__ import annotations
@@ -20,15 +21,16 @@ if TYPE_CHECKING:
 
 
 def move_chains_to_watermark(sources: Sequence[StoredTable | WindowedAggregate]) -> None:
-    """Change the clock of each table with ``expires=`` that is part of a chain, if it can."""
+    """Change the clock of each table with ``expires=`` in a chain or behind a pattern."""
     movable = [each for each in sources if isinstance(each, StoredTable) and _is_movable(each)]
     stages = [*movable, *filter(_is_stage, sources)]
     emitting = [each.name for each in stages if each.closes_windows()]
-    if not movable or not emitting or len(stages) == 1:
+    patterns = [*movable[0].context.topology.patterns] if movable else []
+    if not (patterns or (movable and emitting and len(stages) > 1)):
         return
     names = {each.name for each in stages}
     edges = get_dataflow_graph(movable[0].app).preview_edges()
-    linked: set[str] = set()
+    linked = {table for pattern in patterns for table in _find_reached_tables(edges, pattern)}
     for name in emitting:
         if targets := (_find_reached_tables(edges, CALLBACK + name) & names) - {name}:
             linked |= {name, *targets}
@@ -52,8 +54,8 @@ def _is_stage(source: StoredTable | WindowedAggregate) -> bool:
     return source.follows_clock and not (is_silent_ttl or source.materialized_topics)
 
 
-def _find_reached_tables(edges: Iterable[Edge], callback: str) -> set[str]:
-    """Return the tables that a callback uses, or an agent that its results reach."""
+def _find_reached_tables(edges: Iterable[Edge], start: str) -> set[str]:
+    """Return the tables that a callback uses, or an agent that a callback or a topic reaches."""
     flows: dict[str, list[str]] = {}
     used: dict[str, list[str]] = {}
     for processor, access, target in edges:
@@ -61,5 +63,5 @@ def _find_reached_tables(edges: Iterable[Edge], callback: str) -> set[str]:
             flows.setdefault(target, []).append(processor)
         else:
             (flows if access is Access.SENDS else used).setdefault(processor, []).append(target)
-    reached = find_transitive_closure([callback], flows)
+    reached = find_transitive_closure([start], flows)
     return {table for processor in reached for table in used.get(processor, ())}

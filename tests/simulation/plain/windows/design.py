@@ -47,6 +47,8 @@ class WindowDesign(Conditions):
         for name, feature in FEATURES.items():
             if name in self.features:
                 feature.add(program, Random(f"{self.seed} {name} form"))
+        for table in program.tables:
+            table.waits_for_sources = program.is_pattern and not program.is_aggregated
         return program
 
     def draw_records(self, program):

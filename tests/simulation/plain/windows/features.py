@@ -156,6 +156,7 @@ def chained_windows(program, random):
         if isinstance(first.windows, Calendar) and program.period in {"day", "week"}:
             windows = Calendar("month", program.zone)
         first.rollup = Table("rollups", windows, 0, is_written_by_callback=random.random() >= 0.5)
+        first.rollup.waits_for_sources = True
         if random.random() < (0.6 if first.expires else 0.1):
             first.rollup.expires = True
             first.rollup.grace_ms = first.grace_ms

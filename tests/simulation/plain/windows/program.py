@@ -71,6 +71,7 @@ class Table:
         is_read: Whether the agent sends the running total after each record.
         rollup: The table to which the callback adds each result.
         is_written_by_callback: Whether it is a roll-up that no topic leads to.
+        waits_for_sources: Whether it is a roll-up, or a table behind a pattern.
     """
 
     name: str
@@ -82,11 +83,12 @@ class Table:
     is_read: bool = False
     rollup: Table | None = None
     is_written_by_callback: bool = False
+    waits_for_sources: bool = False
 
     @property
     def has_watermark(self):
-        """With ``expires=``, only a chain has one. Otherwise newer records close the windows."""
-        return not self.expires or bool(self.rollup) or self.is_written_by_callback
+        """With ``expires=``, that needs a chain or a pattern. Else newer records close windows."""
+        return not self.expires or bool(self.rollup) or self.waits_for_sources
 
     @property
     def has_fixed_bounds(self):
