@@ -63,7 +63,14 @@ class ExpiringWindowPartition(GraceWindowPartition, is_undoable=True):
         now_s = find_time_limit_s(self._table, oldest_s, ahead_ms=0)
         if (newest := self.store.last_key(name, encode_sortable_seconds(now_s))) is None:
             return
-        at_ms = round(decode_window_start_s(newest) * 1000)
+        newest_s = decode_window_start_s(newest)
+        at_ms = round(newest_s * 1000)
+        end_ms = self.grace.due_ms(newest_s) - self.close_grace_ms
+        limit_s = find_time_limit_s(
+            self._table, newest_s, self._table.context.settings.clock_ahead_ms
+        )
+        if end_ms > limit_s * 1000 and at_ms >= self.grace.due_ms(oldest_s):
+            at_ms = round(oldest_s * 1000)  # Only a timestamp from the future has left it open.
         if self._table.context.rescale is not None:  # Older records may wait in a new partition.
             at_ms = min(at_ms, self.grace.due_ms(oldest_s) - 1)
         self.resume_expiry_at(at_ms)

@@ -191,10 +191,20 @@ class FixedWindowPartition(AggregatePartition):
                 now_ms = min(now_ms, self.fold.spec.compute_window_close_time_ms(oldest_ms) - 1)
             newest = self.store.last_key(self.name, encode_window_key_prefix(now_ms + 1))
             start_ms = None if newest is None else decode_window_start_ms(newest)
+            if start_ms is not None and self._is_opened_by_future(start_ms, oldest_ms):
+                start_ms = oldest_ms
             self.settled_ms = infer_stream_time_ms(context.old_partition_times, self.name, start_ms)
             self.stream_time_ms = self.settled_ms
         if (expires_ms := self.fold.spec.expires_ms) is not None:
             self.floors = create_floors_of_close_times(context.rescale, self.name, expires_ms)
+
+    def _is_opened_by_future(self, start_ms: int, oldest_ms: int) -> bool:
+        """Return whether a window reaches into the future, and has not closed the oldest one."""
+        spec = self.fold.spec
+        if spec.expires_ms is None or start_ms < spec.compute_window_close_time_ms(oldest_ms):
+            return False
+        end_ms = spec.compute_window_close_time_ms(start_ms) - spec.expires_ms
+        return end_ms > self._find_time_limit_ms(start_ms, self._context.settings.clock_ahead_ms)
 
     def _find_time_limit_ms(self, at_ms: int, ahead_ms: int) -> int:
         limit_ms = self._context.mode.clock.wall_ms() + ahead_ms

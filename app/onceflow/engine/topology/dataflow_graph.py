@@ -119,7 +119,9 @@ class DataflowGraph:
         self.sortable: set[str] = set()
         self.join_steps: dict[str, list[str]] = {}
         self.joins: dict[str, JoinTopics] = {}
-        self._planner = OrderPlanner(context, state.list_tables, self._find_names)
+        self._planner = OrderPlanner(
+            context, state.list_tables, self._list_expiring_aggregates, self._find_names
+        )
         self._polled_topics = frozenset[str]()
         self._order: OrderPlan
         self.groupings: dict[str, tuple[object, int | None]] = {}
@@ -394,6 +396,10 @@ class DataflowGraph:
                 is_inherited = stored.origin is EdgeOrigin.INHERITED
                 found[stored.edge.as_use] = stored.origin if is_inherited else EdgeOrigin.OBSERVED
         return found | dict.fromkeys(self._derived, EdgeOrigin.STRUCTURAL)
+
+    def _list_expiring_aggregates(self) -> list[str]:
+        aggregates = self._state.aggregates
+        return [e.name for e in aggregates if e.can_have_late_records and not e.follows_clock]
 
     def preview_edges(self) -> list[Edge]:
         """Return all edges, without fixing what the start-up code may yet add."""

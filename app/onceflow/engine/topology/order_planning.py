@@ -38,6 +38,7 @@ class OrderPlanner:
 
     context: WorkerContext
     list_tables: Callable[[], Sequence[Any]]
+    list_expiring_aggregates: Callable[[], Collection[str]]
     find_names: Callable[[str], frozenset[str]]
     _asked_topics: dict[object, list[str]] = field(default_factory=dict[object, list[str]])
 
@@ -68,11 +69,13 @@ class OrderPlanner:
             for topic in each.unmatched_join.pairs_topics
         ]
         implied = self._find_implied_waits(flow, agents)
+        # An aggregate with ``expires=`` closes windows by its newest record, so order matters.
+        ordered = {*written, *implied.cyclic_tables, *self.list_expiring_aggregates()}
         return OrderPlan(
             flow=flow,
             agents={name: each.order for name, each in (agents | deduplicating).items()},
             followers={each.follower for each in local if each.follower},
-            tables=sorted({each.name for each in tables}.union(written, implied.cyclic_tables)),
+            tables=sorted(ordered.union(each.name for each in tables)),
             global_tables={
                 e.name: e.materialized_topics for e in self.list_tables() if e.is_global
             },

@@ -43,6 +43,9 @@ class AggregateDeclaration(TableDeclaration, Protocol):
     """An aggregate, which sends its results itself instead of calling a callback."""
 
     @property
+    def can_have_late_records(self) -> bool: ...
+
+    @property
     def outputs(self) -> Mapping[Any, Any]: ...
 
     def sends_results_to(self, topics: Container[str]) -> bool: ...
