@@ -17,3 +17,37 @@ def test_generated_programs_are_right_or_refused(seeds):
     outcomes = [*run_plain({"seed": each} for each in seeds)]
     assert len(outcomes) == len(seeds)
     assert not {each.seed: each.problems[0] for each in outcomes if each.problems}
+
+
+PUNCTUAL = {
+    "expires= waits for a new topic": (9600189, "new_topic hopping_windows expires disorder"),
+    "a future timestamp sets no clock after a takeover": (
+        9650661,
+        "topic_list calendar_windows sliding_windows expires running_totals disorder pause "
+        "far_future",
+    ),
+    "an aggregate with expires= gets its input in order": (
+        9800123,
+        "empty_topic hopping_windows expires aggregates time_field regrouped relayed disorder "
+        "stragglers",
+    ),
+    "the first records of a source do not overtake their repartition": (
+        9800158,
+        "session_windows running_totals caught_closed_window time_field regrouped disorder "
+        "far_future",
+    ),
+    "a roll-up does not wait for the lag of its sender again": (
+        9800039,
+        "new_topic tumbling_windows hopping_windows chained_windows running_totals time_field",
+    ),
+}
+"""For each rule, a seed that breaks without it, and the features that it drew."""
+
+
+def test_punctual_records_are_counted_and_their_results_arrive():
+    outcomes = run_plain(
+        {"seed": seed, "changes": {"features": features.split()}}
+        for seed, features in PUNCTUAL.values()
+    )
+    problems = {rule: each.problems for rule, each in zip(PUNCTUAL, outcomes, strict=True)}
+    assert problems == {rule: [] for rule in PUNCTUAL}

@@ -199,6 +199,7 @@ class Progress(NamedTuple):
         is_unused: whether such a partition has had no record, and has the senders' watermark.
         scanned_ms: the time up to which no unknown topic of a pattern can have had records. The
             watermark does not pass it. It is None if no pattern matters to the partition.
+        has_results: whether windows or timers of the application send their results here.
     """
 
     latest_ms: int | None = None
@@ -214,6 +215,7 @@ class Progress(NamedTuple):
     spare_ms: int | None = None
     is_unused: bool = False
     scanned_ms: int | None = None
+    has_results: bool = False
 
     @property
     def sender_ms(self) -> int | None:
@@ -221,6 +223,16 @@ class Progress(NamedTuple):
         if self.has_sender_backlog:
             return self.limit_ms
         return None if self.spare_ms is None else self.limit_ms and self.limit_ms + self.spare_ms
+
+    def without_sender_lag(self, age_ms: int) -> int:
+        """Return the part of a live result's age that the watermark of its stage does not explain.
+
+        ``limit_ms`` waits for that stage. If its lag counted as delay, each stage would triple it.
+        """
+        if not (self.has_results and self.limit_ms) or age_ms > HOLD_MS_MAX:
+            return age_ms
+        wall_ms = (self.latest_ms or 0) + (self.latest_age_ms or 0)
+        return min(age_ms, max(0, age_ms - (wall_ms - self.limit_ms)))
 
     @property
     def newest_age_ms(self) -> int:
@@ -520,9 +532,8 @@ class InputWatermark(Struct, frozen=True):
         if idle_since_ms is None or is_forwarded_late:
             # These records belong to a backlog. Estimate the delay from the last record, because
             # the end of a backlog is often detected only afterwards.
-            return structs.replace(
-                self, estimated_delay_ms=progress.latest_age_ms or 0, prior_idle_ms=0
-            )
+            delay_ms = progress.without_sender_lag(progress.latest_age_ms or 0)
+            return structs.replace(self, estimated_delay_ms=delay_ms, prior_idle_ms=0)
         is_due = (
             not self.ages_ms
             or now_ms - self._age_sampled_ms >= _AGE_SAMPLE_INTERVAL_MS
@@ -531,7 +542,7 @@ class InputWatermark(Struct, frozen=True):
         )
         if age_ms is None or not is_due:
             return structs.replace(self, prior_idle_ms=0)
-        ages_ms = (*self.ages_ms, age_ms)[-_AGES_MAX:]
+        ages_ms = (*self.ages_ms, progress.without_sender_lag(age_ms))[-_AGES_MAX:]
         is_out_of_order = (progress.latest_ms or 0) < (self.base_ms or 0)
         if is_out_of_order and not self.ages_ms:
             ages_ms = self.estimated_delay_ms, age_ms  # A late record is never the only sample.

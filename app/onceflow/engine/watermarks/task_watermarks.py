@@ -679,6 +679,7 @@ class TaskWatermarks(EpochListener):
                 partition, watermark, unconfirmed_ms
             ),
             scanned_ms=self.upstream.scans.get_limit_ms(partition.topic),
+            has_results=partition.topic in self._graph.flow.result_topics,
         )
         if partition.topic not in (merged := self.stages.graph.merged_topics):
             return progress

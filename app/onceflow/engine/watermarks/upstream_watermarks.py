@@ -347,13 +347,27 @@ class UpstreamWatermarks:
             at_ms = min(upstream_ms, get_key_time_ms(sort.get_done_bound(sort.end)) - 1)
             found = UpstreamWatermarkProgress(at_ms if at_ms > 0 else None)
         if found.watermark_ms is None:
-            return Progress(upstream=found)
+            is_outdated = found.idle_since_ms is not None and self._has_unpolled_input(partition)
+            return Progress(upstream=UpstreamWatermarkProgress() if is_outdated else found)
         factor = IDLE_LAG_FACTOR if self._is_idle_advancing(partition.topic) else 1
         progress = Progress(upstream=found, latest_age_ms=age_ms(found.watermark_ms) // factor)
         if position == 0 and partition.topic in self._unused_topics:
             spare_ms = self._stages.find_spare_ms(partition.topic)
             return progress._replace(limit_ms=found.watermark_ms, spare_ms=spare_ms, is_unused=True)
         return progress
+
+    def _has_unpolled_input(self, partition: Partition) -> bool:
+        """Return whether this worker has read source records that the last poll has not seen.
+
+        They advance the watermark of their own task, so its empty repartition is no longer idle.
+        """
+        topics = self._graph.find_origin_topics([partition.topic]) - {partition.topic}
+        sources = (Partition(topic, partition.number) for topic in topics)
+        return any(
+            self._inputs[each].progress.reached > self._ends.get(each, 0)
+            for each in sources
+            if each in self._inputs
+        )
 
     def _is_idle_advancing(self, topic: str) -> bool:
         """Return whether a repartition topic's watermark follows the clock of an idle source."""
