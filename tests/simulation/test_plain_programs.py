@@ -23,18 +23,24 @@ PUNCTUAL = {
     "expires= waits for a new topic": (9600189, "new_topic hopping_windows expires disorder"),
     "a future timestamp sets no clock after a takeover": (
         9650661,
-        "topic_list calendar_windows sliding_windows expires running_totals disorder pause "
-        "far_future",
+        (
+            "topic_list calendar_windows sliding_windows expires running_totals disorder pause "
+            "far_future"
+        ),
     ),
     "an aggregate with expires= gets its input in order": (
         9800123,
-        "empty_topic hopping_windows expires aggregates time_field regrouped relayed disorder "
-        "stragglers",
+        (
+            "empty_topic hopping_windows expires aggregates time_field regrouped relayed disorder "
+            "stragglers"
+        ),
     ),
     "the first records of a source do not overtake their repartition": (
         9800158,
-        "session_windows running_totals caught_closed_window time_field regrouped disorder "
-        "far_future",
+        (
+            "session_windows running_totals caught_closed_window time_field regrouped disorder "
+            "far_future"
+        ),
     ),
     "a roll-up does not wait for the lag of its sender again": (
         9800039,
