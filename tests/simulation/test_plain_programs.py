@@ -21,6 +21,13 @@ def test_generated_programs_are_right_or_refused(seeds):
 
 PUNCTUAL = {
     "expires= waits for a new topic": (9600189, "new_topic hopping_windows expires disorder"),
+    "so does an aggregate": (
+        9900251,
+        (
+            "dormant_topic new_topic tumbling_windows hopping_windows expires aggregates "
+            "running_totals disorder pause"
+        ),
+    ),
     "a future timestamp sets no clock after a takeover": (
         9650661,
         (

@@ -11,32 +11,54 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import CALLBACK, Access, find_transitive_closure
+from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 
 if TYPE_CHECKING:
+    from faust.types import AppT
+
     from onceflow.decisions.dataflow import Edge
     from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 
 
 def move_chains_to_watermark(sources: Sequence[StoredTable | WindowedAggregate]) -> None:
-    """Change the clock of each table with ``expires=`` in a chain or behind a pattern."""
+    """Change the clock of each table with ``expires=`` that is part of a chain, if it can."""
     movable = [each for each in sources if isinstance(each, StoredTable) and _is_movable(each)]
     stages = [*movable, *filter(_is_stage, sources)]
     emitting = [each.name for each in stages if each.closes_windows()]
-    patterns = [*movable[0].context.topology.patterns] if movable else []
-    if not (patterns or (movable and emitting and len(stages) > 1)):
+    if not movable or not emitting or len(stages) == 1:
         return
     names = {each.name for each in stages}
     edges = get_dataflow_graph(movable[0].app).preview_edges()
-    linked = {table for pattern in patterns for table in _find_reached_tables(edges, pattern)}
+    linked: set[str] = set()
     for name in emitting:
         if targets := (_find_reached_tables(edges, CALLBACK + name) & names) - {name}:
             linked |= {name, *targets}
     for table in [each for each in movable if each.name in linked]:
-        table.set_kind(table.kind._replace(time_source=ExpiryTimeSource.TASK))
-        table.context.topology.on_change()
+        _move_to_watermark(table)
+
+
+def move_pattern_readers_to_watermark(
+    app: AppT, sources: Sequence[StoredTable | WindowedAggregate]
+) -> None:
+    """Change the clock of each table and aggregate with ``expires=`` that a pattern feeds."""
+    patterns = get_context(app).topology.patterns
+    if not patterns or not any(e.can_have_late_records and not e.follows_clock for e in sources):
+        return
+    edges = get_dataflow_graph(app).preview_edges()
+    reached = {table for pattern in patterns for table in _find_reached_tables(edges, pattern)}
+    for source in [each for each in sources if each.name in reached]:
+        if not isinstance(source, StoredTable):
+            source.move_to_watermark()
+        elif _is_movable(source):
+            _move_to_watermark(source)
+
+
+def _move_to_watermark(table: StoredTable) -> None:
+    table.set_kind(table.kind._replace(time_source=ExpiryTimeSource.TASK))
+    table.context.topology.on_change()
 
 
 def _is_movable(table: StoredTable) -> bool:

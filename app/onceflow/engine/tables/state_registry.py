@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING, Any, cast
 from onceflow.engine.joins.foreign_key_join import ForeignKeyJoin, ForeignKeySubscriberPartition
 from onceflow.engine.joins.table_join import JoinRegistry
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.engine.tables.expiring_chains import move_chains_to_watermark
+from onceflow.engine.tables.expiring_chains import (
+    move_chains_to_watermark,
+    move_pattern_readers_to_watermark,
+)
 from onceflow.engine.tables.windowed_aggregate import AggregateRegistry, WindowedAggregate
 from onceflow.ids import Partition
 
@@ -42,6 +45,7 @@ class StatefulOperatorRegistry:
         """
         for agent in [*self._app.agents.values()]:
             cast("Any", agent).declare_hidden_state()
+        move_pattern_readers_to_watermark(self._app, self.list_state_sources())
         move_chains_to_watermark(self.list_state_sources())
 
     def list_tables(self) -> list[StoredTable]:

@@ -264,6 +264,14 @@ class WindowedAggregate(LookupMixin):
         get_component_registry(app)[AggregateRegistry].append(self)
         self._context.topology.has_event_time |= self.follows_clock
 
+    def move_to_watermark(self) -> None:
+        """Use ``expires=`` as a grace period, if the windows have the timestamps of the records."""
+        if self.spec.expires_ms is not None and self.spec.timestamp == RECORD_TIMESTAMP:
+            self.spec = replace(self.spec, grace_ms=self.spec.expires_ms, expires_ms=None)
+            self._new_part = self._partition_factory(self.spec)
+            self._context.topology.has_event_time = True
+            self._context.topology.on_change()
+
     def _partition_factory(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
         """Return a function that creates the object that manages one partition's state.
 

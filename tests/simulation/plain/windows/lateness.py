@@ -28,7 +28,8 @@ class Lateness:
     def may_have_closed(self, table, end_ms, record):
         """Return whether a window with that end may be closed when a record is processed."""
         due_ms = end_ms + table.grace_ms - END_GAP_MS * table.expires
-        return due_ms <= self.find_latest_time(record, follows_wall_clock=table.has_watermark)
+        has_watermark = table.has_watermark or self._program.is_pattern  # also as an aggregate
+        return due_ms <= self.find_latest_time(record, follows_wall_clock=has_watermark)
 
     def may_be_unchecked(self, record):
         """Return whether a record is beyond the grace period of all its windows, in all tables."""
