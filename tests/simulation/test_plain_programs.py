@@ -49,6 +49,10 @@ PUNCTUAL = {
             "far_future"
         ),
     ),
+    "an old record at the end of a backlog sets no delay": (
+        9951362,
+        "session_windows running_totals regrouped disorder stragglers",
+    ),
     "a roll-up does not wait for the lag of its sender again": (
         9800039,
         "new_topic tumbling_windows hopping_windows chained_windows running_totals time_field",

@@ -528,11 +528,13 @@ class InputWatermark(Struct, frozen=True):
             idle_since_ms = ended_ms[0]
         if idle_since_ms is None and self._is_leap_from_history(progress):
             idle_since_ms = now_ms - idle_timeout.idle_after_ms  # No worker saw the idle period.
+        is_out_of_order = (progress.latest_ms or 0) < (self.base_ms or 0)
         is_forwarded_late = progress.has_sender_backlog or progress.limit_ms == 0
         if idle_since_ms is None or is_forwarded_late:
-            # These records belong to a backlog. Estimate the delay from the last record, because
+            # These records belong to a backlog. Estimate the delay from the newest one, because
             # the end of a backlog is often detected only afterwards.
-            delay_ms = progress.without_sender_lag(progress.latest_age_ms or 0)
+            newest_age_ms = progress.prior_age_ms if is_out_of_order else progress.latest_age_ms
+            delay_ms = progress.without_sender_lag(newest_age_ms or 0)
             return structs.replace(self, estimated_delay_ms=delay_ms, prior_idle_ms=0)
         is_due = (
             not self.ages_ms
@@ -543,7 +545,6 @@ class InputWatermark(Struct, frozen=True):
         if age_ms is None or not is_due:
             return structs.replace(self, prior_idle_ms=0)
         ages_ms = (*self.ages_ms, progress.without_sender_lag(age_ms))[-_AGES_MAX:]
-        is_out_of_order = (progress.latest_ms or 0) < (self.base_ms or 0)
         if is_out_of_order and not self.ages_ms:
             ages_ms = self.estimated_delay_ms, age_ms  # A late record is never the only sample.
         first_ms = (progress.latest_ms or 0) + (progress.latest_age_ms or 0) - age_ms
