@@ -70,7 +70,7 @@ class ExpiringWindowPartition(GraceWindowPartition, is_undoable=True):
             self._table, newest_s, self._table.context.settings.clock_ahead_ms
         )
         if end_ms > limit_s * 1000 and at_ms >= self.grace.due_ms(oldest_s):
-            at_ms = round(oldest_s * 1000)  # Only a timestamp from the future has left it open.
+            at_ms = round(oldest_s * 1000)  # The newest window may be that of a future timestamp.
         if self._table.context.rescale is not None:  # Older records may wait in a new partition.
             at_ms = min(at_ms, self.grace.due_ms(oldest_s) - 1)
         self.resume_expiry_at(at_ms)
