@@ -48,11 +48,17 @@ def find_closed_read(error: BaseException) -> ClosedWindowError | None:
 
     A task group wraps the errors of its tasks in a group.
     """
-    if isinstance(error, BaseExceptionGroup):
-        parts = cast("BaseExceptionGroup[BaseException]", error).exceptions
-        found = [*map(find_closed_read, parts)]
-        return None if None in found else found[0]
-    return error if isinstance(error, ClosedWindowError) and error.set_aside else None
+    pending = [error]
+    found = None
+    while pending:
+        each = pending.pop()
+        if isinstance(each, BaseExceptionGroup):
+            pending += cast("BaseExceptionGroup[BaseException]", each).exceptions
+        elif isinstance(each, ClosedWindowError) and each.set_aside:
+            found = each
+        else:
+            return None
+    return found
 
 
 def find_engine_error(error: BaseException) -> BaseException | None:
