@@ -430,6 +430,7 @@ def test_historical_records_are_counted_in_their_event_time_windows(kafka, uniqu
         worker = program.run("one")
         assert worker.wait() == 1, worker.tail()  # The untimed record is dead-lettered.
         assert "run_over" in worker.log()
+        assert program.run("one").wait() == 0, program.tails()  # It closes the last windows.
         told = Counter()
         for _, key, value in program.read(f"{app_id}-hours", 2):
             start_s, metres = json.loads(value)
