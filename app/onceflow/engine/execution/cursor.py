@@ -62,10 +62,14 @@ class ReaderWaitQueue:
                 future.set_result(None)
                 return
 
+    def wake(self, count: int) -> None:
+        """Wake up to ``count`` readers."""
+        for _ in range(min(count, len(self._futures))):
+            self.wake_one()
+
     def wake_all(self) -> None:
         """Wake every waiting reader."""
-        for _ in range(len(self._futures)):
-            self.wake_one()
+        self.wake(len(self._futures))
 
     async def wait(self) -> None:
         """Wait until `wake_one` or `wake_all` wakes this reader.
@@ -188,14 +192,14 @@ class SubscriptionCursor:
         return bool(self.in_progress) or not self.waiters.has_waiters
 
     def push(self, batch: InFlightBatch) -> None:
-        """Append a batch and wake one reader."""
+        """Append a batch, and wake a reader for each of its records."""
         # A reader that joined late begins here: for it, the queued records are the first ones.
         self.done.setdefault(batch.partition, batch.run.offsets[0])
         self.batches.append(batch)
         if self.gate.closed and self._is_reply_awaited(batch):
             # The first records of a partition: it had no position when the gate set its limits.
             set_drain_limit(self.gate, batch.partition)
-        self.waiters.wake_one()
+        self.waiters.wake(len(batch.run))
 
     def throw(self, error: BaseException) -> None:
         """Raise ``error`` in a waiting reader. If no reader waits, the next reader raises it."""
