@@ -73,7 +73,8 @@ class ExpiringWindowPartition(GraceWindowPartition, is_undoable=True):
             at_ms = round(oldest_s * 1000)  # The newest window may be that of a future timestamp.
         if self._table.context.rescale is not None:  # Older records may wait in a new partition.
             at_ms = min(at_ms, self.grace.due_ms(oldest_s) - 1)
-        self.resume_expiry_at(at_ms)
+        # A restart may have interrupted the closing of a window with many keys.
+        self.resume_expiry_at(cast("RecordedCloseTime", self.closed).lateness_watermark_ms(at_ms))
 
     def set_watermark(self, watermark_ms: int | None) -> None:
         self._watermark_ms = watermark_ms

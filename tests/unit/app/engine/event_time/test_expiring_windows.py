@@ -287,3 +287,59 @@ async def test_tombstone_without_an_event_time_closes_nothing(tmp_path):
             await driver.feed("clicks", value, key="ann", timestamp=time.time() - 60)
             await driver.settle()
         assert driver.table("minutes")["ann", (T0, T0 + 59.9)] == 2
+
+
+DAY_S = 86_400
+
+
+def build_daily_app(noon_s, kind="table"):
+    app, clicks, out = declare()
+    options = {"offset": int(noon_s - DAY_S / 2) % DAY_S, "expires": 10}
+
+    async def report(key, count):
+        await out.send(key=key[0], value=count)
+
+    if kind == "table":
+        days = app.Table("days", default=int, on_window_close=report).tumbling(DAY_S, **options)
+
+        @app.agent(clicks)
+        async def count(stream):
+            async for event in stream.events():
+                days[event.key] += 1
+    else:
+        totals = app.windowed_aggregate("days", onceflow.Windows(DAY_S, **options))
+
+        @app.agent(clicks)
+        async def add(stream):
+            async for batch in stream.batches():
+                totals.update(batch)
+
+    return app
+
+
+@pytest.mark.parametrize("kind", ["table", "aggregate"])
+async def test_future_time_in_a_window_that_has_begun_closes_nothing(tmp_path, kind):
+    noon_s = time.time()
+    yesterday, future = noon_s - DAY_S - T0, noon_s + 7200 - T0
+    lives = [(build_daily_app(noon_s, kind), e) for e in ([yesterday, future], [yesterday])]
+    assert not (await run(tmp_path, lives)).outputs("shop-late")
+
+
+async def test_restart_finishes_closing_a_window_while_its_successor_is_open(tmp_path, monkeypatch):
+    for module in ("stores.window_expiry", "punctuation.window_closing"):
+        monkeypatch.setattr(f"onceflow.engine.{module}.EXPIRED_ROWS_PER_EPOCH", 1)
+    users, noon_s = [f"user-{number}" for number in range(10, 30)], time.time()
+    async with TopologyDriver(build_daily_app(noon_s), tmp_path) as first:
+        for user in users:
+            await first.feed("clicks", Click(0), key=user, timestamp=noon_s - DAY_S)
+        await first.settle()
+        await first.feed("clicks", Click(0), key="ann", timestamp=noon_s)
+        await first._wait_for_processing()
+        while not first.outputs("out"):
+            await first._commit_current_epoch()
+    assert len(first.outputs("out")) < len(users)
+    second = TopologyDriver(build_daily_app(noon_s), tmp_path)
+    second._log = first._log
+    async with second:
+        await second.advance(1)
+        assert [each.key.decode() for each in second.outputs("out")] == users
