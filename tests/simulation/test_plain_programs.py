@@ -53,6 +53,17 @@ PUNCTUAL = {
         9951362,
         "session_windows running_totals regrouped disorder stragglers",
     ),
+    "sort keys of a pattern's topic keep rising after a crash": (
+        10100374,
+        "topic_list new_topic session_windows caught_closed_window regrouped stragglers pause",
+    ),
+    "and after a restart": (
+        10100448,
+        (
+            "topic_pattern tumbling_windows time_field local_time_without_zone regrouped "
+            "duplicates disorder stragglers"
+        ),
+    ),
     "a roll-up does not wait for the lag of its sender again": (
         9800039,
         "new_topic tumbling_windows hopping_windows chained_windows running_totals time_field",

@@ -395,7 +395,7 @@ class OffsetBackupRecord:
         delay_ms: how far the partition's event times usually lag behind the wall clock, or
             None if unknown. See `decisions.event_time.watermarks`.
         held_ms: the highest event time so far, if the watermark is lower because it waits for the
-            application's own senders.
+            application's own senders, or for the topics that a pattern has yet to find.
         since_ms: the wall-clock time of the first backup of this offset, or None if unknown. It
             tells a restarted worker for how long the partition has had no record.
     """

@@ -421,6 +421,12 @@ class OrderPlan:
         return self._find_sorted_topics(self.graph)
 
     @cached_property
+    def sort_key_sources(self) -> frozenset[str]:
+        """The unsorted topics from whose event times the keys of sorted topics are computed."""
+        sources = [self.graph.sources.get(each, ()) for each in self.sorted_topics]
+        return frozenset[str]().union(*sources) - self.sorted_topics
+
+    @cached_property
     def sorted_streams(self) -> frozenset[str]:
         """The sorted topics that wait for quiet producers. The others wait only for lag.
 

@@ -25,11 +25,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import (
+    CommitMarker,
     CommittedOffset,
     OffsetBackupRecord,
+    parse_marker,
     restore_offsets_from_backup,
 )
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
@@ -292,7 +294,7 @@ class OffsetBackup:
         offsets: Mapping[Partition, PositionToCommit],
         tables_of: Callable[[Partition], tuple[str, ...]],
         delay_of: Callable[[Partition], int | None],
-        held_of: Callable[[Partition], int | None],
+        held_of: Callable[[Partition, int], int | None],
         since_of: Callable[[Partition, int], int | None],
     ) -> Iterator[MetadataRecord]:
         """Yield the backup records to write in the transaction that commits ``offsets``.
@@ -303,7 +305,8 @@ class OffsetBackup:
                 received all of a partition's records so far.
             delay_of: A function that returns how far a partition's event times lag behind the wall
                 clock.
-            held_of: A function that returns the event time that a watermark has yet to reach.
+            held_of: A function that returns a partition's highest event time, if it exceeds the
+                given watermark.
             since_of: A function that returns since when a partition has been at an offset.
         """
         if not self.is_enabled:
@@ -313,6 +316,8 @@ class OffsetBackup:
         )
         for partition, at in offsets.items():
             if at.backup is not None:
+                # A release repeats the last marker, although the watermark may have advanced since.
+                marked = cast("CommitMarker", parse_marker(at.metadata)).clock
                 position = OffsetBackupRecord(
                     self._topic_ids[partition.topic],
                     at.offset,
@@ -320,7 +325,7 @@ class OffsetBackup:
                     at.backup.is_last,
                     tables_of(partition),
                     delay_of(partition),
-                    held_of(partition),
+                    held_of(partition, 0 if marked is None else marked.clock_ms),
                     since_of(partition, at.offset),
                 )
                 yield kinds.POSITION.encode(partition, position)

@@ -8,14 +8,17 @@ it reads from others: it may not yet know a source that they have found.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.event_time.topic_peers import find_topics_meeting
 
 if TYPE_CHECKING:
     from onceflow.decisions.dataflow import Dataflow
+    from onceflow.decisions.event_time.watermarks import FeedingTopics, Progress
     from onceflow.engine.context.worker_context import WorkerContext
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
+    from onceflow.ids import Partition
 
 
 class ScanLimit:
@@ -47,3 +50,18 @@ class ScanLimit:
     def get_limit_ms(self, topic: str) -> int | None:
         """Return the highest watermark that a topic may have now, or None if there is no limit."""
         return self._scanned_ms if topic in self.topics else None
+
+    def limit_inputs(
+        self, progress: dict[Partition, Progress], feeds: Iterable[FeedingTopics]
+    ) -> None:
+        """Add the limit to the ``progress`` of a task whose tables have these ``feeds``.
+
+        An input that only leads to a sorted topic is left to the readers of that topic. Its commit
+        marker then has its highest event time, which would otherwise need a backup in each commit.
+        """
+        if not (topics := self.topics):
+            return
+        forwarded = self._graph.order.sort_key_sources.difference(*feeds)
+        for partition, own in progress.items():
+            if partition.topic in topics and partition.topic not in forwarded:
+                progress[partition] = own._replace(scanned_ms=self._scanned_ms)

@@ -371,27 +371,28 @@ class TaskWatermarks(EpochListener):
         )
         return watermark.delay_ms if watermark is not None and watermark.ages_ms else None
 
-    def get_held_time_ms(self, partition: Partition) -> int | None:
-        """Return a partition's highest event time, if its commit marker may be below that."""
+    def get_held_time_ms(self, partition: Partition, marker_ms: int) -> int | None:
+        """Return a partition's highest event time, if its commit marker is below that."""
         task = self._find_task(partition)
         at = None if task is None else (task.pending or task.watermarks).inputs.get(partition)
-        # A release repeats the last marker, although the senders may have caught up since.
-        is_sent = partition.topic in self.stages.graph.flow.sources
-        return (
-            at.base_ms if at and (is_sent or (at.base_ms or 0) > (at.watermark_ms or 0)) else None
-        )
+        if at is None or at.follows_upstream or (at.base_ms or 0) <= marker_ms:
+            return None
+        return at.base_ms
 
     def iter_outdated_held_times(self, sent: KeysView[Partition]) -> Iterator[Partition]:
         """Yield the ``sent`` partitions whose `get_held_time_ms` must be backed up now.
 
         After a crash, a watermark that was held far back would pass for that of historical input.
         The time of historical input must be exact, because no idle timeout makes up for a loss.
+        So must a time that sort keys continue from, or a record could overtake its predecessors.
         """
+        keyed = self._graph.order.sort_key_sources
         for task in self.tasks_with_pending_watermarks():
             for partition in (inputs := cast("WatermarkState", task.pending).inputs).keys() & sent:
                 at, before_ms = inputs[partition], task.watermarks.inputs[partition].highest_ms
                 if held_ms := at.highest_ms - (at.watermark_ms or 0):
-                    step_ms = 1 if at.delay_ms > HOLD_MS_MAX else _HELD_STEP_MS
+                    is_exact = at.delay_ms > HOLD_MS_MAX or partition.topic in keyed
+                    step_ms = 1 if is_exact else _HELD_STEP_MS
                     if held_ms >= step_ms and at.highest_ms // step_ms > before_ms // step_ms:
                         yield partition
 
@@ -486,10 +487,11 @@ class TaskWatermarks(EpochListener):
                     p: self._compute_partition_progress(p, at, offsets[p], limit_ms, get_timeout)
                     for p, at in watermarks.inputs.items()
                 }
+                feeds = {each.feeds for each in tables if task.id.number in each.table.parts}
+                self.upstream.scans.limit_inputs(progress, feeds)
                 task.sender_limits_ms = {p: at.limit_ms for p, at in progress.items()}
                 if merges:
                     self._hold_idle_inputs_for_merges(watermarks, progress)
-                feeds = {each.feeds for each in tables if task.id.number in each.table.parts}
                 after = watermarks
                 if (recorded := self.context.mode.recorded_watermarks) is not None:
                     after = replace(watermarks, table_watermarks=recorded(task.id, feeds))
@@ -678,7 +680,6 @@ class TaskWatermarks(EpochListener):
             topic_watermark_ms=self.upstream.quiet.get_topic_watermark_ms(
                 partition, watermark, unconfirmed_ms
             ),
-            scanned_ms=self.upstream.scans.get_limit_ms(partition.topic),
             has_results=partition.topic in self._graph.flow.result_topics,
         )
         if partition.topic not in (merged := self.stages.graph.merged_topics):
