@@ -138,7 +138,7 @@ def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
     if late.tables:
         yield (
             "with --time now, the records get the current time and count in the windows that are "
-            "open"
+            "open; to count them in their own windows, recompute with 'onceflow reset'"
         )
 
 

@@ -425,6 +425,8 @@ class DeadLetterWriter(EpochListener):
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()
         """For each agent, how many records were dead-lettered or skipped in this transaction."""
+        self._unlogged: list[tuple[SuspectedFailureRecords, str]] = []
+        """The dead letters to log once they are committed, and their errors."""
 
     def store_error(
         self,
@@ -536,17 +538,27 @@ class DeadLetterWriter(EpochListener):
         self.sender.count_engine_send(self.context.dead_letter_topic, size_bytes)
         self.written.append((culprit, error.reason))
         if _count_failure_and_should_log(self._ended, agent):
-            log.error(LogEvent.RECORD_DEAD_LETTERED, agent=agent, error=error.reason, **where)
+            self._unlogged.append((culprit, error.reason))
 
     def on_abort(self, ended: EpochEnded) -> None:
         """Forget the dead letters and failure counts of the transaction that has ended."""
         del ended
         self.written.clear()
+        self._unlogged.clear()
         self._outages.discard_uncommitted()
         self._ended.clear()
         self._failed.clear()
 
     def on_commit(self, ended: EpochEnded) -> None:
+        for (agent, _, at), error in self._unlogged:
+            log.error(
+                LogEvent.RECORD_DEAD_LETTERED,
+                agent=agent,
+                error=error,
+                topic=at.partition.topic,
+                partition=at.partition.number,
+                offset=at.offset,
+            )
         for agent, records in self._ended.items():
             if records > _LOGGED_MAX:
                 log.error(

@@ -48,7 +48,8 @@ class RunDeadLetters:
             meaning="all input is processed and committed, but the results lack these records. So "
             "the run leaves the last windows open, and exits with code 1",
             action="see 'onceflow dlq list MODULE:APP', fix the cause, replay the records, and run "
-            "again. To accept dead letters, set on_error='dead_letter'. "
+            "again. If newer input has closed their windows, recompute with 'onceflow reset' "
+            "instead. To accept dead letters, set on_error='dead_letter'. "
             "See 'onceflow docs backfills'",
         )
         return True

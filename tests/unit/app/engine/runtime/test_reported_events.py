@@ -129,6 +129,16 @@ async def test_a_retry_and_a_dead_letter_log_the_record_and_the_error(tmp_path, 
     assert dead["error"] == "ValueError: bad"
 
 
+async def test_a_dead_letter_is_logged_only_once_it_is_committed(tmp_path, caplog):
+    async with TopologyDriver(new_app(on_error="dead_letter"), tmp_path) as driver:
+        await driver.feed("words", "bad", key="k")
+        await driver._wait_for_processing()
+        assert lines(caplog, LogEvent.RECORD_FAILED)
+        assert not lines(caplog, LogEvent.RECORD_DEAD_LETTERED)
+        await driver.settle()
+        assert len(lines(caplog, LogEvent.RECORD_DEAD_LETTERED)) == 1
+
+
 @pytest.mark.parametrize(
     ("on_error", "ended"),
     [("skip", LogEvent.RECORD_SKIPPED), ("dead_letter", LogEvent.RECORD_DEAD_LETTERED)],
