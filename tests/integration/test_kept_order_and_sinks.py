@@ -117,7 +117,7 @@ def iceberg_rows(archive):
 def finish_payments(archive):
     """Process the remaining payments, and assert that each sink has each row once."""
     send_alternating(archive, "payments", range(800, PAYMENTS))
-    archive.run(SINK_WORKER, **VERSION_2)
+    archive.run(SINK_WORKER, codes=(1,), **VERSION_2)  # The database rejects some of the rows.
     totals = [
         (n, str(Decimal(sum(range(n % USERS, n + 1, USERS))).scaleb(-2))) for n in range(PAYMENTS)
     ]
