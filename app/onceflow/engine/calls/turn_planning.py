@@ -62,6 +62,7 @@ class _Subscription:
         can_overlap: Whether a record can begin while an earlier one is unfinished.
         tasks: The asyncio tasks that read it.
         tables, sinks: The tables that it has used, and the upsert sinks that it has written.
+        accessed: The names of those, except one whose first access is about to happen.
     """
 
     cursor: SubscriptionCursor
@@ -71,6 +72,7 @@ class _Subscription:
     tasks: list[asyncio.Task[Any]] = field(default_factory=list[Any])
     tables: dict[str, SharedState] = field(default_factory=dict[str, Any])
     sinks: dict[str, SharedState] = field(default_factory=dict[str, Any])
+    accessed: set[str] = field(default_factory=set[str])
 
     @property
     def state(self) -> dict[str, SharedState]:
@@ -137,6 +139,7 @@ class TurnPlanner:
         if own is not None and sink.name not in own.sinks:
             own.sinks[sink.name] = sink
             self._plan()
+            own.accessed.add(sink.name)
             if sink.conflicts.is_exclusive:
                 self._repeat(f"A record has written to {sink.name} without waiting for its turn.")
 
@@ -147,6 +150,7 @@ class TurnPlanner:
             return False
         own.tables[name] = table
         self._plan()
+        own.accessed.add(name)
         return True
 
     def _get_subscription(self, channel: Any) -> _Subscription:
@@ -177,7 +181,8 @@ class TurnPlanner:
         if not conflicts.is_watching and self._can_overlap(users):
             conflicts.watch(self)
             # Their earlier accesses are unknown, so they must stay ahead of all that follow.
-            for _, held in list_in_flight_records([each.cursor for each in users]):
+            cursors = [each.cursor for each in users if table.name in each.accessed]
+            for _, held in list_in_flight_records(cursors):
                 held.record.turn = held.record.turn or Turn(is_movable=False)
                 held.record.turn.is_movable = False
         conflicts.has_due_entries = any(e is table for e in self.punctuator.order_sensitive_tables)

@@ -199,7 +199,7 @@ class SubscriptionCursor:
         if self.gate.closed and self._is_reply_awaited(batch):
             # The first records of a partition: it had no position when the gate set its limits.
             set_drain_limit(self.gate, batch.partition)
-        self.waiters.wake(len(batch.run))
+        self.waiters.wake(len(batch.run.offsets))
 
     def throw(self, error: BaseException) -> None:
         """Raise ``error`` in a waiting reader. If no reader waits, the next reader raises it."""
