@@ -115,7 +115,8 @@ def test_undelivered_outbox_messages_arrive_once_and_in_order(archive):
     parcels = [(n, [f"t{n % 3}"]) for n in range(500)]
     assert read_lake(archive) == parcels[:200]
     send_numbers(archive, "parcels", range(400, 500))
-    archive.run("worker sinkkeep:app --until-end", data="data/sinks")
+    # The run dead-letters rows.
+    archive.run("worker sinkkeep:app --until-end", codes=(1,), data="data/sinks")
 
     shipped, expected = defaultdict(list), defaultdict(list)
     for each in read_committed_records(archive.bootstrap, "shipped", 3):
