@@ -28,7 +28,6 @@ app = onceflow.App(
     "web-orders",
     broker=os.environ.get("SHOP_BROKER", "onceflow://localhost:9092"),
     topic_partitions=4,
-    web_enabled=False,
     strict=True,
 )
 orders = app.topic("web-orders", key_type=str, value_type=Order)

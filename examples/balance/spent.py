@@ -10,7 +10,6 @@ app = onceflow.App(
     "spent",
     broker=os.environ.get("SHOP_BROKER", "onceflow://localhost:9092"),
     strict=True,
-    web_enabled=False,
 )
 orders = app.topic("spent-orders", key_type=str, value_serializer="json")
 spent = app.Table("spent", default=int)

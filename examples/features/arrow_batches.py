@@ -14,9 +14,7 @@ import pyarrow as pa
 
 import onceflow
 
-app = onceflow.App(
-    "arrow-batches", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("arrow-batches", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")  # keyed by customer
 spent = app.Table("spent", default=int)
 SCHEMA = pa.schema({"customer": pa.string(), "cents": pa.int64()})

@@ -11,7 +11,7 @@ from typing import Any
 
 import onceflow
 
-app = onceflow.App("async-io", broker="onceflow://localhost:9092", strict=True, web_enabled=False)
+app = onceflow.App("async-io", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 scored = app.topic("scored-orders", key_type=str, value_serializer="json")
 

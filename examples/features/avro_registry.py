@@ -18,7 +18,6 @@ app = onceflow.App(
     schema_registry=os.environ.get("SCHEMA_REGISTRY", "mock://examples"),
     schema_registration="allow",
     strict=True,
-    web_enabled=False,
 )
 
 

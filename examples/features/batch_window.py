@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "batch-window", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("batch-window", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=bytes, value_type=bytes)  # JSON, keyed by customer
 per_minute = app.topic("revenue-per-minute", key_type=bytes, value_serializer="raw")
 revenue = app.windowed_aggregate(

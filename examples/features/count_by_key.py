@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "count-by-key", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("count-by-key", broker="onceflow://localhost:9092", strict=True)
 views = app.topic("views", key_type=str, value_serializer="json")  # keyed by page
 view_counts = app.topic("view-counts", key_type=str, value_type=int)
 counts = app.Table("counts", default=int)

@@ -13,7 +13,6 @@ app = onceflow.App(
     broker="onceflow://localhost:9092",
     retries_max=2,
     strict=True,
-    web_enabled=False,
 )
 transfers = app.topic("transfers", key_type=str, value_serializer="json")  # keyed by account
 balances = app.Table("balances", default=int)

@@ -20,9 +20,7 @@ class PageView(faust.Record):
     page: str
 
 
-app = onceflow.App(
-    "deduplication", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("deduplication", broker="onceflow://localhost:9092", strict=True)
 events = app.topic("events", key_type=str, value_type=PageView)  # keyed by user
 unique_events = app.topic("unique-events", key_type=str, value_type=PageView)
 

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 import onceflow
 from onceflow.sinks import Files
 
-app = onceflow.App("file-sink", broker="onceflow://localhost:9092", strict=True, web_enabled=False)
+app = onceflow.App("file-sink", broker="onceflow://localhost:9092", strict=True)
 events = app.topic("events", value_serializer="json")
 archive = Files(
     "archive",

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "filter-and-map", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("filter-and-map", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 large_orders = app.topic("large-orders", key_type=str, value_serializer="json")
 

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "foreign-key-join", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("foreign-key-join", broker="onceflow://localhost:9092", strict=True)
 order_changes = app.topic("order-changes", key_type=str, value_serializer="json")
 customer_changes = app.topic("customer-changes", key_type=str, value_serializer="json")
 enriched = app.topic("enriched-orders", key_type=str, value_serializer="json")

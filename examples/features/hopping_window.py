@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "hopping-window", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("hopping-window", broker="onceflow://localhost:9092", strict=True)
 requests = app.topic("requests", key_type=str, value_serializer="json")  # keyed by client
 rates = app.topic("request-rates", key_type=str, value_serializer="json")
 

@@ -25,9 +25,7 @@ from onceflow.sinks import Iceberg
 
 CATALOG = {"uri": "sqlite:///catalog.db", "warehouse": f"file://{Path.cwd()}/lake"}
 
-app = onceflow.App(
-    "iceberg-sink", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("iceberg-sink", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 lake = Iceberg("shop.orders", catalog=CATALOG, commit_interval=60)
 

@@ -12,7 +12,7 @@ from onceflow.sinks import Kafka, KafkaRecord
 
 LARGE_CENTS = 10_000
 
-app = onceflow.App("kafka-sink", broker="onceflow://localhost:9092", strict=True, web_enabled=False)
+app = onceflow.App("kafka-sink", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 head_office = Kafka("localhost:9192", topic="large-orders", key_type=str, value_serializer="json")
 

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "keyed-timers", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("keyed-timers", broker="onceflow://localhost:9092", strict=True)
 heartbeats = app.topic("heartbeats", key_type=str, value_serializer="json")  # keyed by device
 offline = app.topic("offline", key_type=str, value_serializer="json")
 

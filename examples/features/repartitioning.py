@@ -10,9 +10,7 @@ from typing import Any
 
 import onceflow
 
-app = onceflow.App(
-    "repartitioning", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("repartitioning", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 revenue = app.Table("revenue", default=int)
 

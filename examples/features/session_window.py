@@ -10,9 +10,7 @@ import operator
 
 import onceflow
 
-app = onceflow.App(
-    "session-window", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("session-window", broker="onceflow://localhost:9092", strict=True)
 clicks = app.topic("clicks", key_type=str, value_serializer="json")  # keyed by user
 visits = app.topic("visits", key_type=str, value_serializer="json")
 

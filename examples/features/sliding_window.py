@@ -9,9 +9,7 @@ import operator
 
 import onceflow
 
-app = onceflow.App(
-    "sliding-window", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("sliding-window", broker="onceflow://localhost:9092", strict=True)
 payments = app.topic("payments", key_type=str, value_serializer="json")  # keyed by card
 alerts = app.topic("alerts", key_type=str, value_type=int)
 spent = app.Table("spent", default=int).sliding(600, merge=operator.add, grace=10)

@@ -19,7 +19,7 @@ class Cart:
     items: list[str]
 
 
-app = onceflow.App("state-ttl", broker="onceflow://localhost:9092", strict=True, web_enabled=False)
+app = onceflow.App("state-ttl", broker="onceflow://localhost:9092", strict=True)
 selections = app.topic("selections", key_type=str, value_type=str)  # keyed by customer
 abandoned = app.topic("abandoned-carts", key_type=str, value_type=Cart)
 

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "stream-stream-join", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("stream-stream-join", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 payments = app.topic("payments", key_type=str, value_serializer="json")
 paid = app.topic("paid", key_type=str, value_serializer="json")

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "stream-table-join", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("stream-table-join", broker="onceflow://localhost:9092", strict=True)
 price_changes = app.topic("price-changes", key_type=str, value_serializer="json")
 sales = app.topic("sales", key_type=str, value_serializer="json")
 priced_sales = app.topic("priced-sales", key_type=str, value_serializer="json")

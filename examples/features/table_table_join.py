@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "table-table-join", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("table-table-join", broker="onceflow://localhost:9092", strict=True)
 profile_changes = app.topic("profile-changes", key_type=str, value_serializer="json")
 setting_changes = app.topic("setting-changes", key_type=str, value_serializer="json")
 users = app.topic("users", key_type=str, value_serializer="json")

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "temporal-join", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("temporal-join", broker="onceflow://localhost:9092", strict=True)
 rate_changes = app.topic("rate-changes", key_type=str, value_serializer="json")  # keyed by currency
 payments = app.topic("payments", key_type=str, value_serializer="json")  # keyed by currency
 converted = app.topic("converted", key_type=str, value_serializer="json")

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App(
-    "tumbling-window", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("tumbling-window", broker="onceflow://localhost:9092", strict=True)
 sales = app.topic("sales", key_type=str, value_serializer="json", time="at")  # keyed by store
 per_minute = app.topic("revenue-per-minute", key_type=str, value_serializer="json")
 

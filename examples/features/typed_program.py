@@ -18,9 +18,7 @@ class Order(faust.Record):
     cents: int
 
 
-app = onceflow.App(
-    "typed-program", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("typed-program", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_type=Order)  # Topic[str, Order], keyed by customer
 totals = app.topic("totals", key_type=str, value_type=int)  # Topic[str, int]
 spent = app.Table("spent", key_type=str, default=int)  # Table[str, int]

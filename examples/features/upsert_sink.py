@@ -11,9 +11,7 @@ from collections.abc import AsyncIterator
 import onceflow
 from onceflow.sinks import SQLite
 
-app = onceflow.App(
-    "upsert-sink", broker="onceflow://localhost:9092", strict=True, web_enabled=False
-)
+app = onceflow.App("upsert-sink", broker="onceflow://localhost:9092", strict=True)
 orders = app.topic("orders", key_type=str, value_serializer="json")  # keyed by customer
 spent = app.Table("spent", default=int)
 totals = SQLite(

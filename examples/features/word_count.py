@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App("word-count", broker="onceflow://localhost:9092", strict=True, web_enabled=False)
+app = onceflow.App("word-count", broker="onceflow://localhost:9092", strict=True)
 lines = app.topic("lines", value_type=str, value_serializer="raw")
 words = app.topic("words", key_type=str, value_type=int)
 counts = app.Table("counts", default=int)

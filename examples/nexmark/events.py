@@ -21,7 +21,6 @@ app = onceflow.App(
     broker=os.environ.get("NEXMARK_BROKER", "onceflow://localhost:9092"),
     topic_partitions=4,
     strict=True,
-    web_enabled=False,
 )
 
 

@@ -46,7 +46,6 @@ app = onceflow.App(
     rebuild=[] if version == 1 else ["by-weather", "aircraft"],
     broker=os.environ.get("ONCEFLOW_DEMO_BROKER", "onceflow://127.0.0.1:9092"),
     topic_partitions=4,
-    web_enabled=False,  # there are no web views to serve
     strict=True,
 )
 

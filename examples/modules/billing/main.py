@@ -7,7 +7,7 @@ from billing.rating import Rating
 
 def create_app(cents_per_unit: int = 10) -> onceflow.App:
     """Return a new application with all its services."""
-    app = onceflow.App("billing", strict=True, web_enabled=False)
+    app = onceflow.App("billing", strict=True)
     rating = Rating(app, cents_per_unit)
     Ledger(app, rating.rated)
     return app

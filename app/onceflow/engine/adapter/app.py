@@ -155,7 +155,7 @@ class App(faust.App):
     Every onceflow setting is also a keyword argument. A new application should choose these two:
 
     - `strict=True` stops a worker at a likely mistake, such as a renamed table, instead of logging
-      a warning. It needs `web_enabled=False` or a `web_bind`.
+      a warning.
     - `on_error` says what happens to a record whose agent raises an exception. By default, the
       record is retried three times and then goes to the dead-letter queue.
 
@@ -193,7 +193,6 @@ class App(faust.App):
             broker="onceflow://localhost:9092",
             topic_partitions=8,
             strict=True,
-            web_enabled=False,
         )
         ```
     """
