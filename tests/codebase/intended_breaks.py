@@ -25,6 +25,7 @@ _EVENTS = (
     "sink_time_suspicious",
     "table_begins_late",
     "update_lost",
+    "web_server_exposed",
 )
 
 ANNOUNCED: dict[str, tuple[str, ...]] = {

@@ -98,14 +98,14 @@ class DiagnosticKind(StrEnum):
     """A declared topic does not exist yet, and its name differs from that of another topic only in
     case, in separators or by one mistyped letter."""
 
-    WEB_SERVER_EXPOSED = _row(
-        "web_server_exposed",
-        Severity.SUSPICION,
-        "Pass ``web_enabled=False`` if the application has no web views. Otherwise set "
-        '``web_bind``, for example to ``"127.0.0.1"``.',
+    WEB_LOOPBACK_ONLY = _row(
+        "web_loopback_only",
+        Severity.ADVICE,
+        'Set ``web_bind="0.0.0.0"`` to serve the views to other hosts, without authentication, or '
+        '``web_bind="127.0.0.1"`` to confirm the default.',
     )
-    """Faust's web server listens on all interfaces, which is its default. It has no
-    authentication."""
+    """The application has web views and no ``web_bind``, so they are served on loopback only.
+    Neither clients nor workers on other hosts, or in other containers, can reach them."""
 
     ORDER_NOT_KEPT = _row(
         "order_not_kept",

@@ -54,8 +54,7 @@ class LogEvent(StrEnum):
     """warning: The default port of Faust's web server is in use. The web views are served on the
     port in ``used`` instead.
 
-    Action: Set Faust's ``web_port``, or ``web_enabled=False`` if the application has no web
-    views."""
+    Action: Set Faust's ``web_port``."""
 
     WORKER_STARTED = "worker_started"
     """info: The worker has started. The line has the brokers, the data directory, and the versions

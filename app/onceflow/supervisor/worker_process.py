@@ -103,7 +103,7 @@ def assign_worker_port_and_datadir(app: Any, part: int) -> Path:
         part: The worker's number within its supervisor, starting at 0.
     """
     from onceflow.engine.adapter.faust_settings import is_setting_explicit  # noqa: PLC0415 - as above
-    from onceflow.engine.adapter.web_port_selection import set_web_port  # noqa: PLC0415
+    from onceflow.engine.adapter.web_server import set_web_port  # noqa: PLC0415
 
     if is_setting_explicit(app, "web_port"):
         set_web_port(app, app.conf.web_port + part)

@@ -146,6 +146,7 @@ def install_engine(app: AppT, conf: Any) -> None:
     from onceflow.engine.adapter.stream import Stream  # noqa: PLC0415
     from onceflow.engine.adapter.topic import Topic  # noqa: PLC0415
     from onceflow.engine.adapter.view_router import Router  # noqa: PLC0415
+    from onceflow.engine.adapter.web_server import apply_web_defaults  # noqa: PLC0415
     from onceflow.engine.adapter.worker import Worker  # noqa: PLC0415
     from onceflow.engine.execution.channel_event import ChannelEvent  # noqa: PLC0415
     from onceflow.engine.serde.schema_codec import install_schema_formats  # noqa: PLC0415
@@ -188,8 +189,9 @@ def install_engine(app: AppT, conf: Any) -> None:
     conf.store = STORE
     if not has_custom_worker_class(app):
         conf.Worker = Worker
+    apply_web_defaults(app, conf)
     if not is_setting_explicit(app, "web", conf):
-        DRIVERS.aliases[SCHEME] = "onceflow.engine.adapter.web_port_selection:Web"
+        DRIVERS.aliases[SCHEME] = "onceflow.engine.adapter.web_server:Web"
         conf.web = f"{SCHEME}://"
 
 

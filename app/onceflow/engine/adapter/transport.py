@@ -23,14 +23,13 @@ from onceflow.engine.adapter.faust_settings import (
 )
 from onceflow.engine.adapter.reply_consumer import ReplyConsumer, ReplyReader
 from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
+from onceflow.engine.adapter.web_server import report_loopback_only
 from onceflow.engine.clients.producer_cluster import SeparateBrokers
 from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
-from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.settings import (
     BROKER_VARIABLE,
     FAUST_BROKER_VARIABLE,
@@ -195,7 +194,7 @@ class Transport(FaustTransport):
         )
         record_read_settings(app)
         self.runtime.clients.unchecked_brokers = _find_separate_brokers(app)
-        self.runtime.context.declaration_checks.append(partial(_check_web_exposure, app))
+        self.runtime.context.declaration_checks.append(partial(report_loopback_only, app))
         self.replies = ReplyReader(self.runtime)
         self.components = self.runtime.components
         self.components.register(self.replies)
@@ -259,14 +258,3 @@ def load_settings(app: AppT, url: list[URL]) -> Settings:
         )
     except ConfigError as error:
         raise ConfigError(f"{error}{format_setting_origins(app, str(error))}") from None
-
-
-def _check_web_exposure(app: AppT) -> None:
-    """Report a web server that listens on all interfaces only because that is the default."""
-    conf = app.conf
-    is_listening = conf.web_enabled and conf.web_transport.scheme == "tcp"
-    if is_listening and not is_setting_explicit(app, "web_bind"):
-        get_context(app).diagnostics.report(
-            DiagnosticKind.WEB_SERVER_EXPOSED,
-            meaning="Faust's web server listens on all interfaces, without authentication",
-        )

@@ -15,6 +15,7 @@ from http import HTTPStatus
 from itertools import islice
 from typing import Any, cast
 
+from aiohttp import ClientConnectorError
 from faust.app.router import Router as FaustRouter
 from faust.exceptions import SameNode
 from faust.types.web import Request, Response, Web
@@ -22,6 +23,7 @@ from faust.web.exceptions import ServiceUnavailable, WebError
 from yarl import URL
 
 from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.adapter.web_server import DEFAULT_BIND
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_base import StoredTable
@@ -180,18 +182,33 @@ class Router(FaustRouter):
             endpoint = await get_runtime(self.app).queries.find_owner_endpoint(task)
         except Unanswered:
             raise ServiceUnavailable from None
-        worker = URL(endpoint.web_url)
-        async with self.app.http_client.request(
-            method=request.method,
-            headers={**request.headers, _ROUTED_HEADER: "1"},
-            url=request.url.with_host(str(worker.host)).with_port(worker.port),
-            data=await request.read(),
-        ) as response:
-            return web.bytes(
-                await response.read(),
-                content_type=response.content_type,
-                status=response.status,
-            )
+        return await self._relay_request(URL(endpoint.web_url), web, request)
+
+    async def _relay_request(self, worker: URL, web: Web, request: Any) -> Response:
+        """Repeat a request at the worker with the canonical URL ``worker``."""
+        conf = self.app.conf
+        # A host's name need not resolve to the loopback address on which its workers listen.
+        is_on_loopback = conf.web_bind == DEFAULT_BIND and worker.host == conf.web_host
+        host = DEFAULT_BIND if is_on_loopback else worker.host
+        try:
+            async with self.app.http_client.request(
+                method=request.method,
+                headers={**request.headers, _ROUTED_HEADER: "1"},
+                url=request.url.with_host(str(host)).with_port(worker.port),
+                data=await request.read(),
+                server_hostname=worker.host,
+            ) as response:
+                return web.bytes(
+                    await response.read(),
+                    content_type=response.content_type,
+                    status=response.status,
+                )
+        except ClientConnectorError as error:
+            raise ServiceUnavailable(
+                "The worker that owns the key is not reachable, so the request was not forwarded. "
+                'Workers on different hosts need web_bind="0.0.0.0", because web views listen on '
+                "loopback by default."
+            ) from error
 
     def table_metadata(self, table_name: str) -> Any:
         """Always raise `KeyOwnerUnknown`, because the router cannot list a table's workers."""

@@ -219,7 +219,6 @@ ELSEWHERE = {
         "repartition_topic_shared": "simulation/stored_edges.py",
     },
     "suspicion": {
-        "web_server_exposed": "unit/app/engine/runtime/test_diagnostics.py",
         "state_abandoned": "simulation/test_redeployments.py",
         "state_reinterpreted": "simulation/test_redeployments.py",
         "field_renamed": "simulation/test_redeployments.py",
@@ -245,6 +244,7 @@ ELSEWHERE = {
         "copy_is_standby": "simulation/suffixed_copies.py",
         "added_table_missing": "simulation/test_redeployments.py",
         "pattern_records_lost": "integration/test_topic_patterns.py",
+        "web_loopback_only": "unit/app/engine/adapter/test_web_server.py",
         "history_skipped": "simulation/test_topic_advice.py",
     },
 }

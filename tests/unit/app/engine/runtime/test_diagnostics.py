@@ -156,16 +156,6 @@ async def test_an_aggregate_reports_a_field_that_needs_a_repartition(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("settings", "count"), [({}, 1), ({"web_enabled": False}, 0), ({"web_bind": "0.0.0.0"}, 0)]
-)
-def test_only_the_default_address_of_the_web_server_is_reported(tmp_path, settings, count):
-    context = get_context(create(tmp_path, COUNTS, "pass", **settings))
-    for check in context.declaration_checks:
-        check()
-    assert [each.name for each in context.diagnostics.found] == ["web_server_exposed"] * count
-
-
-@pytest.mark.parametrize(
     ("ignored", "count"),
     [("table_key_split", 0), ("table_key_split:t", 0), ("table_key_split:u", 1)],
 )
