@@ -24,6 +24,7 @@ _EVENTS = (
     "records_reordered",
     "sink_time_suspicious",
     "table_begins_late",
+    "tls_not_used",
     "update_lost",
     "web_server_exposed",
 )

@@ -28,7 +28,7 @@ LEVELS_KEPT = {
     "warning": """
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced sink_table_changed
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
-        sensor_failed tls_not_used fetch_stalled agent_starts_late
+        sensor_failed fetch_stalled agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced record_skipped record_passed_on
         dead_letters_not_counted data_file_damaged
         window_bounds_kept retry_overtaken

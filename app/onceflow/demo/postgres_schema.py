@@ -28,6 +28,7 @@ from onceflow.demo.topic_and_table_names import (
 )
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.observe.redaction import redact_quoted_text
+from onceflow.sinks.postgresql.tls import add_tls_defaults, add_tls_remedies
 
 if TYPE_CHECKING:
     from onceflow.demo.expected_results import Row
@@ -188,14 +189,15 @@ class DemoPostgresSchema:
     @contextmanager
     def _connect(self) -> Generator[psycopg.Connection[tuple[Any, ...]]]:
         try:
-            with psycopg.connect(
-                self.dsn, autocommit=True, connect_timeout=_CONNECT_S
-            ) as connection:
+            parameters = add_tls_defaults(
+                conninfo.conninfo_to_dict(self.dsn, connect_timeout=_CONNECT_S)
+            )
+            with psycopg.connect(autocommit=True, **parameters) as connection:
                 connection.execute(f"SET statement_timeout = {_STATEMENT_MS}".encode())
                 connection.execute(f"SET lock_timeout = {_LOCK_MS}".encode())
                 yield connection
         except psycopg.Error as error:
-            reason = _format_error(error)
+            reason = add_tls_remedies(_format_error(error))
             raise Unreachable(
                 f"request to PostgreSQL ({self.description}) failed: {reason}"
             ) from error

@@ -19,7 +19,6 @@ from __future__ import annotations
 import base64
 import binascii
 import hmac
-import ipaddress
 import re
 import socket
 import ssl
@@ -29,6 +28,7 @@ from urllib.parse import urlsplit
 
 from onceflow.errors import ConfigError
 from onceflow.limits import HTTP_TOKEN_CHARS_MIN
+from onceflow.loopback import is_loopback
 from onceflow.settings import HttpExposure
 from onceflow_consensus.text_decoding import EncodingError, decode_text
 
@@ -213,14 +213,6 @@ def parse_auth_token(authorization: str) -> str:
     except binascii.Error, UnicodeDecodeError:
         return ""
     return decoded.partition(":")[2]
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a host is a loopback address or the name ``localhost``."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def is_local_host_header(host: str) -> bool:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cache
 from typing import Any, Literal
 
 from confluent_kafka import libversion
@@ -25,10 +24,6 @@ from onceflow.errors import ConfigError
 from onceflow.ids import GroupProtocol
 from onceflow.kafka.authentication_state import AuthenticationState, get_authentication_state
 from onceflow.limits import BATCH_BYTES
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
-
-log = EventLogger(__name__)
 
 Isolation = Literal["read_committed", "read_uncommitted"]
 """The values of librdkafka's ``isolation.level``."""
@@ -164,6 +159,7 @@ class ClientConfig:
     Attributes:
         bootstrap_servers: A comma-separated list of ``host:port`` addresses.
         options: The user's librdkafka options. They are validated when this object is created.
+            Without ``security.protocol``, options for TLS or SASL turn on TLS.
         client_id: The ``client.id``, which appears in the brokers' logs and quotas.
         group: The application id, which is the name of the consumer group. Manually assigned
             consumers use this name too, although they never join the group. librdkafka looks up
@@ -198,9 +194,8 @@ class ClientConfig:
                     "it could break exactly-once processing, so remove it. See "
                     "'onceflow docs reference/kafka'."
                 )
-        unused = next((name for name in self.options if name.startswith("ssl.")), None)
-        if unused is not None and "security.protocol" not in self.options:
-            _warn_of_unused_tls_options(unused)
+        if "security.protocol" not in self.options and (implied := _imply_protocol(self.options)):
+            object.__setattr__(self, "options", {**self.options, "security.protocol": implied})
 
     @property
     def authentication(self) -> AuthenticationState:
@@ -216,17 +211,15 @@ class ClientConfig:
         return f"ClientConfig({self.bootstrap_servers!r}, options named: [{named}])"
 
 
-@cache
-def _warn_of_unused_tls_options(option: str) -> None:
-    """Warn once that an ``ssl.*`` option is ignored because ``security.protocol`` is not set.
+def _imply_protocol(options: Mapping[str, str]) -> str | None:
+    """Return the encrypted ``security.protocol`` in which the options have an effect, if any.
 
-    The connection is then plaintext. It exposes no credentials, because SASL is also disabled.
+    By default, librdkafka would ignore them and use plaintext.
     """
-    log.warning(
-        LogEvent.TLS_NOT_USED,
-        option=option,
-        action="set security.protocol to SSL or SASL_SSL, or to PLAINTEXT if that is intended",
-    )
+    words = {word for name in options for word in name.replace("_", ".").split(".")}
+    if "sasl" in words or "oauth_cb" in options:
+        return "SASL_SSL"
+    return "SSL" if "ssl" in words else None
 
 
 @dataclass(frozen=True, slots=True)

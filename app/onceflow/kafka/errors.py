@@ -400,6 +400,16 @@ _LOGIN_REJECTED_CODES: frozenset[int] = frozenset(
         KafkaError.UNSUPPORTED_SASL_MECHANISM,
     }
 )
+_UNTRUSTED_BROKER_REMEDY = (
+    "To trust the brokers, set ssl.ca.location to their CA, and use host names from their "
+    "certificates. To connect without verification, set enable.ssl.certificate.verification=false"
+)
+_UNREACHABLE_BROKER_REMEDY = (
+    "Check that the brokers are running, that their bootstrap and advertised addresses are "
+    "reachable from this host, and that security.protocol matches their listener (options for TLS "
+    "or SASL imply TLS, unless it is PLAINTEXT or SASL_PLAINTEXT)"
+)
+
 _CERTIFICATE_REFUSED = re.compile("alert (certificate required|bad certificate)")
 """Matches OpenSSL's alerts for a client certificate that is missing or untrusted."""
 
@@ -606,8 +616,8 @@ class ConnectionMonitor:
         if auth_error is not None:
             return auth_error
         detail = f" Last client error: {self.last.str()}." if self.last is not None else ""
+        is_untrusted = "certificate verify failed" in detail
+        remedy = _UNTRUSTED_BROKER_REMEDY if is_untrusted else _UNREACHABLE_BROKER_REMEDY
         return Unreachable(
-            f"{operation}: no response within {timeout_s:g} s. No data is lost.{detail} Check "
-            "that the brokers are running, that their bootstrap and advertised addresses are "
-            "reachable from this host, and that security.protocol matches their listener"
+            f"{operation}: no response within {timeout_s:g} s. No data is lost.{detail} {remedy}"
         )

@@ -511,13 +511,6 @@ class LogEvent(StrEnum):
     ``onceflow reset``.
     """
 
-    TLS_NOT_USED = "tls_not_used"
-    """warning: The TLS option ``option`` is set, but the connection does not use TLS. The traffic
-    is unencrypted, and the server is not verified.
-
-    Action: Change the configuration as the log line's ``action`` field describes.
-    """
-
     SENSOR_FAILED = "sensor_failed"
     """warning: A Faust sensor's hook or an OpenTelemetry call raised ``error``. ``sensor``
     names the sensor. Record processing is not affected. The event is logged at most once a

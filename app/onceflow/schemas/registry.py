@@ -18,8 +18,6 @@ from uuid import UUID
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
-from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import has_unescaped_url_credentials
 from onceflow.public_names import get_public_name
 from onceflow.schemas.registered_schema import (
@@ -29,8 +27,6 @@ from onceflow.schemas.registered_schema import (
     RegisteredSchema,
     SchemaDefinition,
 )
-
-log = EventLogger(__name__)
 
 _REQUEST_TIMEOUT_S: Final = 10
 """The timeout of one request to the Schema Registry."""
@@ -93,7 +89,7 @@ class RegistryClient:
                 "bearer.auth.identity.pool.id": "",
             }
         if tls is not None:
-            _check_urls_use_tls(url, token)
+            _check_urls_use_tls(url)
             folder = Path(tls)
             options["ssl.ca.location"] = str(folder / "ca.crt")
             if (folder / "tls.crt").exists():
@@ -239,10 +235,16 @@ class RegistryClient:
                 return None
             raise self._translate_error(error) from error
         except (OSError, ValueError, self._transport_error_class) as error:
+            remedy = (
+                "To trust it, put its CA into schema_registry_tls or SSL_CERT_FILE, and use a host "
+                "name from its certificate. To connect without TLS, use an http:// URL."
+                if "CERTIFICATE_VERIFY_FAILED" in str(error)
+                else "Check that the registry is running."
+            )
             raise Unreachable(
                 f"The schema registry {self.address} is unavailable: "
                 f"{error or get_public_name(type(error))}. Records that need it wait and do not "
-                "count as failed. Check that the registry is running."
+                f"count as failed. {remedy}"
             ) from error
         self._has_authenticated = True
         return response
@@ -293,22 +295,11 @@ def _check_registry_urls(urls: str) -> None:
             )
 
 
-def _check_urls_use_tls(urls: str, token: str | None) -> None:
-    """Warn if a registry URL uses ``http://`` although TLS certificates are configured.
-
-    Raise ConfigError instead if credentials would be sent unencrypted.
-    """
-    if not any(url.strip().startswith("http://") for url in urls.split(",")):
-        return
-    # The client sends the login of the first URL to all of them.
-    if token is not None or "@" in urls:
+def _check_urls_use_tls(urls: str) -> None:
+    """Raise `ConfigError` if a URL would not use the configured TLS certificates."""
+    if any(urlsplit(url.strip()).scheme == "http" for url in urls.split(",")):
         raise ConfigError(
             "schema_registry_tls is set, but schema_registry has an http:// URL, so the server "
-            "would not be verified and credentials would be sent unencrypted. No records were "
-            "processed. Use https://, or unset schema_registry_tls."
+            "would not be verified and nothing would be encrypted. No records were processed. "
+            "Use https://, or unset schema_registry_tls."
         )
-    log.warning(
-        LogEvent.TLS_NOT_USED,
-        option="schema_registry_tls",
-        action="use https:// in schema_registry, or unset schema_registry_tls",
-    )

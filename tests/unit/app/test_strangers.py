@@ -1,29 +1,34 @@
-"""Clients configured with a CA send nothing to servers that it does not verify."""
+"""Clients send nothing to a server that they have not verified, unless the user allows it."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 import threading
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 
-import certifi
+import faust
 import psycopg
 import pytest
 from confluent_kafka.admin import AdminClient
-from faust.auth import SASLCredentials
+from faust.auth import GSSAPICredentials, SASLCredentials
+from faust.types.auth import AuthProtocol
 
 import onceflow
 from harness.programs.certificates import CertificateAuthority
+from onceflow.demo.postgres_schema import DemoPostgresSchema
 from onceflow.engine.adapter.transport import load_settings
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, Unreachable
 from onceflow.http.query_api import QueryClient, StateQuery, Unanswered
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, build_admin_config
+from onceflow.kafka.errors import ConnectionMonitor
+from onceflow.observe.redaction import redact_text
 from onceflow.schemas.registry import RegistryClient
 from onceflow.sinks.mysql import session as mysql_session
 from onceflow.sinks.postgresql import session as postgresql_session
+from onceflow.sinks.postgresql.tls import add_tls_defaults
 
 BYTES = 4096
 CLIENT_SSL = 1 << 11
@@ -123,7 +128,7 @@ def kafka_with(port, options):
 
 
 def kafka(port, authority):
-    return kafka_with(port, {"security.protocol": "SSL", "ssl.ca.location": str(authority)})
+    return kafka_with(port, {"ssl.ca.location": str(authority)})
 
 
 def kafka_by_faust(port, authority):
@@ -190,35 +195,217 @@ def test_mysql_checks_the_name_of_the_server_where_that_is_wanted(authorities):
         assert told
 
 
-@pytest.mark.parametrize("options", ["ssl_verify_identity=true", "ssl_ca=x&ssl_verify_identity=1"])
-def test_host_name_verification_requires_a_ca_and_a_valid_flag(options):
-    with pytest.raises(ConfigError, match=r"requires ssl_ca|must be true or false"):
-        mysql_session.parse_dsn(f"mysql://shop@db/shop?{options}")
+@pytest.mark.parametrize(
+    "options",
+    ["ssl_mode=off", "ssl_verify_identity=1", "ssl_mode=disabled&ssl_verify_identity=true"],
+)
+def test_an_unclear_mode_of_mysql_is_rejected(options):
+    with pytest.raises(ConfigError, match="must be"):
+        onceflow.sinks.MySQL(f"mysql://shop@db/shop?{options}", table="sales")
 
 
-def test_a_chosen_mode_of_postgresql_stays(monkeypatch):
-    def mode(dsn):
-        return postgresql_session.PostgreSQLSession(dsn)._parameters.get("sslmode")
-
-    monkeypatch.delenv("PGSSLMODE", raising=False)
-    assert mode("host=db") is None
-    assert mode("host=db sslrootcert=ca.pem") == "verify-ca"
-    assert mode("host=db sslrootcert=ca.pem sslmode=prefer") == "prefer"
-    assert mode("host=db sslrootcert=system") is None
-    monkeypatch.setenv("PGSSLROOTCERT", "ca.pem")
-    assert mode("host=db") == "verify-ca"
-    monkeypatch.setenv("PGSSLMODE", "verify-full")
-    assert mode("host=db") is None
+@pytest.fixture(autouse=True)
+def _no_defaults_of_this_machine(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name in [name for name in os.environ if name.startswith("PG")]:
+        monkeypatch.delenv(name)
 
 
-def test_certificates_without_tls_are_rejected_only_if_a_secret_would_be_exposed(caplog, tmp_path):
-    ClientConfig("127.0.0.1:1", {"ssl.ca.location": "ca.pem", "security.protocol": "PLAINTEXT"})
-    assert "tls_not_used" not in caplog.text
-    ClientConfig("127.0.0.1:1", {"ssl.crl.location": "revoked.pem"})
-    (tmp_path / "ca.crt").write_bytes(Path(certifi.where()).read_bytes())
-    RegistryClient("http://127.0.0.1:1", tls=str(tmp_path))
-    assert caplog.text.count("tls_not_used") == 2
+@pytest.fixture
+def remote(monkeypatch, authorities):
+    """Let the name db.test lead to loopback, and make our CA the system's."""
+    resolve = socket.getaddrinfo
+
+    def resolve_to_loopback(_host, *more, **named):
+        return resolve("127.0.0.1", *more, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_loopback)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authorities[0].certificate))
+    monkeypatch.setattr(mysql_session._SharedTlsConnection, "_contexts", {})
+
+
+def start(session):
+    """Open a session as a starting worker does, and return its error."""
+    with pytest.raises((ConfigError, Unreachable)) as error, session.connect_for_startup_checks(""):
+        pytest.fail("the mock accepts no login")
+    return error.value
+
+
+def remote_mysql(port, options=""):
+    dsn = f"mysql://shop:secret@db.test:{port}/shop?{options}"
+    return start(mysql_session.MySQLSession(mysql_session.parse_dsn(dsn), 1))
+
+
+def remote_postgresql(port, options=""):
+    dsn = f"postgresql://shop:secret@db.test:{port}/shop?{options}"
+    return start(postgresql_session.PostgreSQLSession(dsn))
+
+
+def several_hosts(port, options=""):
+    dsn = f"postgresql://shop:secret@db.test:{port},db2.test:{port}/shop?{options}"
+    return start(postgresql_session.PostgreSQLSession(dsn))
+
+
+REMOTE = {
+    remote_mysql: (as_mysql, "ssl_ca=", "ssl_mode=required", "ssl_mode=disabled"),
+    remote_postgresql: (as_postgresql, "sslrootcert=", "sslmode=require", "sslmode=disable"),
+    several_hosts: (as_postgresql, "sslrootcert=", "sslmode=require", "sslmode=disable"),
+}
+
+
+@pytest.mark.usefixtures("remote")
+@pytest.mark.parametrize("fault", ["other CA", "other name", "no TLS"])
+@pytest.mark.parametrize("client", REMOTE)
+def test_a_remote_database_is_verified_and_each_remedy_works(client, fault, authorities):
+    greet, trust, unverified, plaintext = REMOTE[client]
+    ours, others = authorities
+    files = None
+    if fault == "other CA":
+        files = others.files("db", names="DNS:db.test")
+    elif fault == "other name":
+        files = ours.files("db", names="DNS:elsewhere.test")
+    with server(greet, files) as (port, told):
+        error = client(port)
+    assert not told
+    assert type(error) is ConfigError
+    for remedy in (trust, unverified, plaintext):
+        assert redact_text(str(error)).count(remedy) == 1
+    remedies = {plaintext: True, unverified: files is not None}
+    remedies[f"{trust}{others.certificate}"] = fault == "other CA"
+    for remedy, logs_in in remedies.items():
+        with server(greet, files) as (port, told):
+            client(port, remedy)
+        assert bool(told) == logs_in, remedy
+
+
+@pytest.mark.usefixtures("remote")
+@pytest.mark.parametrize("client", REMOTE)
+def test_the_cas_of_the_system_are_trusted(client, authorities):
+    with server(REMOTE[client][0], authorities[0].files("db", names="DNS:db.test")) as (port, told):
+        client(port)
+    assert told
+
+
+@pytest.mark.usefixtures("remote")
+@pytest.mark.parametrize("client", REMOTE)
+def test_a_missing_ca_file_is_a_configuration_error(client, authorities, tmp_path):
+    greet, trust, *_ = REMOTE[client]
+    with server(greet, authorities[0].files("db", names="DNS:db.test")) as (port, told):
+        error = client(port, f"{trust}{tmp_path}/missing.crt")
+    assert not told
+    assert type(error) is ConfigError
+    assert "missing.crt" in str(error)
+
+
+@pytest.mark.usefixtures("remote")
+def test_the_demo_verifies_a_remote_database():
+    with server(as_postgresql, None) as (port, told), pytest.raises(Unreachable, match="sslmode="):
+        DemoPostgresSchema(f"host=db.test port={port} user=shop", "demo").create()
+    assert not told
+
+
+@pytest.mark.parametrize(
+    ("parameters", "environ", "mode"),
+    [
+        ({}, {}, "prefer"),
+        ({"host": "/run/postgresql,@abstract,localhost,::1"}, {}, "prefer"),
+        ({"host": "localhost", "sslrootcert": "ca.pem"}, {}, "verify-ca"),
+        ({"host": "localhost", "sslrootcert": "system"}, {}, "verify-full"),
+        ({"host": "db.test", "hostaddr": "127.0.0.1"}, {}, "verify-full"),
+        ({"host": "localhost", "hostaddr": "192.0.2.1"}, {}, "verify-full"),
+        ({"host": "localhost,db.test"}, {}, "verify-full"),
+        ({"host": "db.test", "sslmode": "prefer"}, {}, "prefer"),
+        ({"host": "db.test"}, {"PGSSLMODE": "prefer"}, "prefer"),
+        ({"host": "db.test"}, {"PGSSLROOTCERT": "ca.pem"}, "verify-full"),
+        ({}, {"PGHOST": "db.test"}, "verify-full"),
+        ({}, {"PGHOSTADDR": "192.0.2.1"}, "verify-full"),
+        ({}, {"PGSERVICE": "remote"}, "verify-full"),
+        ({}, {"PGSERVICE": "chosen"}, "prefer"),
+        ({"service": "remote"}, {}, "verify-full"),
+        ({"service": "remote"}, {"PGSSLMODE": "disable"}, "disable"),
+        ({"service": "chosen"}, {}, "prefer"),
+        ({"service": "local"}, {}, "prefer"),
+        ({"service": "missing"}, {}, None),
+    ],
+)
+def test_the_mode_of_postgresql(parameters, environ, mode, monkeypatch, tmp_path):
+    (tmp_path / ".pg_service.conf").write_text(
+        "[remote]\nhost=db.test\n[chosen]\nhost=db.test\nsslmode=prefer\n[local]\nhost=localhost\n"
+    )
+    for name, value in environ.items():
+        monkeypatch.setenv(name, value)
+    assert add_tls_defaults(parameters).get("sslmode") == mode
+
+
+def test_finding_the_mode_of_postgresql_opens_no_connection():
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        add_tls_defaults({"host": "127.0.0.1", "port": listening.getsockname()[1]})
+        listening.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listening.accept()
+
+
+def test_postgresql_verifies_an_address_without_a_name_against_the_users_ca_file(tmp_path):
+    (tmp_path / ".postgresql").mkdir()
+    (tmp_path / ".postgresql" / "root.crt").touch()
+    found = add_tls_defaults({"hostaddr": "192.0.2.1"})
+    assert found == {"hostaddr": "192.0.2.1", "host": "192.0.2.1", "sslmode": "verify-full"}
+
+
+@pytest.mark.parametrize(
+    ("options", "protocol"),
+    [
+        ({"linger.ms": "1"}, None),
+        ({"ssl.crl.location": "revoked.pem"}, "SSL"),
+        ({"enable.ssl.certificate.verification": "true"}, "SSL"),
+        ({"ssl.ca.location": "ca.pem", "sasl.username": "ann"}, "SASL_SSL"),
+        ({"oauth_cb": print}, "SASL_SSL"),
+        ({"ssl.ca.location": "ca.pem", "security.protocol": "PLAINTEXT"}, "PLAINTEXT"),
+    ],
+)
+def test_security_options_of_kafka_imply_tls(options, protocol):
+    assert ClientConfig("127.0.0.1:1", options).options.get("security.protocol") == protocol
+
+
+def test_the_credentials_of_faust_use_tls_unless_the_user_chooses_plaintext():
+    def protocol(login, query=""):
+        app = faust.App(
+            "strangers", broker=f"onceflow://localhost:1{query}", broker_credentials=login
+        )
+        options = load_settings(app, app.conf.broker).kafka
+        return ClientConfig("127.0.0.1:1", options).options["security.protocol"]
+
+    login = SASLCredentials(username="u", password="p")
+    assert protocol(login) == protocol(GSSAPICredentials()) == "SASL_SSL"
+    assert protocol(login, "?kafka.security.protocol=SASL_PLAINTEXT") == "SASL_PLAINTEXT"
+    login.protocol = AuthProtocol.SASL_PLAINTEXT
+    assert protocol(login) == "SASL_PLAINTEXT"
+
+
+def test_an_untrusted_broker_is_reported_with_both_remedies(authorities):
+    ours, others = authorities
+    monitor = ConnectionMonitor()
+    with server(under_tls, others.files("stranger")) as (port, _):
+        config = ClientConfig(f"127.0.0.1:{port}", {"ssl.ca.location": str(ours.certificate)})
+        client = AdminClient(build_admin_config(config, hooks=ClientHooks(on_error=monitor)))
+        while not monitor.count:
+            client.poll(1)
+        del client
+    message = redact_text(str(monitor.build_timeout_error("cluster id", 1)))
+    assert "set ssl.ca.location" in message
+    assert "enable.ssl.certificate.verification=false" in message
+
+
+def test_an_untrusted_registry_is_reported_with_both_remedies(authorities):
+    with server(under_tls, authorities[1].files("stranger")) as (port, told):
+        client = RegistryClient(f"https://127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match=r"schema_registry_tls.*http://"):
+            client.check_connection()
+        client.close()
+    assert not told
+
+
+@pytest.mark.parametrize("urls", ["http://127.0.0.1:1", "https://127.0.0.1:1, HTTP://127.0.0.1:2"])
+def test_certificates_for_a_registry_without_tls_are_rejected(urls):
     with pytest.raises(ConfigError, match="https://"):
-        RegistryClient("https://ann:secret@127.0.0.1:1,http://127.0.0.1:2", tls="certificates")
-    with pytest.raises(ConfigError, match="https://"):
-        RegistryClient("http://127.0.0.1:1", token="secret", tls="certificates")
+        RegistryClient(urls, tls="certificates")

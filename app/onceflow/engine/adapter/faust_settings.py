@@ -498,7 +498,10 @@ def translate_credentials(conf: Any) -> dict[str, object]:
             if context is None
             else {"kafka.security.protocol": "SSL", **_translate_ssl_context(context)}
         )
-    options: dict[str, object] = {"kafka.security.protocol": credentials.protocol.value}
+    options: dict[str, object] = {}
+    # Faust's SASL classes default to plaintext. Without a protocol, `ClientConfig` chooses TLS.
+    if "protocol" in vars(credentials) or credentials.protocol.value != "SASL_PLAINTEXT":
+        options["kafka.security.protocol"] = credentials.protocol.value
     if isinstance(credentials, SSLCredentials):
         return {**options, **_translate_ssl_context(credentials.context)}
     options["kafka.sasl.mechanism"] = credentials.mechanism.value

@@ -17,12 +17,13 @@ from typing import Any, ClassVar, Final, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pymysql
-from pymysql.constants import ER
+from pymysql.constants import CR, ER
 
 from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ParticipantUnavailable
 from onceflow.observe.redaction import has_unescaped_url_credentials, redact_quoted_text
+from onceflow.sinks.mysql.tls import TLS_REMEDIES, translate_ssl_mode
 from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
 MySQLError = pymysql.MySQLError
@@ -111,7 +112,14 @@ _SETTINGS: Final = (
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
 )
 
-_OPTIONS: Final = ("unix_socket", "ssl_ca", "ssl_cert", "ssl_key", "ssl_verify_identity")
+_OPTIONS: Final = (
+    "unix_socket",
+    "ssl_mode",
+    "ssl_ca",
+    "ssl_cert",
+    "ssl_key",
+    "ssl_verify_identity",
+)
 
 
 def get_error_code(error: MySQLError) -> int:
@@ -128,13 +136,18 @@ def is_data_error(error: MySQLError) -> bool:
 
 def format_error(error: MySQLError) -> str:
     """Return the server's or the driver's error message as one line."""
-    return " ".join(str(error.args[-1] if error.args else error).split()).rstrip(".")
+    message = " ".join(str(error.args[-1] if error.args else error).split()).rstrip(".")
+    return f"{message}. {TLS_REMEDIES}" if _is_verification_failure(error) else message
+
+
+def _is_verification_failure(error: MySQLError) -> bool:
+    code = get_error_code(error)
+    is_untrusted = code == CR.CR_CONN_HOST_ERROR and _CERTIFICATE_FAILURE in str(error)
+    return is_untrusted or code == CR.CR_SSL_CONNECTION_ERROR
 
 
 def _is_connection_rejected(error: MySQLError) -> bool:
-    return get_error_code(
-        error
-    ) in _PERMANENT_CONNECT_ERRORS or _CERTIFICATE_FAILURE in format_error(error)
+    return get_error_code(error) in _PERMANENT_CONNECT_ERRORS or _is_verification_failure(error)
 
 
 def _is_permanent_data_error(error: MySQLError) -> bool:
@@ -191,27 +204,7 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
         "password": unquote(url.password) if url.password else "",
         "database": database,
         **options,
-        **_parse_ssl_verify_identity(options),
     }
-
-
-def _parse_ssl_verify_identity(options: dict[str, str]) -> dict[str, bool]:
-    """Return PyMySQL's ``ssl_verify_identity`` argument, if the dsn sets it."""
-    wanted = options.get("ssl_verify_identity")
-    if wanted is None:
-        return {}
-    if wanted not in {"true", "false"}:
-        raise ConfigError(
-            "ssl_verify_identity in the dsn of a MySQL sink must be true or false. "
-            "No records were processed."
-        )
-    if "ssl_ca" not in options:
-        raise ConfigError(
-            "ssl_verify_identity in the dsn of a MySQL sink requires ssl_ca, the CA certificate "
-            "with which the server's name is verified. No records were processed. Example: "
-            "?ssl_ca=/etc/ssl/certs/ca-certificates.crt&ssl_verify_identity=true"
-        )
-    return {"ssl_verify_identity": wanted == "true"}
 
 
 class _SharedTlsConnection(pymysql.Connection):
@@ -224,10 +217,17 @@ class _SharedTlsConnection(pymysql.Connection):
 
     def _create_ssl_ctx(self, sslp: dict[str, Any]) -> ssl.SSLContext:
         files = [str(sslp[name]) for name in ("ca", "cert", "key") if sslp.get(name)]
-        written = [Path(name).stat().st_mtime_ns for name in files]
-        key = (*sorted(sslp.items()), *written)
-        if key not in self._contexts:
-            self._contexts[key] = cast("_SharedTlsConnection", super())._create_ssl_ctx(sslp)  # noqa: SLF001 - missing from the stubs
+        try:
+            key = (*sorted(sslp.items()), *(Path(name).stat().st_mtime_ns for name in files))
+            if key not in self._contexts:
+                context = cast("_SharedTlsConnection", super())._create_ssl_ctx(sslp)  # noqa: SLF001 - missing from the stubs
+                # With the system's CAs, PyMySQL would ignore the request to check the name.
+                context.check_hostname = sslp.get("check_hostname", False)
+                self._contexts[key] = context
+        except OSError as error:
+            raise pymysql.OperationalError(
+                CR.CR_SSL_CONNECTION_ERROR, f"cannot load {', '.join(files)}: {error}"
+            ) from error
         return self._contexts[key]
 
 
@@ -242,7 +242,7 @@ class MySQLSession(SqlSession[MySQLError]):
     def __init__(self, parameters: dict[str, Any], lock_wait_s: int) -> None:
         where = f"{parameters['host']}:{parameters['port']}/{parameters['database']}"
         super().__init__("MySQL", where, parameters["database"], _ERROR_CLASSIFIER)
-        self._parameters = parameters
+        self._parameters = translate_ssl_mode(parameters)
         self._settings = (*_SETTINGS, f"SET SESSION innodb_lock_wait_timeout = {lock_wait_s}")
         self._connection: pymysql.Connection[Any] | None = None
         self._held_lock = ""
@@ -257,8 +257,6 @@ class MySQLSession(SqlSession[MySQLError]):
                     connect_timeout=limits.CONNECT_S_MAX,
                     read_timeout=limits.MYSQL_RESPONSE_S_MAX,
                     write_timeout=limits.MYSQL_RESPONSE_S_MAX,
-                    # By default PyMySQL verifies nothing, even if it is given a CA.
-                    ssl_verify_cert="ssl_ca" in self._parameters,
                     **self._parameters,
                 )
             except RuntimeError as error:

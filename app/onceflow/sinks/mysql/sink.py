@@ -72,7 +72,8 @@ class MySQL(Participant, SqlTableSink):
 
     Args:
         dsn: A URL such as `mysql://user:password@host:3306/database`. Its query may set
-            `unix_socket`, `ssl_ca`, `ssl_cert`, `ssl_key` and `ssl_verify_identity`.
+            `unix_socket`, `ssl_mode`, `ssl_ca`, `ssl_cert`, `ssl_key` and `ssl_verify_identity`.
+            By default, a server beyond loopback needs a trusted certificate.
         table: The name of an InnoDB table, optionally with a database.
         key: The columns that identify a row for upserts. The table needs a primary key or unique
             index on exactly these columns, and no other unique index that the rows could violate.

@@ -19,6 +19,11 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.limits import CONNECT_S_MAX, SINK_OPEN_S_MAX
 from onceflow.observe.redaction import has_unescaped_url_credentials, redact_quoted_text
+from onceflow.sinks.postgresql.tls import (
+    add_tls_defaults,
+    add_tls_remedies,
+    is_verification_failure,
+)
 from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
 type _ResultRows = "list[tuple[Any, ...]]"
@@ -88,7 +93,6 @@ Source: ISO/IEC 9075-2, 24.1.
 
 _CONNECT_REJECTIONS: Final = (
     "authentication failed",
-    "certificate verify failed",
     "does not exist",
     "is not permitted to log in",
     "no password supplied",
@@ -176,22 +180,6 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
     return params
 
 
-def _get_default_sslmode(params: dict[str, Any]) -> dict[str, str]:
-    """Return the default ``sslmode`` for a connection, as a dict of connection parameters.
-
-    In libpq's default mode, a client reconnects without TLS if the server fails verification.
-    That would defeat a configured CA file. So if there is such a file, the default becomes
-    ``verify-ca``. Otherwise the dict is empty.
-
-    A mode that the user has chosen takes precedence.
-    """
-    known = {each.keyword.decode(): each for each in pq.Conninfo.get_defaults()}
-    ca_file = params.get("sslrootcert") or (known["sslrootcert"].val or b"").decode()
-    is_chosen = known["sslmode"].val != known["sslmode"].compiled or "service" in params
-    # With the system's CAs, libpq requires verify-full and rejects weaker modes.
-    return {} if is_chosen or ca_file in {"", "system"} else {"sslmode": "verify-ca"}
-
-
 class PostgreSQLSession(SqlSession[psycopg.Error]):
     """A connection to PostgreSQL."""
 
@@ -203,7 +191,6 @@ class PostgreSQLSession(SqlSession[psycopg.Error]):
             "target_session_attrs": "read-write",
             "tcp_user_timeout": 1000 * CONNECT_S_MAX,
             "application_name": "onceflow",
-            **_get_default_sslmode(params),
         }
         self._parameters: dict[str, Any] = {**defaults, **params}
         self._parameters["connect_timeout"] = int(self._parameters["connect_timeout"])
@@ -235,13 +222,13 @@ class PostgreSQLSession(SqlSession[psycopg.Error]):
         failures: list[str] = []
         for host in hosts:
             left_s = max(_CONNECT_S_MIN, int(self.remaining_s))
-            parameters: dict[str, Any] = {**host, "connect_timeout": min(within_s, left_s)}
+            parameters = add_tls_defaults({**host, "connect_timeout": min(within_s, left_s)})
             try:
                 return _DeadlineConnection.connect(
                     autocommit=True, prepare_threshold=None, **parameters
                 )
             except psycopg.OperationalError as error:
-                if len(hosts) == 1:
+                if len(hosts) == 1 and not is_verification_failure(str(error)):
                     raise
                 # A slow host that got only the rest of the time keeps its turn.
                 if left_s >= within_s or not failures:
@@ -249,7 +236,7 @@ class PostgreSQLSession(SqlSession[psycopg.Error]):
                 failures.append(f"{_describe_host(host)}: {format_error(error)}")
             if self.remaining_s <= 0:
                 break
-        raise psycopg.OperationalError("; ".join(failures))
+        raise psycopg.OperationalError(add_tls_remedies("; ".join(failures)))
 
     def check_read_only_default(self) -> None:
         """Disconnect and raise if the database or the role has been made read-only.
@@ -327,8 +314,10 @@ def is_data_error(error: psycopg.Error) -> bool:
 
 def _is_connection_rejected(error: psycopg.Error) -> bool:
     text = format_error(error)
-    return isinstance(error, psycopg.ProgrammingError) or any(
-        each in text for each in _CONNECT_REJECTIONS
+    return (
+        isinstance(error, psycopg.ProgrammingError)
+        or is_verification_failure(text)
+        or any(each in text for each in _CONNECT_REJECTIONS)
     )
 
 

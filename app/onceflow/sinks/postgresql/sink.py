@@ -67,7 +67,7 @@ class PostgreSQL(Participant, SqlTableSink):
 
     Args:
         dsn: A libpq connection string or URL. If it lists several hosts, the sink uses the host
-            that accepts writes.
+            that accepts writes. Beyond loopback, `sslmode` defaults to `verify-full`.
         table: The table name, optionally with a schema.
         key: The columns that identify a row for upserts. The table needs a primary key or unique
             constraint on exactly these columns.

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from onceflow.errors import ConfigError
-from onceflow.http.access_control import HttpSecurity, is_loopback, parse_auth_token
+from onceflow.http.access_control import HttpSecurity, parse_auth_token
 from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
+from onceflow.loopback import is_loopback
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.observe.status_page_data import WorkerStatusTracker

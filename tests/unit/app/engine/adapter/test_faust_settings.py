@@ -272,7 +272,6 @@ def test_sasl_credentials_reach_librdkafka():
         broker_credentials=SASLCredentials(username="u", password="p", mechanism="SCRAM-SHA-512")
     ).kafka
     assert options == {
-        "security.protocol": "SASL_PLAINTEXT",
         "sasl.mechanism": "SCRAM-SHA-512",
         "sasl.username": "u",
         "sasl.password": "p",
