@@ -46,7 +46,7 @@ async def take_order(request: Request) -> JSONResponse:
     order = Order.model_validate_json(await request.body())
     try:
         async with asyncio.timeout(5):
-            await (await orders.send(key=order.customer, value=order))
+            await orders.send(key=order.customer, value=order)
     except TimeoutError:
         return JSONResponse({"state": "Kafka does not answer"}, 503, {"Retry-After": "5"})
     return JSONResponse({"state": "accepted"})

@@ -22,6 +22,7 @@ _EVENTS = (
     "lookup_without_wait",
     "producer_cluster_ignored",
     "records_reordered",
+    "response_before_commit",
     "sink_time_suspicious",
     "table_begins_late",
     "tls_not_used",

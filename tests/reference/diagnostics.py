@@ -8,7 +8,7 @@ from reference.source import attribute_docs
 
 FIRSTS = {
     DiagnosticKind.AGENT_REPLACED: "Declarations and topology",
-    DiagnosticKind.OUTAGE_NOT_AWAITED: "External services and web views",
+    DiagnosticKind.OUTAGE_NOT_AWAITED: "External services",
     DiagnosticKind.TOO_MANY_PARTITIONS: "Capacity",
     DiagnosticKind.SQLITE_ON_NETWORK_MOUNT: "Targets of sinks",
     DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED: "Values, windows and lookups",

@@ -162,15 +162,6 @@ class DiagnosticKind(StrEnum):
     """Two agents got the same idempotency key for a record of ``topic``. If both call the same
     service, it ignores the second call. Workers sample this check."""
 
-    RESPONSE_BEFORE_COMMIT = _row(
-        "response_before_commit",
-        Severity.ADVICE,
-        "Wait for the commit, with a timeout: ``await (await topic.send(...))``.",
-    )
-    """A web view responded before its record for ``topic`` was committed, so a crash can lose a
-    record that the client considers accepted. The check covers the exactly-once sends in the
-    request's own task, and not those of threads or further tasks."""
-
     TOO_MANY_PARTITIONS = _row(
         "too_many_partitions",
         Severity.ADVICE,

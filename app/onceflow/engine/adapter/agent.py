@@ -55,6 +55,7 @@ from onceflow.engine.execution.task_interruption_check import reraise_interrupti
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.service_errors import parse_transient
 from onceflow.engine.output.sender import OutputRecordSender, get_sender
+from onceflow.engine.output.web_requests import defer_commit_wait
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.table_lookup import LookupMixin, WindowWrapperLookupMixin
@@ -801,9 +802,10 @@ class Agent(KeyOrderMixin):
         value, headers = self._create_req(
             key, value, promise.reply_to, promise.correlation_id, headers
         )
-        sent = await self.input.send(
-            key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
-        )
+        with defer_commit_wait():  # The reply follows the commit.
+            sent = await self.input.send(
+                key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
+            )
         replies = get_reply_reader(self.app).consumer
 
         def on_send_done(done: asyncio.Future[Any]) -> None:

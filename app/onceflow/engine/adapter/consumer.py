@@ -30,7 +30,7 @@ from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_txns_periodically
 from onceflow.engine.execution.cursor import SubscriptionCursor
-from onceflow.engine.output.web_request_sends import is_in_web_request
+from onceflow.engine.output.web_requests import is_in_web_request
 from onceflow.engine.runtime.fatal_error_handler import RaisingCrashEvent
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable

@@ -41,6 +41,7 @@ from onceflow.engine.output.unsendable_record_errors import (
     check_topic_name,
     wrap_encoding_error,
 )
+from onceflow.engine.output.web_requests import defer_commit_wait
 from onceflow.engine.runtime.first_start import check_send_before_first_start
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import is_typed_key_without_serializer
@@ -188,7 +189,7 @@ class Topic(SubscribedTopic[K, V]):
         return SubscribedTopic.derive_topic(source, **options)
 
     # Faust's signature, with narrower types. It is one function, because it runs for each record.
-    async def send(  # noqa: C901, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def send(  # noqa: C901, PLR0912, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
         self,
         *,
         key: K | bytes | None = None,
@@ -209,13 +210,13 @@ class Topic(SubscribedTopic[K, V]):
 
         - In an agent, the record joins the transaction of the input record. The call does not
           wait for the broker.
-        - In a task, a web view or an `@app.timer` function, the call only queues the record for
-          the next commit, and a crash before that commit loses it. To wait for the commit, await
-          the result too: `await (await topic.send(...))`. If too many sends are pending, the call
-          waits.
-        - Without a running worker, the record is sent in the background, without a transaction.
-          The process waits for such records before it exits, and logs those that fail. To get an
-          exception instead, await the result too.
+        - In a web view, the call returns after the record is committed.
+        - In a task or an `@app.timer` function, the call only queues the record for the next
+          commit, and a crash before that commit loses it. To wait for the commit, await the result
+          too: `await (await topic.send(...))`. If too many sends are pending, the call waits.
+        - Without a running worker, the record is sent without a transaction. A web view waits for
+          the broker. Other code does not, but the process waits for such records before it exits,
+          and logs those that fail. To get an exception instead, await the result too.
 
         You can call this method from any thread or event loop.
 
@@ -246,6 +247,7 @@ class Topic(SubscribedTopic[K, V]):
                 an agent, this counts as a failure of the input record.
             OutsideRecord: An agent started a task, and the task calls this method after the
                 agent has finished the input record.
+            TimeoutError: In a web view, the record was not committed within `record_timeout_s`.
         """
         del force
         sender = self._sender or self.sender
@@ -266,6 +268,8 @@ class Topic(SubscribedTopic[K, V]):
             )
             if delivery == "at_least_once":
                 hold_commit_for(self.get_topic_name(), asyncio.ensure_future(sent))
+            if sender.web_requests.should_wait():
+                await sender.web_requests.wait(self.get_topic_name(), sent)
             return sent
         grant = self._grant if schema is key_serializer is value_serializer is None else None
         if grant is not None and value is not None and grant.topics == self.topics:
@@ -314,6 +318,8 @@ class Topic(SubscribedTopic[K, V]):
             link_message_future(sent, message, is_callback_only=True)
         if sent.__class__ is not AcceptedSendResult:
             await sender.pace.throttle(cast("asyncio.Future[RecordMetadata]", sent))
+            if sender.web_requests.should_wait():
+                await sender.web_requests.wait(name, sent)
         return sent
 
     async def _prepare_and_encode(
@@ -346,6 +352,8 @@ class Topic(SubscribedTopic[K, V]):
         timestamps: Iterable[int] | None = None,
     ) -> list[Awaitable[RecordMetadata]]:
         """Send one record per value, in order, with the guarantees of `send` at a lower cost.
+
+        In a web view, the call waits only once, until all records are committed.
 
         Args:
             values: The record values. None is a tombstone. Bytes are the fastest to send.
@@ -381,10 +389,14 @@ class Topic(SubscribedTopic[K, V]):
         if is_off_loop or self._has_named_keys or not (self.is_stock and can_send_batch(sender)):
             known_ms = repeat(-1, len(rows)) if times_ms is None else times_ms
             times_s = [at_ms / 1000 if at_ms >= 0 else None for at_ms in known_ms]
-            return [
-                await self.send(key=key, value=value, timestamp=at_s)
-                for key, value, at_s in zip(key_rows, rows, times_s, strict=True)
-            ]
+            with defer_commit_wait():
+                sends = [
+                    await self.send(key=key, value=value, timestamp=at_s)
+                    for key, value, at_s in zip(key_rows, rows, times_s, strict=True)
+                ]
+            if sender.web_requests.should_wait():
+                await sender.web_requests.wait(name, *sends)
+            return sends
         await self.resolve_format()
         schemas = (self._codecs or self.codecs).schemas
         if schemas is not None:

@@ -82,6 +82,7 @@ class RunMode:
         waits_for_producers: Whether a sort allows for input that is about to be written.
         waits_for_full_lists: Whether the test driver waits for the ``within`` of ``take()``.
         waits_for_sources: Whether readers of an intermediate topic wait for its senders.
+        views_wait_for_commit: Whether the sends of a web request return only after their commit.
         follows_global_tables: Whether records wait until the replicas of global tables catch up.
         counts_dead_letters: Whether the dead-letter queue is read for a gauge.
         reads_close_times: Whether the metadata says how far windows with ``expires=`` are closed.
@@ -106,6 +107,7 @@ class RunMode:
     waits_for_producers: bool = True
     waits_for_full_lists: bool = True
     waits_for_sources: bool = True
+    views_wait_for_commit: bool = True
     follows_global_tables: bool = True
     counts_dead_letters: bool = True
     reads_close_times: bool = True
@@ -175,6 +177,7 @@ def build_test_mode(clock: Clock, *, enforces_size_limits: bool) -> RunMode:
         skips_quiet_tasks=False,  # Each commit must see the time that the test has set.
         progress_poll_s=0.001,  # A poll of the log in memory costs nothing.
         waits_for_producers=False,  # No record arrives while the test waits for results.
+        views_wait_for_commit=False,  # The test commits, after the view has responded.
         counts_dead_letters=False,  # Nothing scrapes the gauge.
         has_peers=False,  # The log in memory has one reader.
     )

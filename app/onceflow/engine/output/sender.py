@@ -71,7 +71,7 @@ from onceflow.engine.output.unacknowledged_sends import UnacknowledgedSends
 from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
 )
-from onceflow.engine.output.web_request_sends import WebRequestSends
+from onceflow.engine.output.web_requests import RequestCommitWaiter
 from onceflow.environment import env
 from onceflow.errors import (
     ApplicationEnded,
@@ -171,7 +171,7 @@ class OutputRecordSender(EpochListener):
         self.on_send_waiting = on_send_waiting
         self.announce: Callable[..., None] | None = None
         self._plain = plain
-        self._web_requests = WebRequestSends(context.diagnostics)
+        self.web_requests = RequestCommitWaiter(context)
         self._accepted = AcceptedSendCache()
         self.delivery_override: ContextVar[str] = ContextVar("delivery")
 
@@ -581,7 +581,6 @@ class OutputRecordSender(EpochListener):
         future: asyncio.Future[RecordMetadata] = asyncio.get_running_loop().create_future()
         entry = PendingSend(topic, key, value, partition, timestamp_ms, headers, future, abort_flag)
         future.add_done_callback(partial(self._withdraw_if_cancelled, entry))
-        self._web_requests.watch(entry)
         self.waiting.append(entry)
         self.produce_pending_sends()
         if self.waiting:

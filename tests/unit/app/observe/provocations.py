@@ -157,11 +157,6 @@ ADVICE = {
         "    async for _ in stream:\n        faust.current_event().idempotency_key()",
         "faust.current_event().idempotency_key()",
     ),
-    "response_before_commit": Program(
-        "async def view():\n    await out.send(value=1)",
-        "name = 'starlette.middleware.base'\n"
-        "await asyncio.create_task(view(), name=name, context=Context())",
-    ),
     "value_changes_in_transit": Program(
         "@dataclasses.dataclass\nclass Bill:\n    cents: int\n"
         "@dataclasses.dataclass\nclass Taxed(Bill):\n    tax: int\n"

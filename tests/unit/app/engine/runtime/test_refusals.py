@@ -5,6 +5,8 @@ import json
 from contextlib import nullcontext, suppress
 
 import pytest
+from starlette._exception_handler import wrap_app_handling_exceptions
+from starlette.requests import Request
 
 import onceflow
 from onceflow.engine.context.worker_context import get_context
@@ -74,7 +76,7 @@ async def test_a_silenced_error_stops_nothing(tmp_path):
         assert (read_outputs(driver), driver.diagnostics) == ([1], [])
 
 
-async def open_stream_after(directory, earlier, task_name=None):
+async def open_stream_after(directory, earlier, *, is_view=False):
     """Let a task copy a topic that an agent already reads, and return what the task has sent."""
     app, orders, _, out = create_app()
 
@@ -91,7 +93,8 @@ async def open_stream_after(directory, earlier, task_name=None):
         for cents in earlier:
             await driver.feed("orders", cents)
         await driver.settle()
-        task = asyncio.create_task(copy(), name=task_name)
+        view = wrap_app_handling_exceptions(lambda *_: copy(), Request({"type": "http"}))
+        task = asyncio.create_task(view({}, None, None) if is_view else copy())
         await asyncio.sleep(0)
         try:
             await driver.feed("orders", 2)
@@ -112,7 +115,7 @@ async def test_a_late_stream_that_has_missed_nothing_runs(tmp_path):
 
 
 async def test_a_web_view_may_follow_a_topic_from_its_request_on(tmp_path):
-    assert await open_stream_after(tmp_path, [1], "starlette.middleware.base.call_next") == [2]
+    assert await open_stream_after(tmp_path, [1], is_view=True) == [2]
 
 
 class Basket(list):
