@@ -386,6 +386,16 @@ class LogEvent(StrEnum):
     Action: None after an outage. Otherwise look for a slow database or a producer quota.
     """
 
+    TOPIC_CORRECTED = "topic_corrected"
+    """info: The worker gave ``topic``, which belongs to the application, the ``settings`` that it
+    needs to keep its records. Kafka may have deleted records under the earlier settings."""
+
+    TOPIC_NOT_CORRECTED = "topic_not_corrected"
+    """warning: One replica of ``topic`` can acknowledge a write alone, and the worker may not
+    change that.
+
+    Action: Run the command in ``action``, or grant the ``AlterConfigs`` ACL on the topic."""
+
     SIZE_LIMIT_NOT_INHERITED = "size_limit_not_inherited"
     """warning: The worker could not give ``topics`` the ``max.message.bytes`` of its inputs, its
     producer or the other version's topics. They may reject records that those accept.

@@ -32,6 +32,7 @@ from onceflow.engine.runtime.topology_description import (
     Topology,
 )
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
+from onceflow.kafka.replication import build_in_sync_config
 from onceflow.operate.state_history_cost import StateHistoryCost
 from onceflow.settings import Settings
 
@@ -313,9 +314,10 @@ def format_setup_commands(resources: KafkaResources, principal: str) -> Iterator
             if topic.replication_factor > 0
             else ""
         )
+        in_sync = build_in_sync_config(topic.replication_factor)
         config = "".join(
             f" --config {shlex.quote(f'{name}={value}')}"
-            for name, value in sorted(topic.config.items())
+            for name, value in sorted({**in_sync, **topic.config}.items())
         )
         yield (
             f"kafka-topics.sh {kafka} --create --if-not-exists --topic {shlex.quote(topic.name)} "

@@ -26,6 +26,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from functools import partial
 from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -39,6 +40,7 @@ from onceflow.kafka.backpressure import BackpressureState, InFlightRecordTracker
 from onceflow.kafka.blocking_call_thread import call_reporting_errors
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 from onceflow.kafka.client_protocols import DeliveryCallback, TxnProducerProtocol
+from onceflow.kafka.cluster_inspection import ClusterInspectionResult
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.group_membership import PartitionAssignment
@@ -132,7 +134,7 @@ class MemoryLog:
         return frozenset(self._records)
 
     def config(self, name: str) -> dict[str, str]:
-        """Return the settings with which a topic was created."""
+        """Return the settings that a topic has been given."""
         return self._configs[name]
 
     def partitions(self, topic: str) -> list[Partition]:
@@ -285,8 +287,21 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
         describe_consumer_group,
         find_blocked_partitions,
         prefetch_cluster_id,
+        partial(_set_topic_configs, log),
+        _examine_cluster,
         _discard_record,
     )
+
+
+async def _set_topic_configs(
+    log: MemoryLog, _: object, wanted: Mapping[str, Mapping[str, str]]
+) -> None:
+    for name, config in wanted.items():
+        log.config(name).update(config)
+
+
+async def _examine_cluster(_: object) -> ClusterInspectionResult:
+    return ClusterInspectionResult("memory", (), None)
 
 
 def _discard_record(*_: object) -> None:

@@ -10,10 +10,17 @@ from typing import TYPE_CHECKING, NamedTuple
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import ConsumerGroupInfo, KafkaAdmin, describe_group, prefetch_metadata
+from onceflow.kafka.admin import (
+    ConsumerGroupInfo,
+    KafkaAdmin,
+    describe_group,
+    prefetch_metadata,
+    set_topic_configs,
+)
 from onceflow.kafka.blocking_admin_requests import SharedAdminClient
 from onceflow.kafka.changelog_reader import ReaderPool, fetch_next_timestamps
 from onceflow.kafka.client_protocols import TxnProducerProtocol
+from onceflow.kafka.cluster_inspection import ClusterInspectionResult, examine_cluster
 from onceflow.kafka.committed_offsets import CommittedOffsetReader
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport, find_blocked_partitions
@@ -49,6 +56,10 @@ class ClientFactories(NamedTuple):
         [KafkaAdmin, str, Collection[str], dict[Partition, int]], Awaitable[BlockedPartitionsReport]
     ] = find_blocked_partitions
     prefetch: Callable[[KafkaAdmin, Iterable[str]], Awaitable[None]] = prefetch_metadata
+    set_configs: Callable[[KafkaAdmin, Mapping[str, Mapping[str, str]]], Awaitable[None]] = (
+        set_topic_configs
+    )
+    examine_cluster: Callable[[KafkaAdmin], Awaitable[ClusterInspectionResult]] = examine_cluster
     send_record: Callable[[ClientConfig, Partition, tuple[bytes, bytes | None], float], None] = (
         try_send_record
     )

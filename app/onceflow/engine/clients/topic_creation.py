@@ -25,6 +25,7 @@ from onceflow.decisions.commit.copartition import (
     infer_topic_partitions,
 )
 from onceflow.decisions.topic_patterns import MatchedTopics
+from onceflow.engine.clients.replica_choice import ReplicaChooser
 from onceflow.engine.clients.size_limit_inheritance import SizeLimitInheritance
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
 from onceflow.ids import LEADER_SUFFIX, PENDING_AGENT_SUFFIX, POSITIONS_SUFFIX
@@ -49,7 +50,7 @@ DEDUPLICATED_SUFFIX = f"-deduplicate-out{REPARTITION_SUFFIX}"
 PAIRS_SUFFIX = "-pairs"
 ROWS_SUFFIX = "-rows"
 _BOOKKEEPING_SUFFIXES = (LEADER_SUFFIX, POSITIONS_SUFFIX, "-onceflow-moments")
-_RETAIN_FOREVER = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+RETAIN_FOREVER = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
 """The topic config for unlimited retention.
 
 It is set explicitly, because the broker's defaults may delete records that are still needed.
@@ -59,7 +60,7 @@ _ANY_MS = str(2**63 - 1)
 PENDING_SUFFIX = f"{PENDING_AGENT_SUFFIX}-repartition"
 
 REPARTITION_CONFIG = {
-    **_RETAIN_FOREVER,
+    **RETAIN_FOREVER,
     "message.timestamp.type": "CreateTime",
     "message.timestamp.before.max.ms": _ANY_MS,
     "message.timestamp.after.max.ms": _ANY_MS,
@@ -70,7 +71,7 @@ Record timestamps hold the event time. Retention is unlimited, because workers d
 offset after processing them.
 """
 
-OUTBOX_CONFIG = _RETAIN_FOREVER
+OUTBOX_CONFIG = RETAIN_FOREVER
 """The config of outbox topics, which has unlimited retention.
 
 A record is deleted explicitly, and only after it has been written to the sink's database.
@@ -165,14 +166,22 @@ def clear_declared_partition_counts(
         plans[name] = plans[name]._replace(partitions=None, like=others)
 
 
-DEAD_LETTER_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
-LATE_TOPIC_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
+DEAD_LETTER_PLAN = TopicCreationPlan(1, None, RETAIN_FOREVER)
+LATE_TOPIC_PLAN = TopicCreationPlan(1, None, RETAIN_FOREVER)
 
 
 def format_create_command(name: str, partitions: int, config: Mapping[str, str]) -> str:
     """Return the command of Kafka's own tools that creates a topic, for a message."""
     options = "".join(f" --config {key}={value}" for key, value in config.items())
     return f"kafka-topics.sh --create --topic {name} --partitions {partitions}{options}"
+
+
+def format_alter_command(topic: str, settings: Mapping[str, str]) -> str:
+    """Return the command of Kafka's own tools that changes settings of a topic, for a message."""
+    wanted = ",".join(f"{name}={value}" for name, value in settings.items())
+    return (
+        f"kafka-configs.sh --alter --entity-type topics --entity-name {topic} --add-config {wanted}"
+    )
 
 
 def outbox_topic_name(app_id: str, sink: str) -> str:
@@ -274,6 +283,9 @@ class TopicCreator:
         self.compacted: set[str] = set()
         self.size_limits = RecordSizeLimits(clients.config.options)
         self.inheritance = SizeLimitInheritance(context.app, clients)
+        self._replicas = ReplicaChooser(clients)
+        self.required_queues: set[str] = set()
+        """The dead-letter topic, if the application may write to it."""
         self.ahead_max_ms: dict[str, int] = {}
         self.behind_max_ms: dict[str, int] = {}
         self.retention_ms: dict[str, int] = {}
@@ -402,6 +414,7 @@ class TopicCreator:
 
     async def require_dead_letter_topic(self, name: str) -> None:
         """Check that the dead-letter topic exists or can be created on first use."""
+        self.required_queues.add(name)
         if name in self.existing or self._app.conf.topic_allow_declare:
             return
         if not await self._clients.admin.run_request(
@@ -448,6 +461,11 @@ class TopicCreator:
             f"create the topic with '{command}', and grant the workers DESCRIBE, DESCRIBE_CONFIGS "
             "and WRITE on it; they need no restart"
         )
+
+    def plan_dead_letter_topic(self) -> TopicCreationPlan:
+        """Return the settings of the dead-letter topic. The program may declare another config."""
+        declared = self.plans.get(self._context.dead_letter_topic, DEAD_LETTER_PLAN)
+        return DEAD_LETTER_PLAN._replace(config={**DEAD_LETTER_PLAN.config, **declared.config})
 
     def find_plan(self, name: str) -> TopicCreationPlan | None:
         """Return the settings with which a topic is created; None if it is not declared."""
@@ -732,22 +750,35 @@ class TopicCreator:
 
         Which of them feed it is not always known before the agents run.
         """
-        late = {*self._context.topology.late_topics, self._context.default_late_topic}
-        carriers = late.union(
-            each
-            for each, plan in self.plans.items()
-            if plan.is_internal or plan is DEAD_LETTER_PLAN
-        )
+        carriers = self._list_carriers()
         if name not in carriers or name.endswith(_BOOKKEEPING_SUFFIXES):
             return None
         declared = {each: plan.config for each, plan in self.plans.items() if each not in carriers}
         return {each: {} for each in self.matched_ids if each in self.existing} | declared
 
-    async def _create_topic_with(self, name: str, config: Mapping[str, str]) -> None:
+    def _list_carriers(self) -> set[str | None]:
+        """Return the topics to which the engine writes, as opposed to the program."""
+        context = self._context
+        queues = {context.dead_letter_topic, context.default_late_topic}
+        internal = (name for name, plan in self.plans.items() if plan.is_internal)
+        return queues.union(context.topology.late_topics, internal)
+
+    async def _choose_replicas(self, plan: TopicCreationPlan | None) -> tuple[int, dict[str, str]]:
+        carriers = self._list_carriers()
+        sources = dict.fromkeys(self.matched_ids, -1) | {
+            name: self.replication_factor(each.replicas)
+            for name, each in self.plans.items()
+            if name not in carriers
+        }
+        wanted = self.replication_factor(plan.replicas if plan else None)
+        return await self._replicas.choose(wanted, sources)
+
+    async def _create_topic_with(self, name: str, declared: Mapping[str, str]) -> None:
         """Create a topic; if that is rejected, retry without the optional settings."""
         plan, create = self.plans.get(name), self._clients.admin.create_topic
         partitions = self.planned_partition_count(name)
-        replicas = self.replication_factor(plan.replicas if plan else None)
+        replicas, in_sync = await self._choose_replicas(plan)
+        config = {**in_sync, **declared}
         adapted: dict[str, Any] = {}
         try:
             description = await create(name, partitions, replication_factor=replicas, config=config)
@@ -755,7 +786,7 @@ class TopicCreator:
             # A service may impose its own number of replicas, which is at least one.
             enough = -1 if replicas == 1 else replicas
             own = plan is not None and plan.is_internal
-            needed = {n: v for n, v in config.items() if not (own and n in _OPTIONAL_CONFIGS)}
+            needed = {n: v for n, v in declared.items() if not (own and n in _OPTIONAL_CONFIGS)}
             if (enough, needed) == (replicas, config):
                 raise
             description = await create(name, partitions, replication_factor=enough, config=needed)
@@ -797,7 +828,7 @@ class TopicCreator:
         names = [
             name
             for name, plan in self.plans.items()
-            if (plan.is_internal or plan is DEAD_LETTER_PLAN)
+            if (plan.is_internal or name == self._context.dead_letter_topic)
             and TOPIC_LIMIT_CONFIG not in plan.config
         ]
         for name, limit_bytes in (await self.inheritance.raise_limits(names)).items():

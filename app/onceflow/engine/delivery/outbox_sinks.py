@@ -145,8 +145,6 @@ class OutboxSinks(EpochListener):
         if names:
             configs = await self.clients.features.fetch_topic_configs(names)
             topic_creator.cache_topic_limits(configs)
-            for name, config in configs.items():
-                check_outbox_topic_config(name, config)
         return names
 
     def choose_source_topics(self) -> None:
@@ -301,20 +299,3 @@ class OutboxSinks(EpochListener):
             else:
                 merger.send(number, message)
         return in_flight
-
-
-def check_outbox_topic_config(name: str, config: dict[str, str]) -> None:
-    """Check that Kafka cannot delete an outbox topic's rows before they reach the sink.
-
-    Raise `ConfigError` if the topic's settings allow such a deletion.
-    """
-    wrong = {
-        key: config[key] for key, ours in OUTBOX_CONFIG.items() if config.get(key, ours) != ours
-    }
-    if wrong:
-        wanted = ",".join(f"{key}={value}" for key, value in OUTBOX_CONFIG.items())
-        raise ConfigError(
-            f"The outbox topic {name} is configured with {wrong}, so Kafka could delete rows "
-            "before they reach the sink. Workers will not run until this is fixed. Run: "
-            f"kafka-configs --alter --entity-type topics --entity-name {name} --add-config {wanted}"
-        )

@@ -20,7 +20,6 @@ from faust.types import AppT
 from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported
 from onceflow.decisions.rescale_plan import SECOND_RUN_ADVICE, RescaleStage, RescaleState
 from onceflow.engine.calls.earlier_offsets import find_first_kept_offset
-from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.concurrent_requests import run_concurrently
 from onceflow.engine.context.worker_context import wall_ms
@@ -535,7 +534,7 @@ class EngineRuntime(EngineComponents):
             )
             await self.stores.fetch_cluster_and_topic_ids()
 
-        topic_creator.plans[self.context.dead_letter_topic] = DEAD_LETTER_PLAN
+        topic_creator.plans[self.context.dead_letter_topic] = topic_creator.plan_dead_letter_topic()
         if self.app.conf.topic_allow_declare:
             unused = sorted(topic_creator.unused & topic_creator.plans.keys())
             await self.clients.retry_transient_errors(

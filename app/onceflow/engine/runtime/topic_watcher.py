@@ -15,13 +15,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.engine.clients.topic_durability import TopicDurabilityGuard
 from onceflow.engine.context.concurrent_requests import run_concurrently
 from onceflow.engine.context.worker_context import WorkerContext
-from onceflow.engine.delivery.outbox_sinks import check_outbox_topic_config
 from onceflow.engine.stores.store_manager import validate_changelog_configs
 from onceflow.engine.stores.topic_id_check import TopicIdGuard, advise_for_empty_topics
 from onceflow.engine.tables.global_table import list_non_global_changelogs
-from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
+from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import NO_TOPIC_ID, Partition, is_same_topic
 from onceflow.kafka.broker_features import (
     ACCEPT_NO_TOPIC_IDS,
@@ -81,6 +81,7 @@ class TopicChangeWatcher:
         self._backup_topic_id = ""
         self.offset_backup.check_topic_id = self._recheck_offset_backup_id
         self._configs: _Configs = {}
+        self._durability = TopicDurabilityGuard(self.context, self.clients, self.topic_creator)
         self._checked_s = 0.0
         self._running_check: asyncio.Task[None] | None = None
 
@@ -99,6 +100,14 @@ class TopicChangeWatcher:
         await run_concurrently(
             self.check_all(cluster_id), self.history.confirm(self._read | self._matched.keys())
         )
+        own = self._changelogs | self._outboxes | self._repartition_topics
+        own |= {self.offset_backup.topic} if self.offset_backup.is_enabled else set()
+        await self._durability.check_replication(self._read | self._matched.keys(), own)
+        await self._durability.keep_queues()
+
+    @property
+    def _repartition_topics(self) -> set[str]:
+        return self._read & self.context.topology.repartition_topics
 
     @property
     def _changelogs(self) -> set[str]:
@@ -224,25 +233,17 @@ class TopicChangeWatcher:
 
     async def _check_topic_configs(self) -> None:
         """Validate the configs of the internal topics, if they have changed."""
-        repartition_topics = self._read & self.context.topology.repartition_topics
-        names = self._changelogs | self._outboxes | repartition_topics
+        in_transit = self._outboxes | self._repartition_topics
+        names = self._changelogs | in_transit
         configs = await self.clients.features.fetch_topic_configs(names)
         self.on_changelog_configs({n: configs[n] for n in self._changelogs & configs.keys()})
         if not configs or configs == self._configs:
             return
-        self._configs = configs
         servers = self.clients.config.bootstrap_servers
         validate_changelog_configs(self.state_registry.list_state_sources(), configs, servers)
-        for name in sorted(self._outboxes):
-            check_outbox_topic_config(name, {**configs[name]})
-        for name in sorted(repartition_topics):
-            if "compact" in configs[name].get("cleanup.policy", ""):
-                raise TopologyError(
-                    f"The topic {name} is compacted, so Kafka could delete records before they are "
-                    "processed. Workers will not run with this setting. Run kafka-configs.sh "
-                    f"--bootstrap-server {servers} --alter --entity-type topics --entity-name "
-                    f"{name} --add-config cleanup.policy=delete"
-                )
+        for name in sorted(in_transit):
+            await self._durability.keep_unprocessed_records(name, configs[name])
+        self._configs = configs
 
     def schedule_check_if_due(self, now_s: float) -> None:
         """Start a background check if one is due; called about once a second."""
@@ -257,6 +258,7 @@ class TopicChangeWatcher:
             await self.changelog_guard.check_owned()
             await self.conflict_detector.check_conflict()
             await self.topic_creator.refresh_size_limits()
+            await self._durability.keep_queues()
         except OffsetsPending as pending:
             self.context.transient_errors.record(pending)
         except OnceflowError as error:

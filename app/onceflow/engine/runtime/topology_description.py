@@ -18,7 +18,6 @@ from onceflow.decisions.order.order_gaps import list_order_gaps
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.topic_creation import (
-    DEAD_LETTER_PLAN,
     OUTBOX_CONFIG,
     PAIRS_SUFFIX,
     REPARTITION_CONFIG,
@@ -406,7 +405,8 @@ class _TopologyBuilder:
     def _add_engine_topics(self) -> None:
         """Add the internal topics that no edge leads to."""
         dead_letters = self._runtime.context.dead_letter_topic
-        self._add_topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTER_PLAN)
+        plan = self._runtime.topic_creator.plan_dead_letter_topic()
+        self._add_topic(dead_letters, TopicRole.DEAD_LETTER, plan)
         if late := self._runtime.context.own_late_topic:
             self._add_topic(late, TopicRole.LATE)
         self._add_topic(self._runtime.offset_backup.topic, TopicRole.POSITIONS, OFFSET_BACKUP_PLAN)

@@ -19,7 +19,12 @@ from typing import NamedTuple
 
 from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.clients.standby_topic import standby_topic_name
-from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG, format_create_command
+from onceflow.engine.clients.topic_creation import (
+    OUTBOX_CONFIG,
+    RETAIN_FOREVER,
+    format_alter_command,
+    format_create_command,
+)
 from onceflow.engine.runtime.topology_description import (
     RETAINED_ROLES,
     TableNode,
@@ -38,6 +43,7 @@ from onceflow.kafka.cluster_inspection import (
     TransactionProbeResult,
 )
 from onceflow.kafka.group_membership import TOO_OLD, TOO_OLD_ACTION, supports_consumer_protocol
+from onceflow.kafka.replication import REPLICATION_REMEDY, build_in_sync_config
 from onceflow.observe.redaction import redact_text
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.topology_export import AclNeededBy, AclResourceType, KafkaResources
@@ -355,10 +361,13 @@ def check_replication(topic: TopicInspectionResult, config: Mapping[str, str] | 
             "Check that all brokers are running and keeping up with replication.",
         )
     if replicas < 2 or in_sync < 2:  # noqa: PLR2004 - one copy is none
+        wanted = build_in_sync_config(replicas, config)
         return report.warning(
             f"{copies}, min.insync.replicas {in_sync}: a disk failure on one broker can lose "
             "acknowledged records, and a restart can leave a transaction hanging",
-            "In production use 3 replicas and min.insync.replicas=2.",
+            format_alter_command(name, wanted)
+            if wanted
+            else "In production use 3 replicas and min.insync.replicas=2.",
         )
     return report.ok(f"{copies}, min.insync.replicas {in_sync}")
 
@@ -510,7 +519,25 @@ def _check_app_topic_layout(facts: AppKafkaState, topic: TopicNode) -> Iterator[
         )
         return
     yield report.ok(f"{pluralize(topic_facts.partition_count, 'partition')}")
-    yield check_replication(topic_facts, facts.configs.get(topic.name))
+    yield _check_replicas_match_input(facts, topic) or check_replication(
+        topic_facts, facts.configs.get(topic.name)
+    )
+
+
+def _check_replicas_match_input(facts: AppKafkaState, topic: TopicNode) -> Finding | None:
+    """Report a topic for state or records that has one replica beside a replicated input."""
+    is_durable = topic.roles[0] in {*RETAINED_ROLES, TopicRole.CHANGELOG, TopicRole.POSITIONS}
+    if not is_durable or topic.replication_factor == 1 or facts.topics[topic.name].replicas_min > 1:
+        return None
+    for each in facts.topology.topics:
+        found = facts.topics.get(each.name)
+        if TopicRole.SOURCE in each.roles and not each.is_own and found and found.replicas_min > 1:
+            return CheckFindingFactory("replication", topic.name).failure(
+                f"1 replica, but the input {each.name} has {found.replicas_min}: workers will not "
+                "start, because the loss of one broker would lose the topic's records",
+                REPLICATION_REMEDY,
+            )
+    return None
 
 
 def _check_internal_topic_config(facts: AppKafkaState, topic: TopicNode) -> Iterator[Finding]:
@@ -520,21 +547,27 @@ def _check_internal_topic_config(facts: AppKafkaState, topic: TopicNode) -> Iter
     """
     config = facts.configs.get(topic.name) or {}
     wrong = {
-        name: wanted for name, wanted in topic.config.items() if config.get(name, wanted) != wanted
+        name: wanted
+        for name, wanted in topic.config.items()
+        # The program may declare other settings, and another retention.
+        if name in _MISCONFIGURATION_EFFECTS and RETAIN_FOREVER.get(name, wanted) == wanted
+        if config.get(name, wanted) != wanted
     }
-    if wrong:
-        actual = ", ".join(f"{name}={config[name]}" for name in wrong)
-        effects = "; ".join(dict.fromkeys(_MISCONFIGURATION_EFFECTS[name] for name in wrong))
-        yield CheckFindingFactory("topic-settings", topic.name).failure(
+    if not wrong:
+        return
+    actual = ", ".join(f"{name}={config[name]}" for name in wrong)
+    effects = "; ".join(dict.fromkeys(_MISCONFIGURATION_EFFECTS[name] for name in wrong))
+    report = CheckFindingFactory("topic-settings", topic.name)
+    found = facts.topics.get(topic.name)
+    may_alter = found is not None and "ALTER_CONFIGS" in (found.operations or ())
+    is_queue = topic.roles[0] in {TopicRole.DEAD_LETTER, TopicRole.LATE}
+    correctable = RETAIN_FOREVER.keys() if is_queue else {"retention.ms", "retention.bytes"}
+    if may_alter and wrong.keys() <= correctable:
+        yield report.ok(f"the topic has {actual}, which a worker will correct")
+    else:
+        yield report.failure(
             f"the topic has {actual}: {effects}", format_alter_command(topic.name, wrong)
         )
-
-
-def format_alter_command(topic: str, settings: Mapping[str, str]) -> str:
-    wanted = ",".join(f"{name}={value}" for name, value in settings.items())
-    return (
-        f"kafka-configs.sh --alter --entity-type topics --entity-name {topic} --add-config {wanted}"
-    )
 
 
 def _check_missing_topic(facts: AppKafkaState, topic: TopicNode) -> Finding:

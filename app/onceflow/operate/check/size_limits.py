@@ -10,14 +10,13 @@ from collections.abc import Collection, Iterator, Mapping
 
 from onceflow.decisions.dataflow import find_transitive_closure
 from onceflow.engine.clients.size_limit_inheritance import BROKER_DEFAULT_BYTES
-from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
+from onceflow.engine.clients.topic_creation import ROWS_SUFFIX, format_alter_command
 from onceflow.engine.runtime.topology_description import EdgeKind, TopicRole, Topology
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimit
 from onceflow.operate.check.rules import (
     AppKafkaState,
     CheckFindingFactory,
     Finding,
-    format_alter_command,
 )
 
 _SHARED_ROLES = frozenset({TopicRole.DEAD_LETTER, TopicRole.LATE})

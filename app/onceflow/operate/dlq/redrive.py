@@ -44,6 +44,7 @@ from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.replication import build_in_sync_config
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
@@ -244,12 +245,10 @@ async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueu
             "partition and cleanup.policy=compact."
         )
     with closing(KafkaAdmin(dlq.config)) as admin:
-        await admin.create_topic(
-            dlq.replayed_topic,
-            1,
-            replication_factor=resolve_replication_factor(app),
-            config={"cleanup.policy": "compact"},
-        )
+        queues = (await admin.describe_topics([dlq.topic])).values()
+        replicas = max([resolve_replication_factor(app), *(e.replication_factor for e in queues)])
+        config = {"cleanup.policy": "compact", **build_in_sync_config(replicas)}
+        await admin.create_topic(dlq.replayed_topic, 1, replication_factor=replicas, config=config)
     return replace(dlq, has_notes=True)
 
 

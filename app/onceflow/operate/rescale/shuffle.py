@@ -30,6 +30,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG
+from onceflow.kafka.replication import build_in_sync_config
 from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.operate.rescale.event_time_merge import (
     collect_old_inputs,
@@ -81,6 +82,7 @@ class ShuffleExecutor(RescaleExecutor):
         with closing(KafkaAdmin(self.config)) as admin:
             found = await admin.describe_topics([self.backup_topic, *names])
             replicas = found[self.backup_topic].replication_factor
+            config |= build_in_sync_config(replicas)
             for name in names:
                 if name not in found or found[name].partition_count != self.plan.count:
                     await admin.create_topic(

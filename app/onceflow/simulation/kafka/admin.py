@@ -138,6 +138,7 @@ class AdminClient:
             description = admin.TopicDescription(name, topic.topic_id, is_internal, partitions)
             if options.get("include_authorized_operations"):
                 denied = [admin.AclOperation.READ] if topic.is_read_denied else []
+                denied += [admin.AclOperation.ALTER_CONFIGS] if topic.is_alter_denied else []
                 description.authorized_operations = [e for e in _OPERATIONS if e not in denied]
             return description
 
@@ -160,7 +161,10 @@ class AdminClient:
 
         def alter_topic_config(resource: Any) -> None:
             changes = {each.name: each.value for each in resource.incremental_configs}
-            self._broker.get_topic(resource.name).config.update(changes)
+            topic = self._broker.get_topic(resource.name)
+            if topic.is_alter_denied:
+                raise BrokerError(KafkaError.TOPIC_AUTHORIZATION_FAILED)
+            topic.config.update(changes)
 
         return self._send_admin_request(
             "IncrementalAlterConfigs", resources, alter_topic_config, options

@@ -78,6 +78,14 @@ class Cluster:
         """Set whether the broker reports the Read ACL for a topic. It does not enforce ACLs."""
         self._broker.get_topic(name).is_read_denied = not is_granted
 
+    def set_alter_configs_acl(self, name: str, *, is_granted: bool) -> None:
+        """Set whether clients may change the settings of a topic."""
+        self._broker.get_topic(name).is_alter_denied = not is_granted
+
+    def get_topic_config(self, name: str) -> dict[str, str]:
+        """Return the settings of a topic. Changes to the dictionary take effect."""
+        return self._broker.get_topic(name).config
+
     def add_partitions(self, name: str, partitions: int) -> None:
         """Increase the partition count of a topic to ``partitions``."""
         self._broker.add_partitions(name, partitions)

@@ -147,6 +147,7 @@ class Topic:
     Attributes:
         committed_records: every committed record that was ever written, in commit order.
         is_read_denied: whether descriptions lack the Read ACL, which is not enforced.
+        is_alter_denied: whether the AlterConfigs ACL is missing.
     """
 
     def __init__(self, name: str, topic_id: Uuid, config: Mapping[str, str]) -> None:
@@ -156,6 +157,7 @@ class Topic:
         self.logs: list[PartitionLog] = []
         self.committed_records: list[StoredRecord] = []
         self.is_read_denied = False
+        self.is_alter_denied = False
 
     @property
     def has_append_time(self) -> bool:

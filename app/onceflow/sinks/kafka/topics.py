@@ -19,6 +19,7 @@ from onceflow.kafka.blocking_admin_requests import (
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import ConnectionMonitor, translate_kafka_errors
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimit
+from onceflow.kafka.replication import build_in_sync_config
 from onceflow.limits import BATCH_BYTES
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -92,7 +93,8 @@ class TargetTopics:
             )
             try:
                 with translate_kafka_errors("create the progress topic"):
-                    found[self.progress_topic] = create(config | _OPTIONAL_CONFIG, timeout_s)
+                    optional = _OPTIONAL_CONFIG | build_in_sync_config(replicas)
+                    found[self.progress_topic] = create(config | optional, timeout_s)
             except ConfigError:  # A managed service may not allow the setting.
                 found[self.progress_topic] = create(config, timeout_s)
         self._check(found)

@@ -19,6 +19,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.testing import TopologyDriver
+from onceflow.testing.memory_clients import MemoryLog, create_client_factories
 
 
 class Admin:
@@ -34,7 +35,7 @@ class Admin:
         return {n: self._description(n) for n in names if n in self.counts}
 
     def _description(self, name):
-        return types.SimpleNamespace(partition_count=self.counts[name])
+        return types.SimpleNamespace(partition_count=self.counts[name], replication_factor=1)
 
     async def create_topic(self, name, partitions, *, replication_factor, config):
         if self.counts.get(name, partitions) != partitions:
@@ -53,6 +54,7 @@ def make():
     def made(admin, **options):
         app = faust.App("declaring", broker="onceflow://localhost:1", **options)
         clients = types.SimpleNamespace(admin=admin, fitted=[], retry_until_s=0.0)
+        clients.factories = create_client_factories(MemoryLog())
         clients.config = types.SimpleNamespace(options={})
         clients.retry_transient_errors = lambda ask, _until_s: ask()
         clients.limit_batch_size, clients.features = (
@@ -74,10 +76,11 @@ async def test_topics_are_created_as_the_app_declares_them(make):
     app.topic("special", partitions=2, replicas=3, retention=60.0, config={"a": 1})
     app.topic("compacted", compacting=True, deleting=True)
     await declarations.create_declared_topics()
+    in_sync = {"min.insync.replicas": "2"}  # No topic is less durable than a possible input.
     assert sorted(admin.created) == [
-        ("compacted", 5, -1, {"cleanup.policy": "compact,delete"}),
-        ("plain", 5, -1, {}),
-        ("special", 2, 3, {"a": "1", "retention.ms": "60000"}),
+        ("compacted", 5, 3, {"cleanup.policy": "compact,delete", **in_sync}),
+        ("plain", 5, 3, in_sync),
+        ("special", 2, 3, {"a": "1", "retention.ms": "60000", **in_sync}),
     ]
     assert declarations.partition_counts["there"] == 3
 

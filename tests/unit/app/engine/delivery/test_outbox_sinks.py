@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.engine.delivery import outbox_applier, outbox_sinks
+from onceflow.engine.delivery import outbox_applier
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, RowsRefused
@@ -328,14 +328,6 @@ async def test_a_recreated_outbox_topic_stops_the_worker(tmp_path, path, monkeyp
     with pytest.raises(WorkerFailed, match="was deleted while the worker was running") as failed:
         await drive(app, tmp_path, meanwhile=delete)
     assert failed.value.exit_code == 4
-
-
-@pytest.mark.parametrize("setting", ["retention.ms", "retention.bytes", "cleanup.policy"])
-def test_a_topic_from_which_kafka_may_delete_is_rejected(setting):
-    safe = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-    outbox_sinks.check_outbox_topic_config("o", safe)
-    with pytest.raises(ConfigError, match="before they reach the sink"):
-        outbox_sinks.check_outbox_topic_config("o", {**safe, setting: "1"})
 
 
 def test_sinks_are_identified_by_name_and_need_topics(path):

@@ -1,0 +1,24 @@
+"""Nothing is committed to an own topic from which Kafka would delete it."""
+
+from onceflow.simulation.runner import run_in_subprocesses
+
+KEPT, REFUSED = "delete -1 -1", "exit 2"
+EXPECTED = {
+    "dead-letter expiring allowed": KEPT,
+    "dead-letter compacted allowed": KEPT,
+    "dead-letter expiring running": KEPT,
+    "dead-letter expiring denied": REFUSED,
+    "dead-letter expiring declared": "delete 604800000 -1",
+    "late bounded allowed": KEPT,
+    "late compacted denied": REFUSED,
+    "late expiring declared": "delete 604800000 -1",
+    "outbox expiring allowed": KEPT,
+    "outbox bounded denied": REFUSED,
+    "outbox compacted allowed": REFUSED,
+    "repartition expiring allowed": KEPT,
+    "repartition expiring denied": REFUSED,
+}
+
+
+def test_workers_correct_the_retention_of_their_topics_or_refuse_to_run():
+    assert dict(run_in_subprocesses("simulation.topic_settings:play", EXPECTED)) == EXPECTED
