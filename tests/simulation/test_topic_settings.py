@@ -22,3 +22,15 @@ EXPECTED = {
 
 def test_workers_correct_the_retention_of_their_topics_or_refuse_to_run():
     assert dict(run_in_subprocesses("simulation.topic_settings:play", EXPECTED)) == EXPECTED
+
+
+def test_a_large_record_is_committed_only_with_its_whole_dead_letter():
+    expected = {
+        "999000 fixed": "kept",
+        "999900 fixed": "kept",
+        "1048300 new": "kept",
+        "3000000 new": "kept",
+        "3000000 alterable": "kept",
+        "3000000 fixed": REFUSED,
+    }
+    assert dict(run_in_subprocesses("simulation.large_dead_letters:play", expected)) == expected

@@ -31,6 +31,8 @@ _ESTIMATE_ERROR_BYTES: Final = 256
 _LZ4_BLOCK_BYTES, _LZ4_BLOCK_HEADER_BYTES, _LZ4_FRAME_BYTES = 65_536, 4, 11
 """Kafka's LZ4 frames consist of blocks that are compressed independently."""
 
+_ROOM_STEP_BYTES: Final = 65_536
+
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
 
 _OTHER_LZ4_SHARE: Final = 0.97
@@ -78,6 +80,10 @@ class RecordSizeLimit:
         self.topic_bytes = topic_bytes
         lowest_bytes = min(self.producer_bytes, topic_bytes or self.producer_bytes)
         self.safe_bytes = lowest_bytes // 2 - _ESTIMATE_ERROR_BYTES if self._has_shortcut else 0
+
+    def raise_producer_limit(self, size_bytes: int) -> None:
+        """Accept records of this size from now on. ``safe_bytes`` may stay as it is."""
+        self.producer_bytes = max(self.producer_bytes, size_bytes)
 
     def set_shortcut(self, *, has_shortcut: bool) -> None:
         """Without the shortcut, ``safe_bytes`` is 0, so that callers check every record."""
@@ -159,6 +165,18 @@ class RecordSizeLimits(dict[str, RecordSizeLimit]):
         return self.setdefault(
             topic, RecordSizeLimit(topic, self._options, is_enforced=self._is_enforced)
         )
+
+
+def measure_record_room_bytes(key: bytes | None, value: bytes | None, headers: Headers) -> int:
+    """Return a limit, for a producer or a topic, that a record fits even if it does not compress.
+
+    It is rounded up, so that records of similar sizes need the same limit.
+    """
+    size_bytes = len(key or b"") + len(value or b"")
+    size_bytes += sum(len(name.encode()) + len(data or b"") + 10 for name, data in headers)
+    return (
+        size_bytes + size_bytes // 100
+    ) // _ROOM_STEP_BYTES * _ROOM_STEP_BYTES + 2 * _ROOM_STEP_BYTES
 
 
 def _estimate_lz4_block(block: bytes, compressed: Sized) -> int:

@@ -47,6 +47,7 @@ from onceflow.kafka.committed_offsets import (
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.errors import get_local_broker_hint
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
+from onceflow.kafka.record_size import RecordSizeLimit
 from onceflow.limits import (
     BATCH_BYTES,
     FENCE_S_MAX,
@@ -163,6 +164,9 @@ class KafkaClients(AdminClientProvider):
         self.batch_bytes = int(self.config.options.get("batch.size", BATCH_BYTES))
         self._txn_producers: list[TxnProducerProtocol] = []
         self._batch_bytes_of: dict[object, int] = {}
+        self._record_bytes = RecordSizeLimit("", config.options).producer_bytes
+        self._raised_options: dict[str, str] = {}
+        self._record_bytes_of: dict[object, int] = {}
         self._unusable_producer: TxnProducerProtocol | None = None
         self._stuck: list[BlockingCallThread] = []
         self._producer_index = 0
@@ -189,11 +193,17 @@ class KafkaClients(AdminClientProvider):
         """
         self.batch_bytes = min(self.batch_bytes, max(1, most_bytes - _OVERHEAD_BYTES))
 
+    def allow_record_size(self, size_bytes: int) -> None:
+        """Let the transactions that begin from now on carry a record of this size."""
+        if size_bytes > self._record_bytes:
+            self._record_bytes = size_bytes
+            self._raised_options = {"message.max.bytes": str(size_bytes)}
+
     def _has_oversized_batches(self, producer: object) -> bool:
         return self._batch_bytes_of.get(producer, 0) > self.batch_bytes
 
-    def _build_producer_config(self) -> ClientConfig:
-        options = {**self.config.options, "batch.size": str(self.batch_bytes)}
+    def _build_producer_config(self, raised: Mapping[str, str] | None = None) -> ClientConfig:
+        options = {**self.config.options, **(raised or {}), "batch.size": str(self.batch_bytes)}
         return replace(self.config, options=options)
 
     def get_plain_producer(self, topic: str) -> NonTransactionalProducer:
@@ -316,11 +326,12 @@ class KafkaClients(AdminClientProvider):
             statistics_interval_ms=_STATISTICS_MS,
         )
         producer = self.factories.transactional(
-            self._build_producer_config(),
+            self._build_producer_config(self._raised_options),
             transactional_id,
             self._context.settings.transaction_timeout_ms,
             hooks,
         )
+        record_bytes = self._record_bytes
         batch_bytes, thread = self.batch_bytes, BlockingCallThread("onceflow-init")
         try:
             await thread.run(producer.init, FENCE_S_MAX, timeout_s=FENCE_S_MAX * 2)
@@ -335,6 +346,7 @@ class KafkaClients(AdminClientProvider):
         finally:
             thread.stop()
         self._batch_bytes_of[producer] = batch_bytes
+        self._record_bytes_of[producer] = record_bytes
         return producer
 
     async def _destroy_producer(self, producer: TxnProducerProtocol) -> None:
@@ -344,6 +356,7 @@ class KafkaClients(AdminClientProvider):
         gets stuck while destroying the producer.
         """
         self._batch_bytes_of.pop(producer, None)
+        self._record_bytes_of.pop(producer, None)
         self._replace_stuck_thread()
         with suppress(CallTimedOut):
             await self.transaction_thread.run(producer.destroy, timeout_s=FENCE_S_MAX)
@@ -397,10 +410,13 @@ class KafkaClients(AdminClientProvider):
         """Begin a Kafka transaction.
 
         An output topic may limit the size of a batch to less than the producer's
-        ``batch.size``. The producer is then first replaced by one with smaller batches.
+        ``batch.size``. The producer is then first replaced by one with smaller batches. It is
+        also replaced after `allow_record_size`.
         """
         await self.wait_for_producers()
-        if self._has_oversized_batches(unwrap_producer(self.transaction)):
+        producer = unwrap_producer(self.transaction)
+        is_limited = self._record_bytes_of.get(producer, self._record_bytes) < self._record_bytes
+        if is_limited or self._has_oversized_batches(producer):
             await self.replace_producer()
         self.transaction.begin()
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Final
 
+from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.kafka.admin import set_topic_configs
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimit
@@ -30,17 +31,20 @@ BROKER_DEFAULT_BYTES: Final = 1_048_588
 _BATCH_OVERHEAD_BYTES: Final = 100
 """The room for the header of a batch, which a topic's limit counts and a producer's does not."""
 
-_FROM_PRODUCER_BYTES_MAX: Final = 64 * 1024 * 1024
+RECORD_BYTES_MAX: Final = 64 * 1024 * 1024
 """The highest limit that follows from the producer's, which is often set to "unlimited".
 
 By default, brokers and consumers close the connection on a request or response of 100 MB.
 """
 
+_DEAD_LETTER_ROOM_BYTES: Final = 16_384
+"""What a dead-letter topic accepts beyond its inputs, for the headers that a letter adds."""
+
 
 def compute_limit_for_producer(options: Mapping[str, object]) -> int:
     """Return the topic limit that fits every record of a producer with these librdkafka options."""
     producer_bytes = RecordSizeLimit("", options).producer_bytes
-    return min(producer_bytes + _BATCH_OVERHEAD_BYTES, _FROM_PRODUCER_BYTES_MAX)
+    return min(producer_bytes + _BATCH_OVERHEAD_BYTES, RECORD_BYTES_MAX)
 
 
 class SizeLimitInheritance:
@@ -90,6 +94,9 @@ class SizeLimitInheritance:
             limits.append(compute_limit_for_producer(self._clients.config.options))
             configs = {**sources, **await self._fetch_source_configs(sources.keys() - self._new)}
             limits += [int(each.get(TOPIC_LIMIT_CONFIG, 0)) for each in configs.values()]
+            if name == dead_letter_topic_name(self._app.conf.id):
+                known = (each for each in configs.values() if TOPIC_LIMIT_CONFIG in each)
+                limits += [int(e[TOPIC_LIMIT_CONFIG]) + _DEAD_LETTER_ROOM_BYTES for e in known]
         return sorted({each for each in limits if each > BROKER_DEFAULT_BYTES}, reverse=True)
 
     async def _fetch_source_configs(self, names: Collection[str]) -> dict[str, dict[str, str]]:

@@ -18,9 +18,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
@@ -34,6 +32,7 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     SuspectedFailureRecords,
 )
+from onceflow.engine.failures.dead_letter_room import DeadLetterRoom
 from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS, find_closed_read
 from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.failures.outage_advice import OutageAdvisor
@@ -421,6 +420,7 @@ class DeadLetterWriter(EpochListener):
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self.on_given_up: Callable[[str, Partition, int], None] = lambda *_: None
         """Is told the agent, partition and offset of each record whose retries are exhausted."""
+        self._room = DeadLetterRoom(self.context, self.clients, self.inbox, self.sender)
         self._row_offset = NO_OFFSET
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()
@@ -600,12 +600,20 @@ class DeadLetterWriter(EpochListener):
         topic = self.context.dead_letter_topic
         transaction = self.clients.transaction
         key, value = run.keys[index], run.values[index]
-        whole = [*get_original_headers(run, index), *headers, stack]
-        fits = self.rejected_sends.can_send_full_dead_letter(topic, culprit)
+        headers = [*get_original_headers(run, index), *headers]
+        rejections = self.rejected_sends.dead_letter_rejections[culprit.culprits]
+        if rejections or self.sender.size_limits[topic].describe_excess(
+            key, value, [*headers, stack]
+        ):
+            stack = STACK, b""  # Readers take a dead letter without it for one without contents.
+        headers.append(stack)
+        origin = f"{run.topic}[{number}] offset {offset}"
+        if not self._room.try_fit(origin, (key, value, headers), rejections):
+            return False
         delivered = self.rejected_sends.build_dead_letter_callback(topic, culprit)
-        produce = partial(self.sender.produce, transaction, topic, on_delivery=delivered)
-        if fits:
-            with suppress(SerializationError):
-                return produce(value, key, whole)
-        # Too large with the added headers: send only the original's topic, partition and offset.
-        return produce(None, None, headers)
+        try:
+            return self.sender.produce(transaction, topic, value, key, headers, delivered)
+        except SerializationError:  # This transaction's producer still has the lower limit.
+            self.rejected_sends.dead_letter_rejections[culprit.culprits] += 1
+            self._room.abort(origin)
+            return False

@@ -105,27 +105,6 @@ class RejectedSendTracker:
 
         return on_delivery
 
-    def can_send_full_dead_letter(self, topic: str, culprit: SuspectedFailureRecords) -> bool:
-        """Return whether a dead letter may include the key and value of the failed record.
-
-        ``culprit`` identifies that record. The result is False once a broker has rejected the full
-        dead letter. The next dead letter then holds only the record's location.
-
-        Raises:
-            ConfigError: the broker has rejected that shorter dead letter too.
-        """
-        rejections = self.dead_letter_rejections[culprit.culprits]
-        if rejections > 1:
-            partition, offset = culprit.culprits.partition, culprit.culprits.offset
-            raise ConfigError(
-                f"The dead-letter topic {topic} rejects every record, even one that holds only the "
-                f"location {partition.topic}[{partition.number}] offset {offset}. That input "
-                "record was not committed and will be processed again after a restart. Configure "
-                "the topic to accept records without a key (cleanup.policy=delete) and records of "
-                "a few kilobytes (max.message.bytes)."
-            )
-        return not rejections
-
     def build_dead_letter_callback(
         self, topic: str, culprit: SuspectedFailureRecords
     ) -> Callable[[Any, object], None]:

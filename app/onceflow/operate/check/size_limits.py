@@ -57,7 +57,7 @@ def check_size_limits(
                 f"from {source}, which accepts {raised[source]}: larger records are rejected",
                 format_alter_command(name, {TOPIC_LIMIT_CONFIG: str(raised[source])}),
             )
-        # A dead letter that is too large refers to the original, and a late record is split.
+        # The producer's limit is raised for a large dead letter, and a late record is split.
         if _is_above(raised[source], producer_bytes) and not _is_shared_topic(facts, name):
             above_producer.add(source)
     for source in sorted(above_producer):

@@ -44,6 +44,7 @@ from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.record_size import RecordSizeLimit, measure_record_room_bytes
 from onceflow.kafka.replication import build_in_sync_config
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq.dead_letters import (
@@ -283,7 +284,11 @@ def redrive_dead_letters(
     """
     remaining, sent = dead_letters, 0
     owner = dlq.app_id if dlq.routing is None else dlq.routing.owner
-    with CliTransactionWriter(dlq.config, redrive_transactional_id(owner)) as writer:
+    sizes = [measure_record_room_bytes(e.key, e.value, e.headers) for e in dead_letters]
+    limit_bytes = max([RecordSizeLimit("", dlq.config.options).producer_bytes, *sizes])
+    options = {**dlq.config.options, "message.max.bytes": str(limit_bytes)}
+    config = replace(dlq.config, options=options)
+    with CliTransactionWriter(config, redrive_transactional_id(owner)) as writer:
         while remaining:
             if not writer.holds_transactional_id:
                 writer.take_over()

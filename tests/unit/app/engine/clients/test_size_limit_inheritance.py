@@ -54,8 +54,9 @@ async def test_new_topics_take_what_inputs_and_producer_take(
 ):
     limits = await find_limits(create(input_bytes, producer_bytes), tmp_path)
     [grouped] = [name for name in limits if name.endswith("-repartition")]
-    for name in (grouped, "shop-latest-changelog", "late", "shop-dead-letter"):
+    for name in (grouped, "shop-latest-changelog", "late"):
         assert limits[name] == expected
+    assert limits["shop-dead-letter"] == expected + (16_384 if input_bytes else 0)
     assert (limits["names"], limits["shop-own-changelog"]) == (DEFAULT, 2_000_000)
 
 

@@ -37,8 +37,8 @@ def is_large_or_dead_letter(entry):
     return entry.topic.endswith("dead-letter") or is_large_output(entry)
 
 
-def is_large_or_dead_letter_with_content(entry):
-    return entry.value is not None and is_large_or_dead_letter(entry)
+def is_large_or_dead_letter_with_stack(entry):
+    return bool(dict(entry.headers or ()).get("onceflow-stack")) or is_large_output(entry)
 
 
 def first_record_of(topic):
@@ -181,14 +181,14 @@ async def test_the_stop_policy_stops_the_worker_and_names_the_record(tmp_path):
             await driver.settle()
 
 
-async def test_a_rejected_dead_letter_is_resent_without_its_content(tmp_path):
+async def test_a_rejected_dead_letter_is_resent_without_its_stack_trace(tmp_path):
     app = shop(on_error="dead_letter")
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, is_rejected=is_large_or_dead_letter_with_content)
+        await refuse(driver, app, is_rejected=is_large_or_dead_letter_with_stack)
         await driver.feed("in", "large")
         await driver.settle()
         [letter] = driver.outputs("shop-dead-letter")
-        assert letter.value is None
+        assert (letter.value, dict(letter.headers)["onceflow-stack"]) == (b'"large"', b"")
         assert dict(letter.headers)["onceflow-offset"] == b"0"
 
 
@@ -213,7 +213,7 @@ async def test_a_topic_that_accepts_no_dead_letter_stops_the_worker(tmp_path):
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app, is_rejected=is_large_or_dead_letter)
         await driver.feed("in", "large")
-        with pytest.raises(WorkerFailed, match="shop-dead-letter rejects every record"):
+        with pytest.raises(WorkerFailed, match="the brokers reject it"):
             await driver.settle()
 
 

@@ -178,7 +178,7 @@ async def test_an_oversized_change_of_a_followed_topic_fails_even_if_superseded(
         await driver.settle()
         assert dict(table.items()) == {"a": "1", "hot": "2", "b": "3"}
         assert_only_failure(driver, 1, "Table t")
-        assert read_letters(driver)[0][0].value is None  # The dead letter is too large as well.
+        assert json.loads(read_letters(driver)[0][0].value) == "x" * LIMIT
         assert len(aborts) <= 1
 
 
