@@ -26,6 +26,7 @@ LEVELS_KEPT = {
     """,
     "warning, error": "participant_unavailable offsets_pending topic_missing",
     "warning": """
+        topic_not_corrected
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced sink_table_changed
         outbox_redelivering outbox_abandoned progress_topic_config iceberg_snapshots_many
         sensor_failed fetch_stalled agent_starts_late
@@ -50,7 +51,9 @@ LEVELS_KEPT = {
         epoch_size_limited task_deferred warming_up store_deleted
         calls_draining
         topic_released iceberg_table_created iceberg_columns_added
-        topic_created worker_started worker_stopping worker_stopped partitions_assigned
+        topic_created
+        topic_corrected
+        worker_started worker_stopping worker_stopped partitions_assigned
         partitions_revoked task_taken_over task_restoring task_restored task_running
         task_closed record_retried run_goes_on run_over run_left_open nothing_subscribed
         setting_without_effect incarnation_fenced branches_resolved replica_following

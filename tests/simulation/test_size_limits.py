@@ -6,9 +6,11 @@ from onceflow.simulation.runner import run_in_subprocesses
 
 LENGTHS = [1_500_000, 1_500_002]
 EXPECTED = {
+    # A new dead-letter topic has room for headers.
     **dict.fromkeys(
-        ("renamed_table", "rebuilt_table", "rollback"), str((LENGTHS, [4_000_100] * 3))
+        ("renamed_table", "rebuilt_table"), str((LENGTHS, [4_016_484, 4_000_100, 4_000_100]))
     ),
+    "rollback": str((LENGTHS, [4_000_100] * 3)),
     "into": str((LENGTHS, [4_000_100] * 4)),
 }
 

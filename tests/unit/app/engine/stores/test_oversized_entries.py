@@ -179,7 +179,7 @@ async def test_an_oversized_change_of_a_followed_topic_fails_even_if_superseded(
         assert dict(table.items()) == {"a": "1", "hot": "2", "b": "3"}
         assert_only_failure(driver, 1, "Table t")
         assert json.loads(read_letters(driver)[0][0].value) == "x" * LIMIT
-        assert len(aborts) <= 1
+        assert len(aborts) <= 2  # The second abort makes room for the dead letter.
 
 
 def collect_keys(app, pairs):
@@ -205,7 +205,7 @@ def join_tables(app, left, right):
 @pytest.mark.parametrize(
     ("join", "sizes", "subject", "aborts_max"),
     [
-        (join_streams, (1, LIMIT), "Table j", 1),
+        (join_streams, (1, LIMIT), "Table j", 2),  # One abort makes room for the dead letter.
         (join_streams, (900_000, 200_000), "Topic shop-j-pairs", 1),
         (join_tables, (200_000, 900_000), "Table r: the result of the join j", 1),
         (join_tables, (900_000, 200_000), "Table r: the result of the join j", 2),
