@@ -24,6 +24,19 @@ _LINE_KEYS: Final = frozenset(
 """The keys whose meaning is the same in every line, so that a program's field cannot have them."""
 
 
+def list_extra_fields(record: logging.LogRecord) -> list[str]:
+    """Return the names of a record's ``extra=`` fields, which a formatter may leave out.
+
+    The fields of an unconfigured structlog are not among them, since structlog would print them.
+    """
+    printed = getattr(record, "_structlog_fields", ())
+    return [
+        name
+        for name in vars(record)
+        if name not in _RECORD_ATTRIBUTES and name not in printed and not str(name).startswith("_")
+    ]
+
+
 def read_message_and_fields(record: logging.LogRecord) -> dict[str, object]:
     """Return the text of a plain log record as ``message``, followed by the program's fields."""
     fields: dict[str, object] = {
@@ -100,4 +113,5 @@ def _build_log_call(_logger: object, _method: str, event: dict[str, object]) -> 
     """Convert a structlog event to the arguments of a `logging` call."""
     options = {name: event.pop(name) for name in ("exc_info", "stack_info") if name in event}
     message = event.pop("event", "")
-    return {"msg": message, "extra": _rename_taken(event, _RECORD_ATTRIBUTES), **options}
+    fields = _rename_taken(event, _RECORD_ATTRIBUTES)
+    return {"msg": message, "extra": {**fields, "_structlog_fields": (*fields,)}, **options}

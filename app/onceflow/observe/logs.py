@@ -37,6 +37,7 @@ from functools import partial
 from pathlib import Path
 from textwrap import indent
 from typing import Any, Final, NamedTuple, TextIO, cast
+from weakref import WeakKeyDictionary
 
 from onceflow.environment import env
 from onceflow.ids import LogFormat
@@ -263,6 +264,26 @@ _context_keys: ContextVar[dict[str, object]] = ContextVar("log_keys")
 """The fields, such as ``task``, that are added to log lines in the current context."""
 
 
+_events: WeakKeyDictionary[logging.LogRecord, StructuredLogMessage] = WeakKeyDictionary()
+"""The event of each log record. A program's filter may replace the record's own ``msg``."""
+
+
+def _remember_event(record: logging.LogRecord) -> bool:
+    if isinstance(message := cast("object", record.msg), StructuredLogMessage):
+        _events[record] = message
+    return True
+
+
+def find_event(record: logging.LogRecord) -> StructuredLogMessage | None:
+    """Return the event with which an `EventLogger` has created a record, or None."""
+    return _events.get(record)
+
+
+def replace_event_keys(event: StructuredLogMessage, text: str) -> StructuredLogMessage:
+    """Return the event with ``text`` as its ``message``, instead of its own keys."""
+    return StructuredLogMessage(event.event, {"message": text, **_get_current_log_keys()})
+
+
 class EventLogger:
     """A structured logger that logs `LogEvent` members with keyword fields.
 
@@ -272,6 +293,7 @@ class EventLogger:
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
+        self._logger.addFilter(_remember_event)
 
     def debug(self, event: EventName, /, **keys: object) -> None:
         """Log an event at DEBUG level, for troubleshooting."""
@@ -402,7 +424,7 @@ def create_log_handler(
     _screen = target if for_people else None
     render = ConsoleRenderer(is_coloured=target.isatty()) if for_people else format_json
     handler = logging.StreamHandler(target)
-    handler.setFormatter(_LogLineFormatter(render))
+    handler.setFormatter(LogLineFormatter(render))
     if level.upper() != "DEBUG":
         if for_people:
             handler.addFilter(should_show_on_console)
@@ -410,7 +432,7 @@ def create_log_handler(
     return handler
 
 
-class _LogLineFormatter(logging.Formatter):
+class LogLineFormatter(logging.Formatter):
     """Formats an event, or a library's message, as one redacted log line."""
 
     def __init__(self, render: Callable[[dict[str, object]], str]) -> None:
@@ -432,7 +454,9 @@ class _LogLineFormatter(logging.Formatter):
             "logger": record.name,
             **message.keys,
         }
-        if record.exc_info and record.exc_info[0] is not None:
+        if record.exc_text:  # A program's filter may have masked it.
+            line["exception"] = record.exc_text
+        elif record.exc_info and record.exc_info[0] is not None:
             line["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
             line["stack"] = record.stack_info

@@ -2,7 +2,8 @@
 
 The program's handlers stay where they are, and get the records that they would get without the
 worker. The exception is the console: a record that reaches the worker's handler is printed only by
-that handler, so that every line appears once, in one format.
+that handler, so that every line appears once, in one format. The rules of the program's handlers
+still decide what the line shows; see `program_log_rules`.
 
 Nothing here calls ``dictConfig``, which closes every handler of the process.
 """
@@ -14,12 +15,13 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from logging.handlers import QueueHandler
+from logging.handlers import MemoryHandler, QueueHandler
 from typing import Any, Final, TextIO
 
 from onceflow.environment import env
 from onceflow.observe.log_fields import route_structlog_to_logging
-from onceflow.observe.logs import QUIET_LIBRARIES
+from onceflow.observe.logs import QUIET_LIBRARIES, LogLineFormatter, find_event
+from onceflow.observe.program_log_rules import apply_handler_rules, has_own_code
 
 FLUSH_S: Final = 2.0
 """How long a failed worker waits for the program's handlers, as long as Sentry does at an exit."""
@@ -59,23 +61,59 @@ class RedirectedStream:
 
 
 class _ConsoleOwner(logging.Filter):
-    """A filter of the worker's handler that keeps other handlers from printing its records."""
+    """A filter of the worker's handler, which prints in place of the program's console handlers."""
 
     def __init__(self) -> None:
         super().__init__()
         self._newest: object = None
+        self._behind_queues: list[logging.Handler] = []
 
     def mute_new_handlers(self) -> None:
         newest = vars(logging)["_handlerList"][-1:]
         if newest != self._newest:
             self._newest = newest
-            for handler in _list_handlers():
-                if _writes_to_console(handler) and not _is_console_owner(handler):
-                    handler.addFilter(_is_left_to_program)
+            consoles = [*filter(_is_program_console, _list_handlers())]
+            attached = [handler for logger in _list_loggers() for handler in logger.handlers]
+            self._behind_queues = [each for each in consoles if each not in attached]
+            for handler in consoles:
+                if _is_left_to_program not in handler.filters:
+                    # As the first filter, so that the program's filters see each record once.
+                    handler.filters.insert(0, _is_left_to_program)
 
-    def filter(self, record: logging.LogRecord) -> bool:  # noqa: ARG002 - the signature of filters
+    def filter(self, record: logging.LogRecord) -> logging.LogRecord | bool:
+        """Return the record as the first console handler that accepts it would show it."""
         self.mute_new_handlers()
-        return True
+        routes = [*self._iter_console_routes(record)]
+        if not routes:
+            return _apply_masks_of_other_handlers(record)
+        for level, handler in routes:
+            if record.levelno >= level or find_event(record) is not None:
+                filters = [each for each in handler.filters if each is not _is_left_to_program]
+                if shown := apply_handler_rules(record, filters, handler.formatter):
+                    return shown
+        return False
+
+    def _iter_console_routes(
+        self, record: logging.LogRecord
+    ) -> Iterator[tuple[int, logging.Handler]]:
+        """Yield each console handler that a record can reach, with the level that this takes."""
+        for handler in _iter_handlers(record):
+            if _is_program_console(handler):
+                yield handler.level, handler
+            elif isinstance(handler, QueueHandler | MemoryHandler):
+                yield from ((max(handler.level, each.level), each) for each in self._behind_queues)
+
+
+def _apply_masks_of_other_handlers(record: logging.LogRecord) -> logging.LogRecord | bool:
+    """Return the record as masked by a handler that prints for itself, such as to a file.
+
+    Such a handler has already run its filters. What it drops is still the worker's to print.
+    """
+    formatters = (each.formatter for each in _iter_handlers(record))
+    formatter = next(filter(_is_program_formatter, formatters), None)
+    if formatter is None and find_event(record) in (None, record.msg):
+        return record
+    return apply_handler_rules(record, (), formatter) or False
 
 
 class _RootLevelFilter(logging.Filter):
@@ -120,7 +158,10 @@ def install_worker_handler(
         owner = _ConsoleOwner()
         own.filters.insert(0, owner)
         owner.mute_new_handlers()
-    root.handlers[:] = [*ours, *others]
+    else:
+        own.filters.insert(0, _apply_masks_of_other_handlers)
+    # The worker's handlers come last, so that they see what the filters of the others have masked.
+    root.handlers[:] = [*others, *ours]
     root.setLevel(shared_level)
     for name in QUIET_LIBRARIES:
         logging.getLogger(name).setLevel(logging.WARNING)
@@ -189,6 +230,18 @@ def _iter_loggers(record: logging.LogRecord) -> Iterator[logging.Logger]:
     while isinstance(logger, logging.Logger):
         yield logger
         logger = logger.parent
+
+
+def _iter_handlers(record: logging.LogRecord) -> Iterator[logging.Handler]:
+    return (handler for logger in _iter_loggers(record) for handler in logger.handlers)
+
+
+def _is_program_formatter(formatter: logging.Formatter | None) -> bool:
+    return has_own_code(formatter) and not isinstance(formatter, LogLineFormatter)
+
+
+def _is_program_console(handler: logging.Handler) -> bool:
+    return _writes_to_console(handler) and not _is_console_owner(handler)
 
 
 def _is_left_to_program(record: logging.LogRecord) -> bool:

@@ -224,3 +224,90 @@ def test_text_that_only_resembles_an_event_is_a_plain_message(shop, capsys, text
     shop.info(text)
     [line] = read_lines(capsys)
     assert list(line) == ["ts", "level", "event", "logger", "message"]
+
+
+CARD = "4111111111111111"
+
+
+def mask_in_place(record):
+    record.msg, record.args = record.msg.replace(CARD, "[card]"), ()
+    return True
+
+
+def mask_a_copy(record):
+    return logging.makeLogRecord(vars(record) | {"msg": record.msg.replace(CARD, "[card]")})
+
+
+def mask_the_message(record):
+    record.msg, record.args = record.getMessage().replace(CARD, "[card]"), ()
+    return True
+
+
+class MaskingFormatter(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace(CARD, "[card]")
+
+
+@pytest.mark.parametrize(
+    ("place", "rule"),
+    [
+        *(("console", each) for each in (mask_in_place, mask_a_copy, MaskingFormatter())),
+        *(("queue", each) for each in (mask_in_place, MaskingFormatter())),
+        *(("file", each) for each in (mask_the_message, MaskingFormatter())),
+    ],
+)
+def test_what_a_handler_masks_is_masked_in_lines_and_events(shop, capsys, place, rule):
+    handler = logging.StreamHandler(io.StringIO() if place == "file" else None)
+    (handler.addFilter if callable(rule) else handler.setFormatter)(rule)
+    logging.root.addHandler(QueueHandler(Queue()) if place == "queue" else handler)
+    start_worker()
+    log = logs.EventLogger("onceflow.program_logging")
+    shop.warning(f"declined {CARD}")
+    log.error(LogEvent.RECORD_FAILED, error=f"bad {CARD}")
+    log.error(LogEvent.RECORD_FAILED, offset=7)
+    own, masked, unchanged = read_lines(capsys)
+    assert own["message"] == "declined [card]"
+    assert (masked["event"], masked["message"]) == (
+        "record_failed",
+        "record_failed error='bad [card]'",
+    )
+    assert "error" not in masked
+    assert (unchanged["event"], unchanged["offset"]) == ("record_failed", 7)
+
+
+def test_a_formatter_decides_about_tracebacks_and_fields(shop, capsys):
+    logging.root.addHandler(handler := logging.StreamHandler())
+    start_worker()
+    handler.setFormatter(MaskingFormatter())
+    shop.error("declined", exc_info=ValueError(CARD), extra={"card": CARD})
+    handler.setFormatter(logging.Formatter("%(order)s %(message)s"))
+    shop.error("declined", extra={"card": CARD, "order": 7})
+    structlog.get_logger(shop.name).error("declined", user="ann")
+    masked, chosen, structured = read_lines(capsys)
+    assert CARD not in str([masked, chosen])
+    assert masked["message"] == "declined\nValueError: [card]"
+    assert (chosen["message"], chosen["order"], structured["user"]) == ("declined", 7, "ann")
+
+
+def test_the_level_and_filters_of_a_console_handler_drop_lines(shop, capsys):
+    seen = []
+    logging.root.addHandler(handler := logging.StreamHandler())
+    handler.setLevel("WARNING")
+    handler.addFilter(lambda record: seen.append(record.msg) or record.msg != "dropped")
+    start_worker()
+    shop.info("below")
+    shop.error("dropped")
+    shop.error("printed")
+    logs.EventLogger("onceflow.program_logging").info(LogEvent.WORKER_STARTED)
+    assert [line.get("message") for line in read_lines(capsys)] == ["printed", None]
+    assert seen == ["dropped", "printed", "worker_started"]
+
+
+def test_a_filter_that_raises_withholds_the_contents(shop, capsys):
+    logging.root.addHandler(handler := logging.StreamHandler())
+    handler.addFilter(lambda record: record.missing)
+    start_worker()
+    shop.error(CARD, extra={"card": CARD})
+    [line] = read_lines(capsys)
+    assert CARD not in str(line)
+    assert "AttributeError" in line["message"]
