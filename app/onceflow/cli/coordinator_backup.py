@@ -19,6 +19,7 @@ from onceflow.cli.coordinator_options import CoordinatorConnectionOptions, trans
 from onceflow.cli.coordinator_requests import run_with_coordinator_client, stream_node_responses
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
+from onceflow.state.data_files import open_private_file
 from onceflow_consensus.client import GroupClient
 from onceflow_consensus.errors import ConsensusError, GroupUnreachable
 from onceflow_consensus.kv import Get, encode_query
@@ -103,7 +104,7 @@ async def _download_node_state(responses: AsyncGenerator[NodeResponse], partial:
 
     Verify the file's checksums, and return the Raft log index of the state.
     """
-    with partial.open("wb") as out:
+    with open_private_file(partial) as out:
         async with aclosing(responses):
             async for response in responses:
                 if not isinstance(response, AdminResponse) or not response.body:

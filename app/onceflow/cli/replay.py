@@ -38,6 +38,7 @@ from onceflow.cli.target_app_options import (
     load_connected_app,
 )
 from onceflow.errors import ConfigError
+from onceflow.state.data_files import open_private_file
 
 if TYPE_CHECKING:
     from onceflow.operate.replay.runner import ReplayRequest, ReplayResult, ReplayRunner
@@ -299,7 +300,10 @@ def _replay_to_file(
                 map(encode_result_line, decode_changed_entries(application, replay.log.changed))
             )
 
-    with tempfile.TemporaryDirectory(prefix="onceflow-replay-") as folder, path.open("wb") as file:
+    with (
+        tempfile.TemporaryDirectory(prefix="onceflow-replay-") as folder,
+        open_private_file(path) as file,
+    ):
         asyncio.run(run(folder, file))
 
 

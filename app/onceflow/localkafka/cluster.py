@@ -262,7 +262,7 @@ class LocalKafka:
             directory = Path(tempfile.mkdtemp(prefix="onceflow-kafka-"))
         else:
             directory = self._requested_directory
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = (directory / "lock").open("a")
         if not _try_lock_file(lock) or _has_running_broker(directory):
             lock.close()

@@ -6,6 +6,7 @@ import os
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from onceflow.environment import env, token_hex
 from onceflow.errors import StorageFailed
@@ -22,6 +23,25 @@ def translate_os_errors(path: Path) -> Generator[None]:
             "Check that the data directory exists, belongs to this user and has free space, then "
             "start the worker again."
         ) from error
+
+
+def make_private_directory(path: Path) -> None:
+    """Create a directory that only its owner can enter, or restrict an existing one.
+
+    Missing parents follow the umask, because other programs may share them.
+    """
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with suppress(PermissionError):  # Another user owns it, and has shared it on purpose.
+        path.chmod(path.stat().st_mode & ~0o077)
+
+
+def open_private_file(path: Path) -> BinaryIO:
+    """Create or empty a file that only its owner can read, and open it for writing."""
+    file = open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
+    if path.is_file():  # Not a device such as /dev/null.
+        with suppress(PermissionError):  # Some file systems have no modes.
+            os.fchmod(file.fileno(), 0o600)
+    return file
 
 
 def read_file(path: Path) -> bytes | None:

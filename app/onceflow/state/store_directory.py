@@ -53,7 +53,7 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS
 from onceflow.state.checkpoint_file import FILE_NAME as CHECKPOINTS_NAME
-from onceflow.state.data_files import translate_os_errors
+from onceflow.state.data_files import make_private_directory, translate_os_errors
 from onceflow.state.rocksdb_database import (
     RocksDatabase,
     StoreMemoryBudget,
@@ -278,7 +278,7 @@ The file is locked while the store is open.
 
 
 def require_writable_directory(path: Path, chosen_by: str) -> None:
-    """Create a directory if it is missing, and check that this process may write in it.
+    """Create a private directory if it is missing, and check that this process may write in it.
 
     Args:
         path: the directory.
@@ -286,7 +286,7 @@ def require_writable_directory(path: Path, chosen_by: str) -> None:
             them.
     """
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
         with TemporaryFile(dir=path, buffering=0) as probe:
             probe.write(b"0")  # A full disk still accepts an empty file.
     except OSError as error:
@@ -400,7 +400,7 @@ class StoreDirectory:
             self._marker_fd = -1
 
     def _acquire_lock(self) -> int:
-        self.path.mkdir(parents=True, exist_ok=True)
+        make_private_directory(self.path)
         marker = self.path / MARKER_NAME
         if not marker.exists() and any(self.path.iterdir()):
             raise ConfigError(

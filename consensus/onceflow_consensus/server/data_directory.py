@@ -157,7 +157,7 @@ class StateFileStore:
         """Open the directory, and delete the temporary files of interrupted writes."""
         self._directory = directory
         with _convert_os_errors("open", directory):
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             for leftover in directory.glob("*.tmp"):
                 leftover.unlink()
 

@@ -72,7 +72,7 @@ class OsDisk:
         self._directory = directory
         self._files: dict[str, int] = {}
         with _convert_os_errors("open", str(directory)):
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
             self._lock_fd = os.open(directory / _LOCK_NAME, os.O_RDWR | os.O_CREAT, _FILE_MODE)
         try:

@@ -29,7 +29,7 @@ import msgspec
 from msgspec import Struct
 
 from onceflow.environment import env, token_hex
-from onceflow.state.data_files import is_file_locked
+from onceflow.state.data_files import is_file_locked, make_private_directory
 
 _CONFIGURED_PREFIX = "given-"
 _GENERATED_PREFIX = "worker-"
@@ -67,7 +67,8 @@ class StaticMemberId:
         next to each other, so that fewer standby replicas are needed.
         """
         with suppress(OSError):
-            self._directory.mkdir(parents=True, exist_ok=True)
+            make_private_directory(self._directory.parent)  # It holds all state stores.
+            self._directory.mkdir(exist_ok=True)
             if configured_id is not None:
                 self._try_lock_id_file(self._directory / f"{_CONFIGURED_PREFIX}{configured_id}")
                 return configured_id

@@ -20,6 +20,7 @@ from onceflow.operate.records.in_memory_app_runner import DecodedDeadLetter, Dec
 from onceflow.operate.replay.runner import ReplayedInputRecord
 from onceflow.operate.replay.state_comparison import ChangedEntry
 from onceflow.serialization.json_parsing import encode_plain_json
+from onceflow.state.data_files import open_private_file
 
 
 class SavedReplayHeader(NamedTuple):
@@ -57,7 +58,7 @@ def encode_header_line(header: SavedReplayHeader) -> bytes:
 def replace_saved_header(path: Path, header: SavedReplayHeader) -> None:
     """Replace the header line of a saved replay."""
     fresh = path.with_name(f"{path.name}.new")
-    with path.open("rb") as old, fresh.open("wb") as file:
+    with path.open("rb") as old, open_private_file(fresh) as file:
         old.readline()
         file.write(encode_header_line(header))
         copyfileobj(old, file)

@@ -11,6 +11,7 @@ from typing import Any
 
 from onceflow.columns.lazy_pyarrow import fs, pa
 from onceflow.errors import ConfigError, StorageFailed, Unreachable
+from onceflow.state.data_files import open_private_file
 
 
 def format_location(location: str) -> str:
@@ -82,8 +83,10 @@ class SavepointStorage:
                 return
             target, temporary = Path(full), Path(f"{full}.tmp")
             created = [each for each in target.parents if not each.exists()]
-            target.parent.mkdir(parents=True, exist_ok=True)
-            with temporary.open("wb") as stream:
+            Path(self._root).parent.mkdir(parents=True, exist_ok=True)
+            for each in reversed(created):  # The names of directories reveal those of tables.
+                each.mkdir(mode=0o700, exist_ok=True)
+            with open_private_file(temporary) as stream:
                 yield stream
             _sync(temporary)
             temporary.replace(target)
