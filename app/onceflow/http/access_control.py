@@ -142,7 +142,7 @@ class HttpSecurity:
         )
         raise ConfigError(
             f"The status server would listen on {host}, which is not a loopback address, without "
-            f"{lacking}. Anyone who can reach it could read topic names, errors and worker "
+            f"{lacking}. Anyone who can reach it could read topic names and worker "
             "status. Nothing was started and no records were processed. Add the missing settings, "
             "or listen on 127.0.0.1. If the network already restricts access, set "
             "http_exposure=allow (ONCEFLOW_HTTP_EXPOSURE=allow, or --http-exposure allow for a "
@@ -180,10 +180,11 @@ class HttpSecurity:
     def is_authorized(self, path: str, authorization: str) -> bool:
         """Return whether a request has the token that its path requires, if any."""
         token = self._get_required_token(path)
-        if not token or path in OPEN_PATHS:
-            return True
-        presented = parse_auth_token(authorization).encode("utf-8", "surrogateescape")
-        return hmac.compare_digest(presented, token.encode())
+        return not token or path in OPEN_PATHS or _presents_token(authorization, token)
+
+    def may_see_errors(self, authorization: str) -> bool:
+        """Return whether a request may see the text of errors, which can quote records."""
+        return bool(self.token) and _presents_token(authorization, self.token)
 
     def is_dns_rebinding_suspected(self, address: str, host: str, path: str = "/") -> bool:
         """Return whether a request's ``Host`` header suggests a DNS rebinding attack.
@@ -198,6 +199,11 @@ class HttpSecurity:
             and not self._get_required_token(path)
             and not is_local_host_header(host)
         )
+
+
+def _presents_token(authorization: str, token: str) -> bool:
+    presented = parse_auth_token(authorization).encode("utf-8", "surrogateescape")
+    return hmac.compare_digest(presented, token.encode())
 
 
 def parse_auth_token(authorization: str) -> str:

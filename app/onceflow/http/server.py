@@ -39,6 +39,7 @@ from onceflow.http.access_control import (
     QUERY_PATH,
     HttpSecurity,
 )
+from onceflow.http.error_withholding import withhold_from_document, withhold_from_verdict
 from onceflow.http.query_api import StateQuery
 from onceflow.http.query_thread_bridge import QueryBridge, QueryOutcome, WorkerQueryReceiver
 from onceflow.http.status_page import (
@@ -331,17 +332,29 @@ class HttpServer:
                 async with asyncio.timeout(limits.PAGE_STALE_S):
                     await asyncio.wrap_future(self._sources.measure())
 
-    async def _handle_status_page(self, _: web.Request) -> web.Response:
+    def _may_see_errors(self, request: web.Request) -> bool:
+        return self._security.may_see_errors(request.headers.get("Authorization", ""))
+
+    def _build_document(self, request: web.Request) -> WorkerStatusDocument | NodeStatusDocument:
+        document = self._sources.board.build_document()
+        return document if self._may_see_errors(request) else withhold_from_document(document)
+
+    def _build_health_response(self, request: web.Request, verdict: HealthVerdict) -> web.Response:
+        shown = verdict if self._may_see_errors(request) else withhold_from_verdict(verdict)
+        status = HTTPStatus.OK if shown.ok else HTTPStatus.SERVICE_UNAVAILABLE
+        return _build_json_response(status, shown.document)
+
+    async def _handle_status_page(self, request: web.Request) -> web.Response:
         await self._refresh_measurements()
         return web.Response(
-            text=render_status_page(self._sources.board.build_document()),
+            text=render_status_page(self._build_document(request)),
             content_type=CONTENT_TYPE,
             headers={"Content-Security-Policy": build_content_security_policy()},
         )
 
-    async def _handle_status_json(self, _: web.Request) -> web.Response:
+    async def _handle_status_json(self, request: web.Request) -> web.Response:
         await self._refresh_measurements()
-        return _build_json_response(HTTPStatus.OK, self._sources.board.build_document())
+        return _build_json_response(HTTPStatus.OK, self._build_document(request))
 
     async def _handle_metrics(self, _: web.Request) -> web.Response:
         await self._refresh_measurements()
@@ -360,14 +373,16 @@ class HttpServer:
             return _build_query_response(error)
         return _build_query_response(await self._queries.execute(query))
 
-    async def _handle_liveness(self, _: web.Request) -> web.Response:
-        return _build_health_response(self._sources.health.check_liveness())
+    async def _handle_liveness(self, request: web.Request) -> web.Response:
+        return self._build_health_response(request, self._sources.health.check_liveness())
 
-    async def _handle_readiness(self, _: web.Request) -> web.Response:
-        return _build_health_response(self._sources.health.check_readiness())
+    async def _handle_readiness(self, request: web.Request) -> web.Response:
+        return self._build_health_response(request, self._sources.health.check_readiness())
 
-    async def _handle_active_version_probe(self, _: web.Request) -> web.Response:
-        return _build_health_response(cast("WorkerHealth", self._sources.health).active())
+    async def _handle_active_version_probe(self, request: web.Request) -> web.Response:
+        return self._build_health_response(
+            request, cast("WorkerHealth", self._sources.health).active()
+        )
 
 
 _QUERIES_DISABLED = (
@@ -410,11 +425,6 @@ class _ConnectionLimitingSocket(socket.socket):
                 still_open.pop(0).shutdown(socket.SHUT_RDWR)
         self._accepted = [*still_open, connection]
         return connection, peer
-
-
-def _build_health_response(verdict: HealthVerdict) -> web.Response:
-    status = HTTPStatus.OK if verdict.ok else HTTPStatus.SERVICE_UNAVAILABLE
-    return _build_json_response(status, verdict.document)
 
 
 def _build_json_response(status: int, document: object) -> web.Response:
