@@ -125,6 +125,7 @@ services:
       - --member=1=meta-1:7400,meta-1:7401
       - --member=2=meta-2:7400,meta-2:7401
       - --member=3=meta-3:7400,meta-3:7401
+      - --exposure=allow
       - --id=1
     environment: &member-environment
       ONCEFLOW_HTTP: 0.0.0.0:9464
@@ -139,6 +140,7 @@ services:
       - --member=1=meta-1:7400,meta-1:7401
       - --member=2=meta-2:7400,meta-2:7401
       - --member=3=meta-3:7400,meta-3:7401
+      - --exposure=allow
       - --id=2
     environment: *member-environment
     volumes: ["meta-2:/var/lib/onceflow"]
@@ -151,6 +153,7 @@ services:
       - --member=1=meta-1:7400,meta-1:7401
       - --member=2=meta-2:7400,meta-2:7401
       - --member=3=meta-3:7400,meta-3:7401
+      - --exposure=allow
       - --id=3
     environment: *member-environment
     volumes: ["meta-3:/var/lib/onceflow"]

@@ -3,8 +3,14 @@
 #   kubectl apply --filename group.yaml
 #
 # Requires Kubernetes 1.29 or later. Never delete the volume of a coordinator node that is still a
-# member: it would lose its votes. See consensus/docs/operating.md for replacing a coordinator node,
-# and for TLS between them.
+# member: it would lose its votes. See consensus/docs/operating.md for replacing a coordinator node.
+#
+# Requires three Secrets. The first two have the keys tls.crt, tls.key and ca.crt, as cert-manager
+# writes them, for the names meta-1.meta, meta-2.meta and meta-3.meta, as server and as client:
+#
+#   meta-peer-tls     from a CA that signs nothing else, because its certificates can vote
+#   meta-client-tls   from the CA that also signs the workers' certificates
+#   meta-token        kubectl create secret generic meta-token --from-literal=token="$(openssl rand -hex 32)"
 apiVersion: v1
 kind: Service
 metadata:
@@ -56,6 +62,9 @@ spec:
             - --member=1=meta-1.meta:7400,meta-1.meta:7401
             - --member=2=meta-2.meta:7400,meta-2.meta:7401
             - --member=3=meta-3.meta:7400,meta-3.meta:7401
+            - --peer-tls=/run/secrets/peer-tls
+            - --client-tls=/run/secrets/client-tls
+            - --token-file=/run/secrets/meta-token/token
             - --id=$(MEMBER)
           env:
             - name: MEMBER
@@ -86,7 +95,13 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/onceflow }
             - { name: tmp, mountPath: /tmp }
+            - { name: peer-tls, mountPath: /run/secrets/peer-tls, readOnly: true }
+            - { name: client-tls, mountPath: /run/secrets/client-tls, readOnly: true }
+            - { name: token, mountPath: /run/secrets/meta-token, readOnly: true }
       volumes:
+        - { name: peer-tls, secret: { secretName: meta-peer-tls } }
+        - { name: client-tls, secret: { secretName: meta-client-tls } }
+        - { name: token, secret: { secretName: meta-token } }
         - { name: tmp, emptyDir: { medium: Memory, sizeLimit: 16Mi } }
   volumeClaimTemplates:
     - metadata: { name: data }

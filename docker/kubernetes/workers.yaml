@@ -76,6 +76,8 @@ spec:
             - { name: ONCEFLOW_HTTP_EXPOSURE, value: allow }
             # For two-phase-commit sinks (PostgreSQL, MySQL, files), with the cluster in group.yaml:
             # - { name: ONCEFLOW_COORDINATOR, value: "meta-1.meta:7401,meta-2.meta:7401,meta-3.meta:7401" }
+            # - { name: ONCEFLOW_COORDINATOR_TLS, value: /run/secrets/meta-tls }
+            # - { name: ONCEFLOW_COORDINATOR_TOKEN_FILE, value: /run/secrets/meta-token/token }
           ports: [{ name: http, containerPort: 9464 }]
           # A worker that warms up is live. With /health/ready, this probe would kill it.
           startupProbe:
@@ -103,7 +105,12 @@ spec:
           volumeMounts:
             - { name: state, mountPath: /var/lib/onceflow }
             - { name: tmp, mountPath: /tmp }
+            # With the cluster in group.yaml, also mount the workers' certificate and the token:
+            # - { name: meta-tls, mountPath: /run/secrets/meta-tls, readOnly: true }
+            # - { name: meta-token, mountPath: /run/secrets/meta-token, readOnly: true }
       volumes:
+        # - { name: meta-tls, secret: { secretName: shop-meta-tls } }
+        # - { name: meta-token, secret: { secretName: meta-token } }
         - { name: tmp, emptyDir: { medium: Memory, sizeLimit: 64Mi } }
   volumeClaimTemplates:
     - metadata: { name: state }

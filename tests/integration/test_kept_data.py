@@ -18,6 +18,7 @@ import pytest
 
 from harness.releases.stored_data import archived_kafka, unpack
 from harness.workers.app_workers import Program
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_directory_args,
     run_embedded_coordinator,
@@ -116,7 +117,13 @@ def test_a_worker_resumes_from_data_stored_by_an_earlier_version(place, has_stor
     with archived_kafka(place) as kafka, coordinator as address:
         program = Program(place, SOURCE, bootstrap=kafka.bootstrap, app_id="kept", static=True)
         try:
-            worker = program.start("kept-data", ONCEFLOW_COORDINATOR=address)
+            worker = program.start(
+                "kept-data",
+                ONCEFLOW_COORDINATOR=address,
+                ONCEFLOW_COORDINATOR_TOKEN_FILE=str(
+                    ensure_token_file(place / "kept-data" / "coordinator")
+                ),
+            )
             worker.wait_log("task_restored")
             program.send("kept-orders", [order(number) for number in (13, 14, 15)])
             rows = program.wait_values("kept-results", 15)

@@ -15,6 +15,7 @@ from harness.commands.command_line import run_command
 from harness.commands.operated_app import running_coordinator
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.cli.shared_options import now_ms
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.coordinator.messages import Leased, TxnLogCommand
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
@@ -77,8 +78,12 @@ class Shop:
         """Tell the record that the worker lives; its log lets the lease run for ten minutes."""
 
         async def tell():
-            address = parse_address(find_running_coordinator(self.folder / "data" / "coordinator"))
-            async with CoordinatorClient(ClientOptions("onceflow", [address])) as client:
+            directory = self.folder / "data" / "coordinator"
+            address = parse_address(find_running_coordinator(directory))
+            token = ensure_token_file(directory).read_text().strip()
+            async with CoordinatorClient(
+                ClientOptions("onceflow", [address], token=token)
+            ) as client:
                 lease = Leased(OWNER, "w-0", "host", 4, 600_000)
                 told = TxnLogCommand(self.scope.scope, self.app_id, told_unix_ms, [lease])
                 await client.submit_changes(told)

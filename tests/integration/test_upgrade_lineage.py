@@ -14,6 +14,7 @@ from confluent_kafka.admin import AdminClient
 from harness.waiting import until
 from harness.workers.app_workers import Program
 from harness.workers.fork_server import script
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_directory_args,
     run_embedded_coordinator,
@@ -82,6 +83,9 @@ class Bank:
             "BROKER": f"onceflow://{self.program.bootstrap}",
             "DATABASE": self.database.dsn(),
             "ONCEFLOW_COORDINATOR": self._coordinator,
+            "ONCEFLOW_COORDINATOR_TOKEN_FILE": str(
+                ensure_token_file(self.directory / "coordinator")
+            ),
             "VERSION": str(version),
             **self._settings.get(version, {}),
         }

@@ -22,6 +22,7 @@ from harness.waiting import until
 from harness.workers.app_workers import LONG_TIMEOUTS, BoundedRun, Worker
 from harness.workers.fork_server import script
 from nexmark_check.judge import QUERIES, Form
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.event_time.window_closing_rules import LATE_WINDOWS_HEADER
 from onceflow.supervisor.embedded_coordinator import (
@@ -94,7 +95,12 @@ def _coordinator(place, names):
         return
     arguments = build_coordinator_directory_args(place.directory / "coordinator")
     with run_embedded_coordinator(arguments) as addresses:
-        yield {"ONCEFLOW_COORDINATOR": addresses}
+        yield {
+            "ONCEFLOW_COORDINATOR": addresses,
+            "ONCEFLOW_COORDINATOR_TOKEN_FILE": str(
+                ensure_token_file(place.directory / "coordinator")
+            ),
+        }
 
 
 def topics_of(place):

@@ -41,16 +41,17 @@ def serve(serving: CoordinatorNodeOptions) -> None:
 
     Without --member, the node forms a single-node cluster, for development. A
     cluster of three nodes tolerates the loss of one node, and a cluster of
-    five tolerates the loss of two.
+    five tolerates the loss of two. Beyond loopback, a node needs TLS and a token.
 
     Example: onceflow meta serve --id 1 --dir data/meta --member 1=10.0.0.1:7400,10.0.0.1:7401
     --member 2=10.0.0.2:7400,10.0.0.2:7401 --member 3=10.0.0.3:7400,10.0.0.3:7401
+    --peer-tls tls/peers --client-tls tls/clients --token-file token
     """
     from onceflow.cli.coordinator_serve import run_node
 
-    run_node(
-        serving.to_server_options(), serving.http, serving.build_http_security(), serving.trace
-    )
+    options = serving.to_server_options()
+    serving.check_exposure(options.listen)
+    run_node(options, serving.http, serving.build_http_security(), serving.trace)
 
 
 @app.command()

@@ -155,6 +155,15 @@ class CoordinatorNodeOptions:
         ),
     ] = None
     token_file: TokenFile = None
+    exposure: Annotated[
+        Literal["refuse", "allow"],
+        typer.Option(
+            "--exposure",
+            description="What to do if other machines can reach the peer address without "
+            "--peer-tls, or the client address without both --client-tls and --token-file: refuse "
+            "to start, or allow it.",
+        ),
+    ] = "refuse"
     snapshot_log_bytes: Annotated[
         int | None,
         typer.Option(
@@ -236,6 +245,24 @@ class CoordinatorNodeOptions:
             tls_key=self.http_tls_key,
             exposure=HttpExposure(self.http_exposure),
         )
+
+    def check_exposure(self, listen: MemberAddresses) -> None:
+        """Raise a `ConfigError` if other machines could connect without authentication."""
+        from onceflow.http.access_control import is_loopback
+
+        needs = (
+            (listen.peer, "--peer-tls", self.peer_tls),
+            (listen.client, "--client-tls", self.client_tls),
+            (listen.client, "--token-file", self.token_file),
+        )
+        lacking = [name for at, name, given in needs if not (given or is_loopback(at.host))]
+        if lacking and self.exposure == "refuse":
+            raise ConfigError(
+                f"The node would listen beyond loopback, on {listen.peer} and {listen.client}, "
+                "where anyone who can reach it could read and change the transaction log. The "
+                f"node was not started. Add {', '.join(lacking)}. If the network already "
+                "restricts access, add --exposure allow instead. See 'onceflow docs security'."
+            )
 
     def to_server_options(self) -> ServerOptions:
         """Validate these options and convert them to the node's `ServerOptions`."""

@@ -107,6 +107,7 @@ def _use_app_coordinator(app: Any) -> Generator[Settings]:
     from onceflow.supervisor.embedded_coordinator import (
         build_coordinator_directory_args,
         find_running_coordinator,
+        requires_token,
         run_embedded_coordinator,
     )
 
@@ -121,5 +122,5 @@ def _use_app_coordinator(app: Any) -> Generator[Settings]:
         if running is None
         else nullcontext(running) as at
     ):
-        use_hosted_coordinator(app, at)
+        use_hosted_coordinator(app, at, has_token=running is None or requires_token(directory, at))
         yield runtime.context.settings

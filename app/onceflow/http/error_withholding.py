@@ -26,6 +26,8 @@ WITHHELD: Final = "(text withheld; read the log, or use http_token_file)"
 
 _ERROR_TEXT: Final = re.compile(r"(: |\n).*", re.DOTALL)
 
+_ERROR_CLASS: Final = re.compile(r"[^\W\d][\w.<>]*(: |\n|$)")
+
 _REASONS_WITHOUT_ERRORS: Final = frozenset({HealthReason.TASK_NOT_RUNNING, HealthReason.WARMING_UP})
 
 
@@ -62,10 +64,14 @@ def _cut(text: str, reason: str = "") -> str:
     return text if reason in _REASONS_WITHOUT_ERRORS else _ERROR_TEXT.sub(f": {WITHHELD}", text)
 
 
+def _keep_class(error: str) -> str:
+    return _cut(error) if _ERROR_CLASS.match(error) else WITHHELD
+
+
 def _cut_last_errors[Row: (DeadLetterCountRow, FailingAgentRow)](
     found: TruncatedRows[Row],
 ) -> TruncatedRows[Row]:
-    rows = (replace(each, last_error=_cut(each.last_error)) for each in found.rows)
+    rows = (replace(each, last_error=_keep_class(each.last_error)) for each in found.rows)
     return TruncatedRows(found.count, tuple(rows))
 
 

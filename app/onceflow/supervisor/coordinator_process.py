@@ -18,11 +18,21 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
-from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, translate_cluster_errors
+from onceflow.coordinator.connection_options import (
+    DEFAULT_CLUSTER,
+    read_token,
+    translate_cluster_errors,
+)
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.errors import ConfigError, InvariantViolation, OnceflowError
 from onceflow.limits import COORDINATOR_HOST_STOP_S
-from onceflow.state.data_files import translate_os_errors
-from onceflow.supervisor.embedded_coordinator import ADDRESS_FILE, EXIT_NOT_NEEDED, HOST
+from onceflow.state.data_files import replace_file, translate_os_errors
+from onceflow.supervisor.embedded_coordinator import (
+    ADDRESS_FILE,
+    EXIT_NOT_NEEDED,
+    HOST,
+    PROTECTED_ADDRESS_FILE,
+)
 from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 from onceflow_consensus.server import ServerOptions, run_process, start_member
 from onceflow_consensus.server.cluster_node import ClusterNode
@@ -93,7 +103,15 @@ async def _run_node(directory: Path, port: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
     addresses = MemberAddresses(Address(HOST, 0), Address(HOST, port))
-    options = ServerOptions(1, DEFAULT_CLUSTER, directory, addresses, {1: addresses})
+    options = ServerOptions(
+        1,
+        DEFAULT_CLUSTER,
+        directory,
+        addresses,
+        {1: addresses},
+        client_token=read_token(ensure_token_file(directory)),
+        accepts_peers=False,
+    )
     try:
         member = await start_member(options, ClusterStateMachine())
     except OSError as error:
@@ -101,6 +119,7 @@ async def _run_node(directory: Path, port: int) -> None:
             f"Cannot listen on {HOST}:{port} ({error}). The coordinator will retry. Meanwhile, "
             "workers continue processing without the coordinator's transaction log."
         ) from error
+    replace_file(directory / PROTECTED_ADDRESS_FILE, f"{HOST}:{port}".encode())
     address_file = directory / ADDRESS_FILE
     with translate_os_errors(address_file):
         address_file.write_text(f"{HOST}:{port}\n", "utf-8")

@@ -2,7 +2,8 @@
 
 The coordinator runs in a separate process. So it survives worker restarts, and a worker's busy
 event loop does not delay it. Its data is stored on disk next to the application's state. The
-coordinator exits when its parent process exits for any reason.
+coordinator exits when its parent process exits for any reason. Clients need the token in its data
+directory.
 
 A thread in the parent restarts the coordinator if it fails. The port stays the same, so that
 clients find the coordinator again.
@@ -33,6 +34,7 @@ from onceflow.engine.adapter.worker import (
     resolve_repartition_topic_names,
     run,
 )
+from onceflow.state.data_files import read_file
 from onceflow.supervisor.parent_watchdog import open_supervisor_liveness_pipe
 from onceflow.supervisor.restart_policy import EXIT_FAILURE
 
@@ -42,6 +44,9 @@ COORDINATOR_PROGRAM = (sys.executable, "-m", "onceflow.supervisor.coordinator_pr
 
 ADDRESS_FILE = "address"
 """File in the coordinator's data directory that holds its address while it is running."""
+
+PROTECTED_ADDRESS_FILE = "protected-address"
+"""File next to `ADDRESS_FILE` with the last address at which the coordinator required its token."""
 
 EXIT_NOT_NEEDED = 0
 """Exit code of the coordinator process if it is not needed, or after a clean shutdown."""
@@ -101,6 +106,14 @@ def find_running_coordinator(directory: Path) -> str | None:
             return address
     except OSError, ValueError, OverflowError:  # the file is left over, or damaged
         return None
+
+
+def requires_token(directory: Path, address: str) -> bool:
+    """Return whether the coordinator that runs in ``directory`` at ``address`` has a token.
+
+    During an upgrade or after a rollback, it may be one that rejects every token.
+    """
+    return read_file(directory / PROTECTED_ADDRESS_FILE) == address.encode()
 
 
 class _CoordinatorRestarter:

@@ -289,6 +289,8 @@ class PeerListener(ConnectionListener):
                 RefusalReason.BAD_REQUEST,
                 "this is the peer address; clients must use the client address",
             )
+        if not options.accepts_peers:
+            return RefusalReason.WRONG_CLUSTER, "this node accepts no peers"
         if hello.engine != options.engine.value:
             return RefusalReason.WRONG_CLUSTER, f"this cluster's engine is {options.engine.value}"
         if hello.to != options.peer_id:

@@ -68,6 +68,8 @@ class ServerOptions:
         peer_tls, client_tls: files for mutual TLS; None disables TLS.
         client_token: the token that clients must present; empty if none is required.
         snapshot_log_bytes: the log growth that triggers a snapshot; None for the default.
+        accepts_peers: False for a node that stays alone. It then rejects every peer, because
+            without ``peer_tls`` anyone could claim to be one.
     """
 
     peer_id: PeerId
@@ -82,6 +84,7 @@ class ServerOptions:
     client_tls: TlsFiles | None = None
     client_token: str = field(default="", repr=False)
     snapshot_log_bytes: int | None = None
+    accepts_peers: bool = True
 
     def __post_init__(self) -> None:
         """Validate the options."""

@@ -19,6 +19,8 @@ from harness.commands.command_line import run_command
 from harness.consensus.links import LinkState, SingleLinkProxy
 from harness.consensus.process_cluster import HOST, ProcessCluster, run_meta_command
 from harness.databases.server_process import list_process_tree
+from onceflow.coordinator.connection_options import read_token
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.coordinator.messages import TxnCategory, TxnDecision
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.errors import OnceflowError
@@ -80,6 +82,8 @@ class _ProxiedCluster(ProcessCluster):
 
 class ThreeNodeCluster:
     """A cluster of three ``onceflow meta serve`` processes; a context manager."""
+
+    token_file = None
 
     def __init__(self, loop, folder):
         self._loop = loop
@@ -183,6 +187,7 @@ class HostedSingleNode:
     def __init__(self, loop, folder):
         self._loop = loop
         self._directory = folder / "coordinator"
+        self.token_file = ensure_token_file(self._directory)
         self._stack = ExitStack()
         self._passage = None
 
@@ -264,7 +269,9 @@ class DecisionWatch:
 
     async def _watch(self):
         addresses = [parse_address(each) for each in self._group.endpoints.split(",")]
-        options = ClientOptions("onceflow", addresses, timeout_s=2.0)
+        options = ClientOptions(
+            "onceflow", addresses, token=read_token(self._group.token_file), timeout_s=2.0
+        )
         while True:
             # Injected faults make the nodes unreachable for this client too.
             with suppress(OnceflowError):
@@ -290,13 +297,13 @@ class DecisionWatch:
 
     def final(self):
         """Return all problems, after the workers have sent their reports and stopped cleanly."""
-        document = list_transactions(self._group.endpoints)
+        document = list_transactions(self._group.endpoints, self._group.token_file)
         problems = [f"txn list shows {each}" for each in document["transactions"]]
         problems += [f"contradicted: {each}" for each in document["last_alarms"]]
         return self.problems + problems
 
 
-def list_transactions(endpoints):
+def list_transactions(endpoints, token_file):
     """Return the parsed output of ``onceflow txn list -o json``."""
     words = [
         "txn",
@@ -305,6 +312,7 @@ def list_transactions(endpoints):
         "json",
         f"--endpoints={endpoints}",
         f"--timeout={CLUSTER_TIMEOUT_S:g}",
+        *([f"--token-file={token_file}"] if token_file else []),
     ]
     code, out, err = run_command(*words)
     assert code == 0, err

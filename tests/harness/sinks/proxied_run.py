@@ -56,6 +56,8 @@ class ProxiedRun(SinkRun):
             folder.mkdir()
             self.group = stack.enter_context(self._members(self.loop, folder))
             self.environ["ONCEFLOW_COORDINATOR"] = self.group.endpoints
+            if self.group.token_file:
+                self.environ["ONCEFLOW_COORDINATOR_TOKEN_FILE"] = str(self.group.token_file)
             self.watch = stack.enter_context(DecisionWatch(self.loop, self.group, self.scope))
             self._stack = stack.pop_all()
         return self
@@ -86,7 +88,14 @@ class ProxiedRun(SinkRun):
         If a worker's successor died before reporting to the coordinator, a scan finds the worker's
         transactions. It runs once a minute, after the worker's lease has expired.
         """
-        until(lambda: not list_transactions(self.group.endpoints)["transactions"], self.tails)
+        until(
+            lambda: (
+                not list_transactions(self.group.endpoints, token_file=self.group.token_file)[
+                    "transactions"
+                ]
+            ),
+            self.tails,
+        )
 
     def problems(self):
         return super().problems() + self.watch.final()

@@ -23,6 +23,7 @@ from mode.utils.imports import import_from_cwd
 from mode.utils.logging import FileLogProxy, level_number, redirect_logger
 
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.faust_settings import is_setting_explicit, set_without_warning
@@ -383,13 +384,12 @@ def run(
         bounded_run.dead_letters = RunDeadLetters(runtime.context, runtime.clients, since_ms)
     if broker is not None:
         runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
-    if coordinator is not None and needs_coordinator(app) and app.conf.version > 1:
-        # This settles the choice of the directory before the worker leaves any data of its own.
+    if coordinator is not None and needs_coordinator(app):
+        # This also settles the choice of the directory, before the worker leaves data of its own.
         require_writable_directory(find_coordinator_directory(app), "APP_DATADIR")
+        use_hosted_coordinator(app, coordinator)
     if datadir is not None:
         set_without_warning(app.conf, "datadir", datadir)
-    if coordinator is not None and needs_coordinator(app):
-        use_hosted_coordinator(app, coordinator)
     return _execute_worker(app.Worker(loglevel=loglevel)) or int(bounded_run.has_failed)
 
 
@@ -451,15 +451,19 @@ def needs_coordinator(app: AppT) -> bool:
     return has_sinks and get_runtime(app).context.settings.coordinator is None
 
 
-def use_hosted_coordinator(app: AppT, address: str) -> None:
-    """Configure the app to use the local coordinator at ``address``, without TLS or a token."""
+def use_hosted_coordinator(app: AppT, address: str, *, has_token: bool = True) -> None:
+    """Configure the app to use its embedded coordinator at ``address``, with that one's token.
+
+    Call this function before ``conf.datadir`` is changed to the directory of a single worker.
+    """
+    token_file = str(ensure_token_file(find_coordinator_directory(app))) if has_token else None
     runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(
         update={
             "coordinator": address,
             "coordinator_cluster": DEFAULT_CLUSTER,
             "coordinator_tls": None,
-            "coordinator_token_file": None,
+            "coordinator_token_file": token_file,
         }
     )
 

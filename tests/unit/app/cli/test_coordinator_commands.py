@@ -175,3 +175,25 @@ def test_a_group_of_options_is_handed_over_as_one_object():
 
     app(["apple", "--colour=red", "--ripe", "--count=3"], standalone_mode=False)
     assert taken == [(Fruit("red", ripe=True), "apple", 3)]
+
+
+@pytest.mark.parametrize(
+    ("listen", "given", "lacking"),
+    [
+        (None, "", None),
+        ("0.0.0.0:1,0.0.0.0:2", "", "--peer-tls, --client-tls, --token-file"),
+        ("meta-1:1,127.0.0.1:2", "client_tls token_file", "--peer-tls"),
+        ("127.0.0.1:1,meta-1:2", "token_file", "--client-tls"),
+        ("meta-1:1,meta-1:2", "peer_tls client_tls", "--token-file"),
+        ("meta-1:1,meta-1:2", "peer_tls client_tls token_file", None),
+    ],
+)
+def test_a_node_beyond_loopback_needs_tls_and_a_token(tmp_path, listen, given, lacking):
+    addresses = CoordinatorNodeOptions(tmp_path, listen=listen).to_server_options().listen
+    options = CoordinatorNodeOptions(tmp_path, **dict.fromkeys(given.split(), tmp_path))
+    CoordinatorNodeOptions(tmp_path, exposure="allow").check_exposure(addresses)
+    if lacking is None:
+        options.check_exposure(addresses)
+    else:
+        with pytest.raises(ConfigError, match=f"Add {lacking}\\. .*--exposure allow"):
+            options.check_exposure(addresses)

@@ -286,3 +286,27 @@ def test_addresses_are_read(text: str, host: str, port: int) -> None:
 def test_an_invalid_address_is_a_configuration_error(text: str) -> None:
     with pytest.raises(ConfigError, match="host:port"):
         ListenAddress.parse(text, ListenAddressOrigin.EXPLICIT)
+
+
+@pytest.mark.parametrize("token", ["", "0123456789abcdef"])
+@pytest.mark.parametrize("fault", ["fatal", "stall", "login"])
+def test_only_a_request_with_the_token_gets_the_text_of_errors(
+    health: WorkerHealth, token: str, fault: str
+) -> None:
+    sources = served(health)
+    sources.board.record_dead_letter("orders", 0, 7, "add", "ValueError: card-4111", 1.0)
+    if fault == "fatal":
+        health.record_fatal_error(KeyError("card-4111"))
+    elif fault == "stall":
+        health.set_stall_reason("orders[0] is stuck; last error: KeyError: card-4111")
+    else:
+        health.authentication_failure = lambda: "a login failed 1 s ago: card-4111"
+    paths = ("/", "/status.json", "/health/ready", "/health/active")
+    with HttpServer(ANY_PORT, sources, HttpSecurity(token)) as server:
+        for path in (*paths, "/health/live"):
+            for headers in ({}, {"Authorization": "Bearer wrong"}):
+                assert "card-4111" not in get(server.port, path, headers)[2]
+        for path in paths:
+            body = get(server.port, path, {"Authorization": f"Bearer {token}"})[2]
+            assert ("card-4111" in body) == bool(token)
+            assert "ValueError" in body or path.startswith("/health")

@@ -14,13 +14,16 @@ import pytest
 
 from harness.waiting import until
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
+from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.coordinator.messages import Aborted, TxnCategory, TxnLogChangeResult, TxnLogCommand
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.supervisor.embedded_coordinator import (
     ADDRESS_FILE,
+    PROTECTED_ADDRESS_FILE,
     build_coordinator_app_args,
     build_coordinator_directory_args,
     find_running_coordinator,
+    requires_token,
     run_embedded_coordinator,
 )
 from onceflow_consensus.client import ClientOptions
@@ -29,9 +32,10 @@ from onceflow_consensus.transport.addresses import parse_address
 WAIT_S = 600.0
 
 
-def client(address):
+def client(address, directory):
+    token = ensure_token_file(directory).read_text().strip()
     return CoordinatorClient(
-        ClientOptions(DEFAULT_CLUSTER, [parse_address(address)], timeout_s=WAIT_S)
+        ClientOptions(DEFAULT_CLUSTER, [parse_address(address)], token=token, timeout_s=WAIT_S)
     )
 
 
@@ -39,9 +43,10 @@ async def test_the_transaction_log_survives_restarts_of_the_coordinator_and_its_
     """INV-META-1, across restarts of a single-node cluster."""
     told = TxnLogCommand("s", "app", 1, [Aborted("w", 1, "w")])
     with run_embedded_coordinator(build_coordinator_directory_args(tmp_path)) as address:
-        async with client(address) as group:
+        async with client(address, tmp_path) as group:
             assert await group.submit_changes(told) == [TxnLogChangeResult.APPLIED]
             assert (tmp_path / ADDRESS_FILE).read_text().strip() == address
+            assert requires_token(tmp_path, address)
             (pid,) = pids_with(f"--dir={tmp_path}")
             os.kill(pid, signal.SIGKILL)
             until(lambda: pids_with(f"--dir={tmp_path}") not in ([], [pid]))
@@ -49,7 +54,7 @@ async def test_the_transaction_log_survives_restarts_of_the_coordinator_and_its_
     assert not pids_with(f"--dir={tmp_path}")
     assert not (tmp_path / ADDRESS_FILE).exists()
     with run_embedded_coordinator(build_coordinator_directory_args(tmp_path)) as address:
-        async with client(address) as group:
+        async with client(address, tmp_path) as group:
             assert len(await group.transactions("app", TxnCategory.OPEN)) == 1
 
 
@@ -148,3 +153,17 @@ def test_a_coordinator_that_is_not_needed_is_left_alone(counted):
         # Nobody else would start it again.
         until(lambda: "coordinator-host" not in {each.name for each in threading.enumerate()})
     assert len(starts()) == 1
+
+
+def test_the_token_is_private_and_lasts(tmp_path):
+    path = ensure_token_file(tmp_path / "coordinator")
+    token = path.read_text()
+    assert [each.stat().st_mode & 0o777 for each in (path.parent, path)] == [0o700, 0o600]
+    assert ensure_token_file(path.parent).read_text() == token
+    assert ensure_token_file(tmp_path / "other").read_text() != token
+
+
+def test_a_coordinator_that_did_not_announce_a_token_gets_none(tmp_path):
+    assert not requires_token(tmp_path, "127.0.0.1:7001")
+    (tmp_path / PROTECTED_ADDRESS_FILE).write_text("127.0.0.1:7000")  # from before a rollback
+    assert not requires_token(tmp_path, "127.0.0.1:7001")

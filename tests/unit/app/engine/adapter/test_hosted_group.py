@@ -40,6 +40,7 @@ def test_an_app_with_two_phase_sinks_and_no_coordinator_gets_a_hosted_one(tmp_pa
     use_hosted_coordinator(app, "127.0.0.1:7000")
     settings = get_runtime(app).context.settings
     assert (settings.coordinator, settings.coordinator_cluster) == ("127.0.0.1:7000", "onceflow")
+    assert settings.coordinator_token_file == str(tmp_path / COORDINATOR_DIRECTORY / "token")
     assert not needs_coordinator(app)
 
 
