@@ -7,14 +7,14 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
-import psutil
 import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from harness.databases.server_process import list_process_tree
 from harness.waiting import until
 from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress
 from onceflow.observe.health import WorkerHealth
@@ -22,8 +22,9 @@ from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,
     ConnectionPurpose,
     HandshakeRequest,
-    encode_hello,
+    encode_message,
 )
+from onceflow_consensus.transport.connection import encode_frame
 
 pytestmark = pytest.mark.kafka
 
@@ -50,8 +51,21 @@ def list_routes():
     return [each.canonical.format(table="cards", key="private-key") for each in resources]
 
 
-def list_addresses(process):
-    return [each.laddr for each in process.net_connections() if each.status == "LISTEN"]
+def list_addresses(pid):
+    """Return the TCP addresses on which a process listens; an IPv6 host stays hexadecimal."""
+    own = set()
+    for each in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            own.add(str(each.readlink()))
+    found = []
+    for table in Path(f"/proc/{pid}/net").glob("tcp*"):
+        for row in map(str.split, table.read_text().splitlines()[1:]):
+            if row[3] == "0A" and f"socket:[{row[9]}]" in own:
+                host, port = row[1].split(":")
+                if table.name == "tcp":
+                    host = socket.inet_ntoa(int(host, 16).to_bytes(4, sys.byteorder))
+                found.append((host, int(port, 16)))
+    return found
 
 
 def get(address, path):
@@ -65,7 +79,7 @@ def greet(address, purpose):
     """Return the coordinator's response to a handshake without a token."""
     hello = HandshakeRequest(PROTOCOL_VERSION, purpose, "onceflow")
     with socket.create_connection(address, timeout=600) as connection:
-        connection.sendall(encode_hello(hello))
+        connection.sendall(encode_frame(encode_message(hello)))
         return connection.makefile("rb").read()
 
 
@@ -81,21 +95,25 @@ def test_no_server_shows_a_key_a_value_or_an_error_without_a_token(kafka, unique
     command = [Path(sys.executable).with_name("onceflow"), "worker", "shop:app"]
     with subprocess.Popen(command, cwd=tmp_path, env=environ) as started:
         try:
-            worker = psutil.Process(started.pid)
+            worker = started.pid
             until(lambda: [*tmp_path.rglob("address")] and list_addresses(worker))
             status = list_addresses(worker)[0]
             until(lambda: "ValueError" in get(status, "/status.json")[1])
-            [coordinator] = [each for each in worker.children() if list_addresses(each)]
+            [coordinator] = [
+                each
+                for each in list_process_tree(worker)
+                if each != worker and list_addresses(each)
+            ]
             addresses = [*list_addresses(worker), *list_addresses(coordinator)]
             answers = {path: get(status, path) for path in list_routes()}
             refusals = b"".join(
                 greet(address, purpose)
                 for address in list_addresses(coordinator)
-                for purpose in (ConnectionPurpose.CLIENT, ConnectionPurpose.PEER)
+                for purpose in (ConnectionPurpose.CLIENT, ConnectionPurpose.MESSAGES)
             )
         finally:
             started.terminate()
-    assert [each.ip for each in addresses] == ["127.0.0.1"] * 3  # status, clients and peers
+    assert [host for host, _ in addresses] == ["127.0.0.1"] * 3  # status, clients and peers
     assert {path for path, (code, _) in answers.items() if code not in (401, 404)} == {
         "/",
         "/status.json",

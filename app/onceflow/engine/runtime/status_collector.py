@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import platform
+import shlex
 from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime
 from importlib.metadata import version
@@ -447,6 +448,10 @@ class StatusCollector(EpochListener):
         flags = f"--endpoints {settings.coordinator}"
         if settings.coordinator_cluster != DEFAULT_CLUSTER:
             flags += f" --cluster {settings.coordinator_cluster}"
+        if settings.coordinator_token_file is not None:
+            flags += (
+                f" --token-file {shlex.quote(os.path.realpath(settings.coordinator_token_file))}"
+            )
         return flags
 
     def _build_coordinator_row(self) -> CoordinatorClusterRow | None:

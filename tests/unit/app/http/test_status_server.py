@@ -127,13 +127,13 @@ def test_invalid_utf8_is_served_escaped(health: WorkerHealth) -> None:
     shown = served(health)
     shown.board.record_dead_letter("orders", 0, 7, "ship", "no \ud83d", 2.0**62)
     shown.metrics.update(DEAD_LETTERS, 1, "\ud83d")
-    with HttpServer(ANY_PORT, shown) as running:
+    with HttpServer(ANY_PORT, shown, HttpSecurity("token")) as running:
         for path, text in (
             ("/", r"no \ud83d"),
             ("/status.json", r"no \\ud83d"),
             ("/metrics", "ud83d"),
         ):
-            status, _, body = get(running.port, path)
+            status, _, body = get(running.port, path, {"Authorization": "Bearer token"})
             assert (status, text in body) == (200, True)
 
 
