@@ -18,7 +18,7 @@ import pytest
 
 from harness.releases.stored_data import archived_kafka, unpack
 from harness.workers.app_workers import Program
-from onceflow.coordinator.embedded_token import ensure_token_file
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_directory_args,
     run_embedded_coordinator,

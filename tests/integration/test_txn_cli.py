@@ -15,12 +15,12 @@ from harness.commands.command_line import run_command
 from harness.commands.operated_app import running_coordinator
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.cli.shared_options import now_ms
-from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.coordinator.messages import Leased, TxnLogCommand
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import find_running_coordinator
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address

@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient
 from harness.waiting import until
 from harness.workers.app_workers import Program
 from harness.workers.fork_server import script
-from onceflow.coordinator.embedded_token import ensure_token_file
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_directory_args,
     run_embedded_coordinator,

@@ -22,9 +22,9 @@ from harness.waiting import until
 from harness.workers.app_workers import LONG_TIMEOUTS, BoundedRun, Worker
 from harness.workers.fork_server import script
 from nexmark_check.judge import QUERIES, Form
-from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.event_time.window_closing_rules import LATE_WINDOWS_HEADER
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_directory_args,
     run_embedded_coordinator,

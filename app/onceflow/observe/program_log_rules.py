@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from onceflow.observe.log_fields import list_extra_fields
 from onceflow.observe.logs import find_event, replace_event_keys
+from onceflow.public_names import get_public_name
 
 _PLAIN: Final = logging.Formatter()
 
@@ -39,7 +40,7 @@ def apply_handler_rules(
             _apply_formatter(shown, formatter, is_event=event is not None)
         text = "" if event is None else shown.getMessage()
     except Exception as error:  # noqa: BLE001 - a logging call never raises
-        text = f"(withheld: a log filter or formatter raised {type(error).__name__})"
+        text = f"(withheld: a log filter or formatter raised {get_public_name(type(error))})"
         _replace_contents(shown, text)
     if event is not None:
         shown.msg = event if text == str(event) else replace_event_keys(event, text)

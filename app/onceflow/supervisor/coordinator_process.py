@@ -23,9 +23,9 @@ from onceflow.coordinator.connection_options import (
     read_token,
     translate_cluster_errors,
 )
-from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.errors import ConfigError, InvariantViolation, OnceflowError
 from onceflow.limits import COORDINATOR_HOST_STOP_S
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.state.data_files import replace_file, translate_os_errors
 from onceflow.supervisor.embedded_coordinator import (
     ADDRESS_FILE,

@@ -20,10 +20,10 @@ from harness.consensus.links import LinkState, SingleLinkProxy
 from harness.consensus.process_cluster import HOST, ProcessCluster, run_meta_command
 from harness.databases.server_process import list_process_tree
 from onceflow.coordinator.connection_options import read_token
-from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.coordinator.messages import TxnCategory, TxnDecision
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.errors import OnceflowError
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_directory_args,
     run_embedded_coordinator,

@@ -23,7 +23,6 @@ from mode.utils.imports import import_from_cwd
 from mode.utils.logging import FileLogProxy, level_number, redirect_logger
 
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
-from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.faust_settings import is_setting_explicit, set_without_warning
@@ -43,6 +42,7 @@ from onceflow.observe.logs import LIBRARY_PATHS
 from onceflow.observe.program_logging import RedirectedStream, install_worker_handler
 from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE, has_name_suffix
 from onceflow.public_names import get_public_name
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.state.store_directory import require_writable_directory
 
 LEFT_TASKS_S = 1.0

@@ -14,9 +14,9 @@ import pytest
 
 from harness.waiting import until
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
-from onceflow.coordinator.embedded_token import ensure_token_file
 from onceflow.coordinator.messages import Aborted, TxnCategory, TxnLogChangeResult, TxnLogCommand
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
+from onceflow.state.coordinator_token import ensure_token_file
 from onceflow.supervisor.embedded_coordinator import (
     ADDRESS_FILE,
     PROTECTED_ADDRESS_FILE,

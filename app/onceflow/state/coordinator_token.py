@@ -6,15 +6,16 @@ coordinator, and may read it before the first start.
 
 from __future__ import annotations
 
-import fcntl
 import os
-import secrets
 from pathlib import Path
 from typing import Final
 
+from onceflow.environment import env, token_hex
 from onceflow.state.data_files import make_private_directory, translate_os_errors
 
 TOKEN_FILE: Final = "token"  # noqa: S105 - a file name
+
+_LOCK_RETRY_S: Final = 0.01
 
 
 def ensure_token_file(directory: Path) -> Path:
@@ -23,9 +24,17 @@ def ensure_token_file(directory: Path) -> Path:
     with translate_os_errors(path):
         make_private_directory(directory)
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)  # Workers and the coordinator start together.
+            _wait_for_lock(file.fileno())  # Workers and the coordinator start together.
             if not file.read():
-                file.write(f"{secrets.token_hex(32)}\n".encode())
+                file.write(f"{token_hex(32)}\n".encode())
                 file.flush()
                 os.fsync(file.fileno())
     return path
+
+
+def _wait_for_lock(descriptor: int) -> None:
+    while True:
+        try:
+            return env.lock_file(descriptor)
+        except BlockingIOError:
+            env.sleep(_LOCK_RETRY_S)
