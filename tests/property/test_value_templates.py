@@ -293,5 +293,6 @@ async def test_a_value_whose_shape_has_a_template_keeps_its_unknown_fields(cls, 
     row = codec.encode_value(cls(**MEMBERS)).replace(b'"a"', b'"a","newer":1')
     with TableDriver(app, tmp_path).open().record():
         value = codec.decode_value(row)
-        assert codec.encode_value(value) == codec._encode_any(value)[0]
+        general = codec.unknown_fields.encode(codec._encode_any, value)[0]
+        assert codec.encode_value(value) == general
         assert codec.encode_value(value) != codec.encode_value(cls(**MEMBERS))

@@ -30,7 +30,6 @@ This page lists the mistakes that onceflow detects in an application. Their name
 EFFECTS = {
     Severity.ERROR: "Stops every worker before it commits",
     Severity.SUSPICION: "Stops a strict worker before it commits",
-    Severity.WARNING: "Is in `driver.diagnostics`, but stops no worker",
     Severity.ADVICE: "Fails no test, and stops no worker",
 }
 

@@ -39,14 +39,16 @@ def define(library="dataclass", **defaults):
     return decorate(cls) if decorate else cls
 
 
-def _process(app, table, process):
-    @app.agent(app.topic("payments", key_type=str, value_serializer="json"), uses=[table, "out"])
+def _process(app, table, process, **options):
+    payments = app.topic("payments", key_type=str, value_serializer="json")
+
+    @app.agent(payments, uses=[table, "out"], **options)
     async def book(stream):
         async for key, cents in stream.items():
             await app.send("out", value=[process(key, cents)])
 
 
-def accounts(app, name="t", *, is_nested=False, is_replaced=False, **fields):
+def accounts(app, name="t", *, is_nested=False, is_replaced=False, agent=(), **fields):
     cls = define(**fields or {"cents": 0})
     table = app.Table(name, default=cls, value_type=list[cls] if is_nested else cls)
 
@@ -59,7 +61,7 @@ def accounts(app, name="t", *, is_nested=False, is_replaced=False, **fields):
         table[key] = table[key]
         return int(account.points) if "points" in fields else None
 
-    _process(app, table, add)
+    _process(app, table, add, **dict(agent))
 
 
 def windows(app, size=60, grace=5):
@@ -117,6 +119,9 @@ DEPLOYMENTS = {
     "rollback, timers": (accounts, with_timers, with_timers, accounts),
     "removed timers": (with_timers, accounts),
     "rollback, replaced": _roll_back(is_replaced=True),
+    "rollback, replaced in key order": _roll_back(
+        is_replaced=True, agent={"concurrency": 4, "in_order": "key"}
+    ),
 }
 
 

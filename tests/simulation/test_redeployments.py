@@ -2,7 +2,7 @@
 
 from onceflow.simulation.runner import run_in_subprocesses
 
-KEPT = ["field_removed"], [], [1, None, 2]
+KEPT = [], [], [1, None, 2]
 EXPECTED = {
     "renamed table": (["state_abandoned"], [2], [None]),
     "renamed timers": (["state_abandoned"], [2], [None]),
@@ -28,7 +28,8 @@ EXPECTED = {
     },
     "rollback, timers": (["added_table_missing", "history_skipped"], [], [None] * 4),
     "removed timers": (["state_abandoned"], [2], [None]),
-    "rollback, replaced": (["field_removed", "field_dropped"], [], [1, None, 1]),
+    "rollback, replaced": KEPT,
+    "rollback, replaced in key order": KEPT,
 }
 
 

@@ -19,9 +19,6 @@ class Severity(StrEnum):
     SUSPICION = "suspicion"
     """Stops a strict worker. The code is usually wrong or unsafe, but nothing proves that."""
 
-    WARNING = "warning"
-    """Is listed in ``driver.diagnostics``, but stops no worker, as right code can cause it."""
-
     ADVICE = "advice"
     """Stops nothing, and fails no test."""
 
@@ -613,24 +610,15 @@ class DiagnosticKind(StrEnum):
     """The class of a table's values has lost one field and gained another. If that is a rename, the
     new field does not get the stored value."""
 
-    FIELD_REMOVED = _row(
-        "field_removed",
-        Severity.WARNING,
-        "None during a rolling restart or a rollback. Otherwise declare the field again if you "
-        "need its data.",
-    )
-    """The class of a table's values lacks a field that the previous deployment stored. An entry
-    keeps the data as long as agents assign the object that they have read."""
-
     FIELD_DROPPED = _row(
         "field_dropped",
-        Severity.WARNING,
-        "Declare the field, or change and assign the object that was read. If a later deployment "
-        "added the field, it reads the default for these entries.",
+        Severity.ERROR,
+        "Deploy code that declares the field, or remove the items and add the new ones in separate "
+        "assignments.",
     )
-    """A record read an object with a stored field that its class does not declare, and wrote a new
-    object, for example from ``dataclasses.replace()``. That erases the field. During a rolling
-    restart or after a rollback, the new code then reads the field's default."""
+    """A stored item of a list or set has a field that its class does not declare. A record removed
+    that item and added another, and nothing shows whether the new item replaces it and is to keep
+    the field. If this is silenced, no new object in the table inherits such fields."""
 
     TABLE_KEYS_CHANGED = _row(
         "table_keys_changed",

@@ -55,7 +55,7 @@ class Diagnostic:
 
     @property
     def severity(self) -> str:
-        """`"error"`, `"suspicion"`, `"warning"` or `"advice"`."""
+        """`"error"`, `"suspicion"` or `"advice"`."""
         return DiagnosticKind(self.name).severity
 
     @property

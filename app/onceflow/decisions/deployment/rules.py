@@ -141,13 +141,12 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ChangeKind.FIELD_ADDED: Rule(
         Method.ROLLING_RESTART,
         "Add a field with a default to the class of a table",
-        "Existing entries get the default. While old workers run, an entry loses the field if "
-        "they replace it with a new object.",
+        "Existing entries get the default. Old workers keep the field when they update an entry.",
     ),
     ChangeKind.FIELD_REMOVED: Rule(
         Method.ROLLING_RESTART,
         "Remove a field that has a default",
-        "An entry keeps its data until an agent replaces it with a new object.",
+        "An entry keeps its data until an agent deletes it, or overwrites it without reading it.",
     ),
     ChangeKind.RECORDS_ABANDONED: Rule(
         Method.ROLLING_RESTART,

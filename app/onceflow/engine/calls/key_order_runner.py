@@ -285,7 +285,8 @@ class KeyOrderRunner:
             return None
         batch = InFlightBatch(run, AttemptId(0, 0), readers=0)
         event = DetachedEvent(self.agent.channel, batch, index, None)
-        event.agent, event.effects, event.unknown_fields = self.name, BufferedEffects(), {}
+        event.agent = self.name
+        event.effects = BufferedEffects()
         event.find_buffered = partial(self.applier.find_buffered, run.number)
         event.is_owned = work.at.owned.is_set
         prefix = self._context.record_id_prefixes.get(run.topic, run.topic)

@@ -556,6 +556,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         # Most records begin a key's first session, or extend its only one in order.
         if timed is ABSENT and at_ms > part.closed_until_ms and part.floors is None:
             first_ms = at_ms
+            replaced = None
             value = operand if op is None else op(table.__missing__(key), operand)
         elif (
             timed.__class__ is TimerOrSessionRow
@@ -565,11 +566,13 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
             and at_ms <= only.last_ms + part.windows.gap_ms
         ):
             first_ms = only.first_ms
-            value = operand if op is None else op(part.codec.value_of(only.row or b""), operand)
+            replaced = only.row
+            value = operand if op is None else op(part.codec.value_of(replaced or b""), operand)
         else:
             self._change_any_session(part, key, event, at_ms, op, operand)
             return
-        part.store_only_session(cell, TimerOrSession(first_ms, at_ms, part.codec.row_of(value)))
+        row = part.codec.encode_with_copy(value, replaced)[0]
+        part.store_only_session(cell, TimerOrSession(first_ms, at_ms, row))
 
     def _change_any_session(
         self,
@@ -598,7 +601,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         value = operand
         if op is not None:
             value = op(part.merge_sessions(touched) if touched else table.__missing__(key), operand)
-        session = TimerOrSession(first_ms, last_ms, part.codec.row_of(value))
+        row = part.codec.encode_with_copy(value, touched[0][1].row if touched else None)[0]
+        session = TimerOrSession(first_ms, last_ms, row)
         part.check_span_size(cell, session)
         part.replace_sessions(cell, touched, session)
 

@@ -220,7 +220,10 @@ class SlidingWindowCodec(WindowedCodec):
     """
 
     def __init__(self, plain: UnwindowedTableCodec) -> None:
-        super().__init__(plain, self._encode_block, self._decode_block)
+        call = plain.values.unknown_fields.call_isolated
+        super().__init__(
+            plain, partial(call, self._encode_block), partial(call, self._decode_block)
+        )
         self._values = plain.values
         self._write, self._read = plain.values.encode_json, plain.values.decode_json
 

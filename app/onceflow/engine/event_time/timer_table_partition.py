@@ -86,6 +86,7 @@ class TimerOrSessionCodec:
         self.key_warnings = plain.key_warnings
         self.text_of = windowed.encode_inner_key
         self.row_of = windowed.encode_value
+        self.encode_with_copy = windowed.encode_with_copy
         self.value_of = windowed.decode_value
 
     def store_key(self, key: Any) -> bytes:

@@ -349,15 +349,17 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         """
         cls, codec = value.__class__, self.codec
         is_stable = cls is not float and cls in codec.stable  # NaN is not read back as NaN.
+        before = cell.row
+        is_expired = before is not None and self._is_expired_for_write(cell.store_key, before)
         if is_stable and cls is int and -_INT_END < value < _INT_END:
             encoded, copy = b"%d" % value, None
         else:
-            encoded, copy = codec.encode_with_copy(value)
-        write_time, before = encode_write_time(time_ms), cell.row
+            encoded, copy = codec.encode_with_copy(value, None if is_expired else before)
+        write_time = encode_write_time(time_ms)
         key_bytes = len(cell.store_key)
         if key_bytes + len(encoded) > self.size_limit.safe_bytes:
             self.check_write_size(cell, cell.mark + encoded + write_time)
-        if before is not None and self._is_expired_for_write(cell.store_key, before):
+        if is_expired:
             self._evict_expired(cell)
             before = None
         row = cell.mark + encoded  # A serializer may have returned another type than bytes.

@@ -54,7 +54,6 @@ class DetachedEvent(RecordEvent[Any]):
         find_buffered: Returns an entry that a finished record is about to write, if any.
         is_owned: Returns whether this worker has the record's partition at the moment.
         reject: Ends the run, because it attempts an operation that cannot be buffered.
-        unknown_fields: The undeclared fields of the objects read, which a table forgets at commits.
     """
 
     agent: str
@@ -63,7 +62,6 @@ class DetachedEvent(RecordEvent[Any]):
     find_buffered: Callable[[EntryId], TableEntry | None]
     is_owned: Callable[[], bool]
     reject: Callable[[str], NoReturn]
-    unknown_fields: dict[int, Any]
 
     def ack(self) -> bool:
         """Do nothing: the record is finished when the agent asks for the next one."""

@@ -37,7 +37,6 @@ _REPORTED_CHANGES: Final = frozenset(
         ChangeKind.TABLE_RENAMED,
         ChangeKind.DEFINITION_CHANGED,
         ChangeKind.FIELD_RENAMED,
-        ChangeKind.FIELD_REMOVED,
     }
 )
 """The changes that have diagnostics of their own."""
@@ -229,8 +228,6 @@ def _has_other_grid(review: DeploymentReview, change: Change) -> bool:
 
 def _advise_of_change(diagnostics: DiagnosticReporter, change: Change) -> None:
     """Advise of a difference between the code and the state that a command has left."""
-    if change.kind is ChangeKind.FIELD_REMOVED:
-        return  # It is safe, and the plan of a check lists it.
     name = change.old[0] if change.kind is ChangeKind.TABLE_RENAMED else change.subject
     if diagnostics.is_wanted(
         DiagnosticKind(change.rule.diagnostic or DiagnosticKind.STATE_ABANDONED), name
@@ -259,12 +256,6 @@ def _report_rollback(diagnostics: DiagnosticReporter, change: Change) -> None:
 def _report_change(diagnostics: DiagnosticReporter, change: Change) -> None:
     if change.kind is ChangeKind.FIELD_RENAMED:
         report_renamed_fields(diagnostics, change.subject, change.old, change.new)
-    elif change.kind is ChangeKind.FIELD_REMOVED:
-        diagnostics.report(
-            DiagnosticKind.FIELD_REMOVED,
-            table=change.subject,
-            meaning=f"the stored values have {', '.join(change.old)}, which the class lacks",
-        )
     elif change.kind is ChangeKind.DEFINITION_CHANGED:
         diagnostics.report(
             DiagnosticKind.STATE_REINTERPRETED,

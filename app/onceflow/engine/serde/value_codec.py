@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
@@ -29,7 +29,7 @@ from onceflow.serialization.stored_value import (
 )
 from onceflow.serialization.tables.changed_parts import find_changed_part, has_unlisted_part
 from onceflow.serialization.tables.key_equality import encode_canonical_key
-from onceflow.serialization.tables.object_attribute_access import get_instance_state_accessor
+from onceflow.serialization.tables.object_attribute_access import list_faust_attribute_names
 from onceflow.serialization.tables.structured_value_codec import TypedValueCodec, create_typed_codec
 from onceflow.serialization.tables.type_preserving_json import (
     apply_type_hint,
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 class _StoredTable(Protocol):
     """The part of `StoredTable` that a value codec needs beyond Faust's table."""
 
+    materialized_topics: Collection[str]
     unknown_fields: UnknownFieldKeeper
 
 
@@ -91,21 +92,25 @@ class ValueCodec:
         self._is_json_model = self._json_values and self.value_type not in (None, *_SCALARS)
         self.stable = _get_round_trip_safe_classes(self.value_type, serializer)
         self.declared = create_declared_codec(table) if self._json_values else None
-        self._unknown_fields = cast("_StoredTable", table).unknown_fields
+        self.unknown_fields = cast("_StoredTable", table).unknown_fields
         is_record = (
             self._json_values
             and isinstance(self.value_type, type)
             and issubclass(self.value_type, Record)
         )
         self._model = self.value_type if is_record else None
-        self._model_names = _list_attribute_names(self._model) if is_record else frozenset[str]()
+        self._model_names = (
+            list_faust_attribute_names(self._model) if is_record else frozenset[str]()
+        )
+        self._encode_untyped = partial(encode_typed_value, on_hinted=self._check_read_back)
         is_untyped = self.value_type is None and self._json_values
         if self.declared is not None:
             self.stable = frozenset[type[Any]]()
-            self._encode_any, self._decode_any = self.encode_json, self.decode_json
+            self._encode_any = self.declared.encode_with_copy
+            self._decode_any = self.decode_json
         elif is_untyped:
-            self._encode_any = partial(encode_typed_value, on_hinted=self._check_read_back)
-            self._decode_any = decode_typed_value
+            self._encode_any = self._encode_untyped
+            self._decode_any = self.decode_json
         else:
             self._decode = build_value_decoder(
                 registry, self.value_type, serializer, ModelDataOrigin.STORED
@@ -129,13 +134,16 @@ class ValueCodec:
             return get_flat_struct_encoder(cls, STORED_START), specialize(_decline)
         return None, None
 
-    def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
-        """Return the bytes of a value, and its decoded copy if encoding has made one anyway."""
+    def encode_with_copy(self, value: Any, replaced: bytes | None = None) -> tuple[bytes, Any]:
+        """Return the bytes of a value, and its decoded copy if encoding has made one anyway.
+
+        ``replaced`` is the entry's present row, whose unknown fields new objects may inherit.
+        """
         cls = value.__class__
         if cls is int and self._has_plain_integers:
             return b"%d" % value, None
-        if self._unknown_fields.by_id:
-            return self._encode_any(value)
+        if self.unknown_fields.by_id:
+            return self._encode_with_unknown_fields(value, replaced)
         if cls is self.value_type and self._encode_flat and (row := self._encode_flat(value)):
             return row, None
         templates = self._templates
@@ -147,6 +155,16 @@ class ValueCodec:
         elif self._has_shortcuts:
             templates.add(value, encoded[0])
         return encoded
+
+    def _encode_with_unknown_fields(self, value: Any, replaced: bytes | None) -> tuple[bytes, Any]:
+        keeper = self.unknown_fields
+        is_materialized = cast("_StoredTable", self._table).materialized_topics
+        if replaced is None or is_materialized or not keeper.should_inherit:
+            return keeper.encode(self._encode_any, value)
+        if self.declared is not None and self.value_type is not None and isinstance(value, dict):
+            value = self.declared.convert_to_declared_type({**value})
+        decode_replaced = partial(self._decode_any, replaced)
+        return keeper.encode_replacement(self._encode_any, value, decode_replaced)
 
     def decode_value(self, row: bytes) -> Any:
         """Decode a stored value."""
@@ -164,16 +182,17 @@ class ValueCodec:
     def encode_json(self, value: Any) -> tuple[bytes, Any]:
         """Encode a value with the `declared` codec, or else as in a table without a type."""
         declared = self.declared
-        if declared is None:
-            return encode_typed_value(value, None, self._check_read_back)
-        return self._unknown_fields.encode(declared.encode_with_copy, value)
+        encode = self._encode_untyped if declared is None else declared.encode_with_copy
+        return self.unknown_fields.encode(encode, value)
 
     def decode_json(self, row: bytes) -> Any:
         """Decode a value with the `declared` codec, or else as in a table without a type."""
         declared = self.declared
-        if declared is None:
+        if declared is not None:
+            return call_with_keeper(self.unknown_fields, declared.decode_value, row)
+        if row.find(b'"__faust"') < 0:
             return decode_typed_value(row)
-        return call_with_keeper(self._unknown_fields, declared.decode_value, row)
+        return call_with_keeper(self.unknown_fields, decode_typed_value, row)
 
     def decode_member(self, text: bytes) -> Any:
         """Decode a member of a set table. Members are stored without hints."""
@@ -190,14 +209,11 @@ class ValueCodec:
 
     def _encode_typed(self, value: Any) -> tuple[bytes, Any]:
         if self._is_json_model and isinstance(value, ModelT):
-            return self._unknown_fields.encode(self._encode_model, value)
+            return encode_typed_value(value, self.value_type, self._check_read_back)
         if self._is_json_model and isinstance(value, tuple):
             return encode_typed_value(value)  # The type hint keeps it from being read as a list.
         encoded = encode_table_value(self._registry, self.value_type, value, self._value_serializer)
         return b"null" if encoded is None else encoded, None
-
-    def _encode_model(self, value: Any) -> tuple[bytes, Any]:
-        return encode_typed_value(value, self.value_type, self._check_read_back)
 
     def _check_read_back(self, value: Any, row: bytes) -> None:
         """Refuse a value with a part that would be read back unequal."""
@@ -226,7 +242,7 @@ class ValueCodec:
         if value.__class__ is self._model and not self._model_names.issuperset(value.__dict__):
             members = cast("dict[str, Any]", read_json(row)).items()
             if unknown := {name: each for name, each in members if name not in self._model_names}:
-                self._unknown_fields.on_restored(value, unknown, [])
+                self.unknown_fields.on_restored(value, unknown, [])
         return value
 
     def _decode_typed(self, row: bytes) -> Any:
@@ -236,8 +252,7 @@ class ValueCodec:
         if self._json_values:
             row = strip_write_time(row)
         if self._is_json_model and has_hints_or_nested_models(row):
-            value = call_with_keeper(self._unknown_fields, self._decode_model, row)
-            return self._keep_unknown_fields(value, row)
+            return call_with_keeper(self.unknown_fields, self._decode_model, row)
         if self._json_values and row.endswith(b"null"):
             return None
         if self.value_type is int and b"." in row:
@@ -250,12 +265,6 @@ class ValueCodec:
 
 def _decline(row: bytes) -> None:
     del row
-
-
-def _list_attribute_names(model: Any) -> frozenset[str]:
-    fields = get_instance_state_accessor(model).fields
-    aliases = (alias for each in fields.values() for alias in each.aliases)
-    return frozenset({*fields, *aliases, "__faust", "__evaluated_fields__"})
 
 
 _CLASS_NAME = re.compile(rb',?"__faust":\{"ns":"[^"]*"\}')

@@ -73,17 +73,21 @@ class _DetachedPartition:
 
     def decode_cell(self, cell: _Cell) -> Any:
         table, event, entry_id = self.table, self.event, (self.table.name, cell.store_key)
-        entry = event.effects.writes.get(entry_id) or event.effects.reads.get(entry_id)
+        entry = self._find_entry(cell)
         if entry is None:
             stored = TableEntry(table, cell.key, self.part.read_row(cell.key))
             entry = event.effects.reads[entry_id] = event.find_buffered(entry_id) or stored
-        value = ABSENT if entry.row is None else self.part.codec.decode_value(entry.row)
-        event.unknown_fields |= table.unknown_fields.by_id
-        return value
+        return ABSENT if entry.row is None else self.part.codec.decode_value(entry.row)
+
+    def _find_entry(self, cell: _Cell) -> TableEntry | None:
+        """Return the entry as the record has last written or read it."""
+        effects, entry_id = self.event.effects, (self.table.name, cell.store_key)
+        return effects.writes.get(entry_id) or effects.reads.get(entry_id)
 
     def write(self, cell: _Cell, value: Any) -> None:
-        self.table.unknown_fields.by_id |= self.event.unknown_fields
-        self._buffer(cell, self.part.codec.encode_with_copy(value)[0])
+        entry = self._find_entry(cell) if self.table.unknown_fields.by_id else None
+        replaced = None if entry is None else entry.row
+        self._buffer(cell, self.part.codec.encode_with_copy(value, replaced)[0])
 
     def delete(self, cell: _Cell) -> None:
         self._buffer(cell, None)

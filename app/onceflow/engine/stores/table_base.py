@@ -846,7 +846,7 @@ class StoredTable(TableMapping[K, V]):
 
     def on_commit(self) -> None:
         """Mark the table's pending changes as committed, after the transaction commits."""
-        self.unknown_fields.clear()
+        self.unknown_fields.forget_finished_records()
         for part in self.select_parts(self.context.visited_numbers).values():
             part.on_commit()
 
@@ -854,6 +854,6 @@ class StoredTable(TableMapping[K, V]):
         """Discard the table's uncommitted changes, after the transaction aborts."""
         self.held.forget_kept_values()
         self.conflicts.clear()
-        self.unknown_fields.clear()
+        self.unknown_fields.forget_finished_records()
         for part in self.parts.values():
             part.on_abort()

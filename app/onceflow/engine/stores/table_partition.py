@@ -628,7 +628,7 @@ class TablePartition(ExpiringPartition):
             cell.fresh = True
         else:
             before = cell.row if cell.dirty else None
-            row, copy = self.codec.encode_with_copy(value)
+            row, copy = self.codec.encode_with_copy(value, cell.row)
             row = cell.mark + row
             row_bytes = len(row)
             if row_bytes + len(cell.store_key) > self.size_limit.safe_bytes:

@@ -171,12 +171,12 @@ class SetTableCodec:
         del value
         return PRESENT
 
-    def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
+    def encode_with_copy(self, value: Any, replaced: bytes | None = None) -> tuple[bytes, Any]:
         """Return ``(b"", None)``, because a set table has no value to encode or to copy.
 
         The set member itself is stored in the key.
         """
-        del value
+        del value, replaced
         return PRESENT, None
 
     def decode_value(self, row: bytes) -> Any:

@@ -45,6 +45,14 @@ def get_instance_state_accessor(cls: Any) -> InstanceStateAccessor:
     return get_adapter(cls).create_state_accessor()
 
 
+@cache
+def list_faust_attribute_names(model: Any) -> frozenset[str]:
+    """Return the names that a Faust record's JSON and attributes have without unknown fields."""
+    fields = get_instance_state_accessor(model).fields
+    aliases = (alias for each in fields.values() for alias in each.aliases)
+    return frozenset({*fields, *aliases, "__faust", "__evaluated_fields__"})
+
+
 def _iter_faust_record_fields(cls: Any) -> StateFields:
     annotations = resolve_annotations_leniently(cls)
     options, missing = cls._options, object()

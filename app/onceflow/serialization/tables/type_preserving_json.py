@@ -71,7 +71,9 @@ from onceflow.serialization.tables.json_type_patches import (
     apply_json_patch,
     compute_json_patch,
 )
+from onceflow.serialization.tables.object_attribute_access import list_faust_attribute_names
 from onceflow.serialization.tables.object_serialization import (
+    ANY,
     FACTORIES,
     UNTYPED,
     StateCodec,
@@ -196,7 +198,8 @@ def encode_typed_value(
             return encode_simple_json(value), None if cls is str else value.copy()
         except ValueError:
             return _write_with_hints(value, given), None
-    if given is not None and current_keeper.get() is not None:
+    keeper = None if given is None and cls in _BUILT_IN else current_keeper.get()
+    if keeper is not None and keeper.by_id:
         return _write_and_check(value, given, on_hinted), None  # It may have unknown fields.
     encode_flat = None if cls in _BUILT_IN else get_flat_record_encoder(cls)
     row = None if encode_flat is None else encode_flat(value)
@@ -688,4 +691,10 @@ def _create_model(namespace: Any, members: dict[str, Any]) -> Any:
     for field in model._options.descriptors.values():  # noqa: SLF001 - Faust's list
         if field.output_name != field.input_name and field.output_name in members:
             members[field.input_name] = members.pop(field.output_name)
-    return model.from_data(members)
+    value = model.from_data(members)
+    if (keeper := current_keeper.get()) is not None and isinstance(value, Record):
+        known = list_faust_attribute_names(value.__class__)
+        if not known.issuperset(members):
+            unknown = (each for each in members.items() if each[0] not in known)
+            keeper.on_restored(value, {name: capture_state(e, ANY) for name, e in unknown}, [])
+    return value

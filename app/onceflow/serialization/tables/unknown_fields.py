@@ -2,77 +2,134 @@
 
 During a rolling restart or after a rollback, a worker reads objects with fields that only another
 version knows. As in Protocol Buffers, such fields belong to the object that was read, and are
-written with it. They are not attributes, because output records and sinks would then get them.
+written with it. A new object inherits them if a record that has read such fields writes it in the
+place of their object. They are not attributes, because output records and sinks would get them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
-from onceflow.observe.source_lines import find_calling_line
+from onceflow.serialization.tables.replaced_objects import Fields, ReplacementMatcher
+
+type _RecordRef = Callable[[], Any]
+"""A weak reference to a record."""
+
+
+class _DecodedObject(NamedTuple):
+    value: object
+    """The object, which keeps its id in use."""
+    fields: Fields
+    reader: _RecordRef | None
 
 
 class UnknownFieldKeeper:
     """Holds the unknown fields of the objects that one table has decoded in this epoch.
 
     Args:
-        get_record: Returns an object that identifies the record in progress, or None.
+        get_record: Returns a weak reference to the record in progress, or None.
     """
 
     def __init__(
-        self, table: str, diagnostics: DiagnosticReporter, get_record: Callable[[], object]
+        self,
+        table: str,
+        diagnostics: DiagnosticReporter,
+        get_record: Callable[[], _RecordRef | None],
     ) -> None:
         self.detects_renames = False
         """Whether reads must reveal a renamed field, because the manifest lists no fields."""
         self._table = table
         self._diagnostics = diagnostics
         self._get_record = get_record
-        self.by_id: dict[int, tuple[object, dict[str, Any]]] = {}
-        """Each object, which keeps its id in use, with the stored state of its unknown fields."""
-        self._unwritten: dict[tuple[object, type], Collection[str]] = {}
-        """The unknown fields that a record has read and not yet written, by record and class."""
-        self._bare_classes: set[type] = set()
+        self.by_id: dict[int, _DecodedObject] = {}
+        self._readers: set[_RecordRef] = set()
+        """The records that have read unknown fields."""
+        self._inherited: dict[int, Fields] = {}
+        """The fields of the new objects in the value that is being encoded."""
+        self._is_isolated = False
 
-    def clear(self) -> None:
-        self.by_id.clear()
-        self._unwritten.clear()
+    def forget_finished_records(self) -> None:
+        """Forget what was read, except by the records that go on after the end of an epoch."""
+        if self.by_id:
+            self._readers = {each for each in self._readers if getattr(each(), "live", False)}
+            kept = self.by_id.items()
+            self.by_id = {at: each for at, each in kept if each.reader in self._readers}
+
+    @property
+    def should_inherit(self) -> bool:
+        """Whether the new objects that the current record writes inherit unknown fields."""
+        return self._get_live_reference() in self._readers and not self._diagnostics.is_silenced(
+            DiagnosticKind.FIELD_DROPPED, self._table
+        )
+
+    def _get_live_reference(self) -> _RecordRef | None:
+        reference = self._get_record()
+        return None if reference is None or reference() is None else reference
 
     def encode[T](self, encode: Callable[[Any], T], value: object) -> T:
-        """Encode a value with the unknown fields of its objects, and report those that it lacks."""
-        if not self.by_id:
-            return encode(value)
-        self._bare_classes.clear()
-        encoded = call_with_keeper(self, encode, value)
-        for cls in sorted(self._bare_classes, key=str):
-            if names := self._unwritten.pop((self._get_record(), cls), None):
-                self._diagnostics.report(
-                    DiagnosticKind.FIELD_DROPPED,
-                    table=self._table,
-                    code=find_calling_line(),
-                    meaning=f"a stored {cls.__name__} has {', '.join(names)}, which the class does "
-                    "not declare. A new object has replaced it, so that data is erased",
-                )
-        return encoded
+        """Encode a value with the unknown fields of its objects."""
+        return call_with_keeper(self, encode, value) if self.by_id else encode(value)
 
-    def on_restored(self, value: object, unknown: dict[str, Any], missing: list[str]) -> None:
+    def encode_replacement[T](
+        self, encode: Callable[[Any], T], value: object, decode_replaced: Callable[[], object]
+    ) -> T:
+        """Encode a value whose new objects inherit from those of the value that it replaces.
+
+        Raises:
+            ConfigError: it is unclear which objects are replaced.
+        """
+        read = self.by_id
+
+        def get_fields(part: object) -> Fields:
+            found = self.by_id.get(id(part)) or read.get(id(part))
+            return {} if found is None else found.fields
+
+        # The record may have changed the value that it has read, so the entry is decoded again.
+        matcher = self.call_isolated(
+            lambda new: ReplacementMatcher(decode_replaced(), new, get_fields), value
+        )
+        for cls, names in matcher.unmatched.items():
+            self._diagnostics.refuse(
+                DiagnosticKind.FIELD_DROPPED,
+                table=self._table,
+                meaning=f"a stored {cls.__name__} has {', '.join(sorted(names))}, which the class "
+                "does not declare. Its list or set has lost that item and gained another, and it "
+                "is unclear whether the new item is to keep the data",
+            )
+        self._inherited = matcher.inherited
+        try:
+            return call_with_keeper(self, encode, value)
+        finally:
+            self._inherited = {}
+
+    def call_isolated[T](self, convert: Callable[[Any], T], argument: object) -> T:
+        """Keep the fields of the objects that ``convert`` decodes, but only until it returns."""
+        outer = self.by_id, self._is_isolated
+        self.by_id = {}
+        self._is_isolated = True
+        try:
+            return call_with_keeper(self, convert, argument)
+        finally:
+            self.by_id, self._is_isolated = outer
+
+    def on_restored(self, value: object, unknown: Fields, missing: list[str]) -> None:
         """Remember an object's ``unknown`` fields. Those in ``missing`` have got their defaults."""
-        if (record := self._get_record()) is None:
+        if self._get_record() is None and not self._is_isolated:
             return
-        self.by_id[id(value)] = value, unknown
-        self._unwritten[record, value.__class__] = unknown
+        reader = None if self._is_isolated else self._get_live_reference()
+        self.by_id[id(value)] = _DecodedObject(value, unknown, reader)
+        if reader is not None:
+            self._readers.add(reader)
         if missing and self.detects_renames:
             report_renamed_fields(self._diagnostics, self._table, unknown, missing)
 
-    def get_fields_to_write(self, value: object) -> dict[str, Any]:
-        if (found := self.by_id.get(id(value))) is None:
-            self._bare_classes.add(value.__class__)
-            return {}
-        self._unwritten.pop((self._get_record(), value.__class__), None)
-        return found[1]
+    def get_fields_to_write(self, value: object) -> Fields:
+        found = self.by_id.get(id(value))
+        return self._inherited.get(id(value), {}) if found is None else found.fields
 
 
 current_keeper: ContextVar[UnknownFieldKeeper | None] = ContextVar("current_keeper", default=None)

@@ -209,6 +209,7 @@ PROGRAMS = {"error": ERRORS, "advice": ADVICE}
 
 ELSEWHERE = {
     "error": {
+        "field_dropped": "unit/app/serialization/test_unknown_fields.py",
         "sink_key_split": "unit/app/engine/delivery/test_upsert_keys.py",
         "edge_observed_late": "unit/app/engine/runtime/test_refusals.py",
         "repartition_topic_shared": "simulation/stored_edges.py",
@@ -219,10 +220,6 @@ ELSEWHERE = {
         "field_renamed": "simulation/test_redeployments.py",
         "table_keys_changed": "unit/app/engine/tables/test_changed_programs.py",
         "records_left_behind": "simulation/workers/directed_subscriptions.py",
-    },
-    "warning": {
-        "field_removed": "simulation/test_redeployments.py",
-        "field_dropped": "simulation/test_redeployments.py",
     },
     "advice": {
         "table_wait_over": "unit/app/engine/ordering/test_table_catch_up_wait.py",

@@ -18,7 +18,6 @@ TESTS = Path(__file__).parents[3]
 EFFECTS = {
     "error": ["stops", "stops"],
     "suspicion": ["is a diagnostic", "stops"],
-    "warning": ["is a diagnostic", "is a diagnostic"],
     "advice": ["is advice", "is advice"],
 }
 """The effect of each severity without and with strict mode."""
