@@ -25,6 +25,7 @@ _EVENTS = (
     "records_reordered",
     "response_before_commit",
     "sink_time_suspicious",
+    "sqlite_on_network_mount",
     "table_begins_late",
     "tls_not_used",
     "update_lost",
@@ -72,5 +73,6 @@ INTERNAL: tuple[str, ...] = (
     "onceflow.settings.Settings.with_kept_defaults()",
     "onceflow.settings.resolve_aliases*",
     "onceflow.sinks.*.bind_compatibility()",
+    "onceflow.sinks.SQLite.advice",
 )
 """Members of public classes and modules that only the engine used, and no guide showed."""

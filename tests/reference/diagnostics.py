@@ -10,7 +10,7 @@ FIRSTS = {
     DiagnosticKind.AGENT_REPLACED: "Declarations and topology",
     DiagnosticKind.OUTAGE_NOT_AWAITED: "External services",
     DiagnosticKind.TOO_MANY_PARTITIONS: "Capacity",
-    DiagnosticKind.SQLITE_ON_NETWORK_MOUNT: "Targets of sinks",
+    DiagnosticKind.ICEBERG_SNAPSHOT_LOST: "Targets of sinks",
     DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED: "Values, windows and lookups",
     DiagnosticKind.TABLE_KEY_SPLIT: "Keys and partitions",
     DiagnosticKind.STATE_ABANDONED: "Changes between deployments",

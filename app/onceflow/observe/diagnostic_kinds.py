@@ -176,14 +176,6 @@ class DiagnosticKind(StrEnum):
     )
     """For a minute, the worker has been behind, and commits have taken most of its time."""
 
-    SQLITE_ON_NETWORK_MOUNT = _row(
-        "sqlite_on_network_mount",
-        Severity.ADVICE,
-        "Stop the workers, and move the file and any ``-wal`` file beside it to a local disk.",
-    )
-    """The file of a SQLite ``sink`` is on a network file system, such as NFS or SMB, which SQLite's
-    write-ahead log does not support. The check needs Linux."""
-
     ICEBERG_SNAPSHOT_LOST = _row(
         "iceberg_snapshot_lost",
         Severity.ADVICE,

@@ -45,7 +45,6 @@ from onceflow.limits import (
     ROW_SHAPES_MAX,
     SINK_OPEN_S_MAX,
 )
-from onceflow.sinks.advice import AdvisingSink
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxRun
 from onceflow.sinks.participant import EncodedRows
@@ -365,7 +364,7 @@ def _try_upsert(connection: sqlite3.Connection, upsert: str, row: tuple[Any, ...
     return True
 
 
-class SQLite(SqlOutbox, AdvisingSink):
+class SQLite(SqlOutbox):
     """A sink that writes rows to a SQLite table exactly once, through an outbox topic.
 
     The fields of a row are the table's column names. Without `key`, rows are appended. With `key`,
@@ -468,6 +467,7 @@ class SQLite(SqlOutbox, AdvisingSink):
                 f"SQLite {sqlite3.sqlite_version} is too old for the sink of table {self._table}, "
                 "which requires 3.24 or later. No records were processed."
             )
+        check_mount(self._path)
         try:
             columns = self._open_with_retries()
         except sqlite3.Error as error:
@@ -479,7 +479,6 @@ class SQLite(SqlOutbox, AdvisingSink):
                 "the worker again."
             ) from error
         self._scope = scope.scope
-        self.advice = check_mount(self._path)
         self._encoder = SqliteRowEncoder(self._table, columns, self._key, self._times)
         try:
             _check_time_columns(self._times, [*self._encoder.time_readers], self._table)

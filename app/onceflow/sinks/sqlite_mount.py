@@ -1,4 +1,4 @@
-"""Detects a SQLite file on a network file system, from the mount table of Linux."""
+"""Refuses a SQLite file on a network file system, from the mount table of Linux."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.observe.diagnostics import Diagnostic
-from onceflow.sinks.advice import describe_target
+from onceflow.errors import ConfigError
 
 _MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
 _NETWORK_TYPES: Final = (
@@ -18,17 +16,19 @@ _NETWORK_TYPES: Final = (
 )
 
 
-def check_mount(file: Path) -> Diagnostic | None:
-    """Return advice if the file's device is a network file system."""
+def check_mount(file: Path) -> None:
+    """Raise `ConfigError` if the file is, or would be created, on a network file system."""
+    target = file.resolve()
     try:
-        mounts, device = _MOUNT_TABLE.read_text("utf-8", "replace"), file.stat().st_dev
+        mounts = _MOUNT_TABLE.read_text("utf-8", "replace")
+        device = (target if target.exists() else target.parent).stat().st_dev
     except OSError:
-        return None  # Other systems have no such table.
+        return  # Other systems have no such table, and opening the file reports a bad path.
     line = rf"^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - ({_NETWORK_TYPES}) "
-    if (found := re.search(line, mounts, re.MULTILINE)) is None:
-        return None
-    return describe_target(
-        DiagnosticKind.SQLITE_ON_NETWORK_MOUNT,
-        f"the file {file} is on a network file system ({found[1]}), which SQLite's write-ahead "
-        "log does not support. Access from a second host can corrupt the file",
-    )
+    if (found := re.search(line, mounts, re.MULTILINE)) is not None:
+        raise ConfigError(
+            f"The SQLite file {file} is on a network file system ({found[1]}), where SQLite's "
+            "write-ahead log can corrupt it. No rows were written. Stop the workers, and move the "
+            "file and any -wal file beside it to a local disk. See "
+            "'onceflow docs sinks-sqlite#requirements'."
+        )

@@ -1,4 +1,4 @@
-"""A SQLite file on a network file system gets advice."""
+"""A SQLite file on a network file system is refused before it is opened."""
 
 from __future__ import annotations
 
@@ -27,6 +27,6 @@ async def test_only_the_mount_of_the_file_counts(tmp_path, monkeypatch, kind, is
     monkeypatch.setattr("onceflow.sinks.sqlite_mount._MOUNT_TABLE", mounts)
     sink = SQLite(tmp_path / "x.db", table="t", create_table={"id": "INTEGER"})
     finding = await _check_sink_opens(sink, "t", Scope.of("cluster", "app"), 60)
-    assert finding.level is (FindingLevel.WARNING if is_remote else FindingLevel.OK)
+    assert finding.level is (FindingLevel.FAILURE if is_remote else FindingLevel.OK)
     assert (f"network file system ({kind})" in repr(finding)) == is_remote
-    assert (sink.advice and sink.advice.name) == ("sqlite_on_network_mount" if is_remote else None)
+    assert (tmp_path / "x.db").exists() != is_remote
