@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ import pytest
 from harness.state.query_clients import TOKEN, free_ports
 from harness.waiting import until
 from onceflow.localkafka import LocalKafka
+from onceflow.supervisor.embedded_coordinator import find_running_coordinator
 
 pytestmark = pytest.mark.kafka
 
@@ -78,3 +80,66 @@ def test_views_keep_serving_and_each_accepted_order_counts_once(tmp_path):
             finally:
                 server.terminate()
         assert server.returncode in {0, -15}
+
+
+WITH_SINK = """
+import os
+
+from faust.contrib.asgi import faust_lifespan
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+import onceflow
+from onceflow.sinks import PostgreSQL
+
+app = onceflow.App(os.environ["APP"], broker=os.environ["BROKER"], topic_partitions=1, strict=True)
+orders = app.topic(f"{app.conf.id}-orders")
+rows = PostgreSQL(os.environ["DSN"], table="orders", create_table={"cents": "bigint"})
+
+
+@app.agent(orders, sink=[rows])
+async def store(stream):
+    async for order in stream:
+        yield order
+
+
+async def take(request):
+    await orders.send(value=await request.json())
+    return JSONResponse({})
+
+
+api = Starlette(routes=[Route("/", take, methods=["POST"])], lifespan=faust_lifespan(app))
+"""
+
+
+def count_waiting_reports(port):
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30) as answer:
+        found = re.search(rb"^onceflow_coordinator_waiting\S* (\S+)", answer.read(), re.MULTILINE)
+    return found and float(found[1])
+
+
+def test_a_two_phase_sink_needs_no_separate_coordinator(kafka, unique, postgres_place, tmp_path):
+    (tmp_path / "orders.py").write_text(WITH_SINK)
+    port, http = free_ports(2)
+    directory = tmp_path / "data" / "coordinator"
+    environ = {
+        **os.environ,
+        "APP": unique("web"),
+        "BROKER": f"onceflow://{kafka.bootstrap}",
+        "DSN": postgres_place.dsn(),
+        "FAUST_DATADIR": str(directory.parent),
+        "ONCEFLOW_HTTP": f"127.0.0.1:{http}",
+    }
+    command = [sys.executable, "-m", "uvicorn", "orders:api", "--port", str(port)]
+    with subprocess.Popen(command, cwd=tmp_path, env=environ) as server:
+        try:
+            until(lambda: server.poll() or ask(f"http://127.0.0.1:{port}/", {"cents": 7})[0] == 200)
+            assert server.returncode is None
+            until(lambda: postgres_place.sql("SELECT cents FROM orders") == [(7,)])
+            until(lambda: find_running_coordinator(directory))
+            until(lambda: count_waiting_reports(http) == 0)
+        finally:
+            server.terminate()
+    assert server.returncode in {0, -15}
+    assert find_running_coordinator(directory) is None

@@ -42,7 +42,6 @@ from onceflow.coordinator.messages import (
 )
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState
-from onceflow.engine.context.run_mode import SINK_COMMAND
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
@@ -70,7 +69,6 @@ async def open_two_phase_sinks(app: Any) -> AsyncGenerator[tuple[EngineRuntime, 
     Kafka cluster id.
     """
     runtime = get_runtime(app)
-    runtime.set_mode(SINK_COMMAND)
     try:
         await runtime.participants.start()
         yield runtime, Scope.of(await runtime.clients.admin.fetch_cluster_id(), app.conf.id).scope

@@ -3,6 +3,7 @@
 ``restart_policy`` decides, without I/O, what happens when a worker exits. ``worker_supervisor``
 starts the workers and carries out those decisions. ``parent_watchdog`` stops workers whose
 supervisor has died. ``worker_process`` is the entry point of one worker.
-``embedded_coordinator`` runs a single-node coordinator next to the workers. This package must never
+``embedded_coordinator`` runs a single-node coordinator next to the workers, and
+``shared_coordinator`` does so for workers without a supervisor. This package must never
 import ``onceflow.cli``.
 """

@@ -68,15 +68,15 @@ def build_coordinator_directory_args(directory: os.PathLike[str]) -> list[str]:
 
 @contextmanager
 def run_embedded_coordinator(
-    arguments: Sequence[str], program: Sequence[str] = COORDINATOR_PROGRAM
+    arguments: Sequence[str], program: Sequence[str] = COORDINATOR_PROGRAM, *, port: int = 0
 ) -> Generator[str]:
     """Run a single-node coordinator during the ``with`` block, and yield its address.
 
-    The coordinator is a child process, and is restarted if it fails.
+    The coordinator is a child process, and is restarted if it fails. ``port`` 0 is a free one.
     """
     from onceflow.localkafka.cluster_config import find_free_ports  # noqa: PLC0415 - few apps need it
 
-    (port,) = find_free_ports(1)
+    port = port or find_free_ports(1)[0]
     lifeline, writer = open_supervisor_liveness_pipe()
     command = [*program, *arguments, f"--port={port}", f"--lifeline={lifeline}"]
     keeper = _CoordinatorRestarter(command, lifeline)

@@ -84,6 +84,10 @@ class Consumer(FaustConsumer):
         if self.runtime.context.is_embedded:
             cast("Any", app)._crashed = RaisingCrashEvent(app)  # noqa: SLF001 - its creation has no hook
         with _exit_on_fatal_error(self.runtime):
+            if self.runtime.context.mode.needs_coordinator:
+                from onceflow.supervisor.shared_coordinator import start_shared_coordinator  # noqa: PLC0415 - it imports this module
+
+                start_shared_coordinator(app)
             await self.runtime.start_worker()
         if app.should_stop and not self.runtime.sender.in_worker:
             return  # It was stopped during the start-up part of its lifespan.

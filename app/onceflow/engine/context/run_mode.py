@@ -72,7 +72,7 @@ class RunMode:
             error must not end.
         tunes_process: Whether the worker configures the garbage collector, and flushes the
             process's log handlers before a fatal exit.
-        needs_coordinator: Whether two-phase sinks refuse to start without a coordinator.
+        needs_coordinator: Whether two-phase sinks get an embedded coordinator if they have none.
         enforces_size_limits: Whether entries and records must fit Kafka's size limits.
         probes_topics: Whether the first record of a shared topic is paced; see `reader_pacing`.
         backs_off_after_aborts: Whether a partition pauses after its record has caused an abort.
@@ -117,12 +117,6 @@ class RunMode:
 
 
 WORKER: Final = RunMode()
-
-SINK_COMMAND: Final = replace(
-    WORKER,
-    needs_coordinator=False,  # The command updates the transaction log itself.
-)
-"""The mode in which ``onceflow txn`` opens the sinks, without starting a worker."""
 
 _GUEST: Final = replace(
     WORKER,

@@ -18,7 +18,6 @@ from onceflow.decisions.commit.prepared_txn_recovery import (
 )
 from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
-from onceflow.errors import ConfigError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.limits import COORDINATOR_STOP_S
 from onceflow.sinks.gid import Scope, format_gid
@@ -68,17 +67,6 @@ class CoordinatorEpochReporter(EpochListener):
             options, identity, metrics=context.metrics, clock_ms=wall_ms
         )
         self.reporter.start()
-
-    def check_configured(self) -> None:
-        """Raise `ConfigError` if a coordinator is required but not configured."""
-        if self._context.mode.needs_coordinator and self.reporter is None:
-            raise ConfigError(
-                "The app has two-phase-commit sinks but no coordinator, so their in-doubt "
-                "transactions could not be listed while this worker is down. No records were "
-                "processed. Start the app with `onceflow worker` or `onceflow dev`, which run an "
-                "embedded coordinator, or set coordinator to the addresses of a coordinator "
-                "cluster (`onceflow meta serve`). See 'onceflow docs concepts/two-phase-commit'."
-            )
 
     def report_begun(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
         """Report to the coordinator that the sinks are about to prepare a transaction.

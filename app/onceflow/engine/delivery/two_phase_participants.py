@@ -352,7 +352,6 @@ class TwoPhaseSinkSet:
             return
         cluster_id = await self.clients.admin.fetch_cluster_id()
         scope = Scope.of(cluster_id, self.context.app.conf.id)
-        self.reports.check_configured()
         self.handles = {
             name: TwoPhaseSinkCaller(each, self._on_unavailable) for name, each in found.items()
         }

@@ -215,7 +215,7 @@ async def check_coordinator_health(settings: Settings, timeout_s: float) -> Find
     options = options_from_settings(settings, timeout_s)
     if options is None:
         return CheckFindingFactory("coordinator").ok(
-            "not configured; if a sink needs a coordinator, 'onceflow worker' runs a single node"
+            "not configured; if a sink needs a coordinator, the workers run a single node"
         )
     where = settings.coordinator or ""
     report = CheckFindingFactory("coordinator", where)

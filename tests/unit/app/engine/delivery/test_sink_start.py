@@ -12,7 +12,6 @@ from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.coordinator.findings import Finding
 from onceflow.decisions.commit import prepared_txn_recovery as bs
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
-from onceflow.engine.context.run_mode import SINK_COMMAND
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, ParticipantUnavailable
@@ -38,17 +37,10 @@ async def test_a_worker_does_not_start_where_a_sink_cannot_be_opened(path):
 
     runtime = get_runtime(app)
     runtime.clients.factories = create_client_factories(MemoryLog())
-    runtime.set_mode(SINK_COMMAND)
     with pytest.raises(ParticipantUnavailable, match="unable to open"):
         await runtime.participants.start()
     await runtime.participants.stop()
     assert [each.calls for each in sinks] == [["open"], ["open"]]
-
-
-def test_a_worker_with_sinks_and_no_coordinator_is_rejected():
-    app, _ = new_app()
-    with pytest.raises(ConfigError, match="onceflow worker"):
-        get_runtime(app).coordinator_reports.check_configured()
 
 
 # -- what the coordinator's group is told --
