@@ -189,7 +189,7 @@ class Topic(SubscribedTopic[K, V]):
         return SubscribedTopic.derive_topic(source, **options)
 
     # Faust's signature, with narrower types. It is one function, because it runs for each record.
-    async def send(  # noqa: C901, PLR0912, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def send(  # noqa: C901, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
         self,
         *,
         key: K | bytes | None = None,
@@ -268,8 +268,7 @@ class Topic(SubscribedTopic[K, V]):
             )
             if delivery == "at_least_once":
                 hold_commit_for(self.get_topic_name(), asyncio.ensure_future(sent))
-            if sender.web_requests.should_wait():
-                await sender.web_requests.wait(self.get_topic_name(), sent)
+            await sender.web_requests.wait_if_request(self.get_topic_name(), sent)
             return sent
         grant = self._grant if schema is key_serializer is value_serializer is None else None
         if grant is not None and value is not None and grant.topics == self.topics:
@@ -318,8 +317,7 @@ class Topic(SubscribedTopic[K, V]):
             link_message_future(sent, message, is_callback_only=True)
         if sent.__class__ is not AcceptedSendResult:
             await sender.pace.throttle(cast("asyncio.Future[RecordMetadata]", sent))
-            if sender.web_requests.should_wait():
-                await sender.web_requests.wait(name, sent)
+            await sender.web_requests.wait_if_request(name, sent)
         return sent
 
     async def _prepare_and_encode(
@@ -394,8 +392,7 @@ class Topic(SubscribedTopic[K, V]):
                     await self.send(key=key, value=value, timestamp=at_s)
                     for key, value, at_s in zip(key_rows, rows, times_s, strict=True)
                 ]
-            if sender.web_requests.should_wait():
-                await sender.web_requests.wait(name, *sends)
+            await sender.web_requests.wait_if_request(name, *sends)
             return sends
         await self.resolve_format()
         schemas = (self._codecs or self.codecs).schemas

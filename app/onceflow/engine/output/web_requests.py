@@ -89,7 +89,7 @@ class RequestCommitWaiter:
         self._background_task: ref[asyncio.Task[Any]] | None = None
         """The last task that was no request. A loop of sends is thus inspected only once."""
 
-    def should_wait(self) -> bool:
+    def _should_wait(self) -> bool:
         """Return whether the caller's sends must be committed before they return."""
         task = asyncio.current_task()
         if task is None or (self._background_task is not None and self._background_task() is task):
@@ -101,8 +101,10 @@ class RequestCommitWaiter:
         is_deferred = _is_wait_deferred.get() or faust.current_event() is not None
         return self._context.mode.views_wait_for_commit and not is_deferred
 
-    async def wait(self, topic: str, *sends: Any) -> None:
-        """Wait for the results of `Topic.send`. A timeout or cancellation withdraws the sends."""
+    async def wait_if_request(self, topic: str, *sends: Any) -> None:
+        """In a request, wait for results of `Topic.send`. A timeout withdraws queued sends."""
+        if not self._should_wait():
+            return
         timeout_s = self._context.settings.record_timeout_s
         try:
             async with asyncio.timeout(timeout_s):
