@@ -10,10 +10,13 @@ from contextlib import closing
 import aiohttp
 import anthropic
 import botocore.config
+import botocore.exceptions
 import botocore.session
+import httpx2
 import openai
 import pytest
 import requests
+import urllib3
 from aiohttp import test_utils, web
 
 from onceflow.decisions.outage_evidence import FailureCause
@@ -126,11 +129,67 @@ async def test_errors_within_a_streamed_response(ask, name, cause):
 
 @pytest.mark.parametrize(
     ("code", "cause"),
-    [("ProvisionedThroughputExceededException", QUOTA), ("ValidationException", None)],
+    [
+        ("ProvisionedThroughputExceededException", QUOTA),
+        ("LimitExceededException", QUOTA),
+        ("ValidationException", None),
+    ],
 )
 async def test_aws_throttles_with_the_status_400(code, cause):
     response = web.json_response({"__type": f"com.amazonaws.dynamodb#{code}"}, status=400)
     assert find_failure_cause(await catch(ask_dynamodb, response)) is cause
+
+
+@pytest.mark.parametrize(("status", "cause"), [(503, OUTAGE), (429, QUOTA), (404, None)])
+async def test_a_status_on_which_urllib3_has_given_up(status, cause):
+    async def ask(url, timeout_s):
+        retry = urllib3.Retry(0, allowed_methods=None, status_forcelist=[status])
+        with requests.Session() as session:
+            session.mount("http://", requests.adapters.HTTPAdapter(max_retries=retry))
+            await asyncio.to_thread(session.post, url, timeout=timeout_s)
+
+    error = await catch(ask, web.Response(status=status))
+    assert isinstance(error, requests.exceptions.RetryError)
+    assert find_failure_cause(error) is find_failure_cause(error.args[0]) is cause
+
+
+@pytest.mark.parametrize(("status", "cause"), [(503, OUTAGE), (403, None)])
+async def test_a_status_of_a_proxy(status, cause):
+    async def refuse(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % status)
+        writer.close()
+
+    async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with httpx2.AsyncClient(proxy=f"http://{address}", trust_env=False) as client:
+            with pytest.raises(httpx2.ProxyError) as caught:
+                await client.get(f"https://{address}")
+    assert find_failure_cause(caught.value) is cause
+
+
+@pytest.mark.parametrize(
+    ("code", "cause"),
+    [
+        ("throttlingException", QUOTA),
+        ("serviceUnavailableException", OUTAGE),
+        ("modelStreamErrorException", UNKNOWN),
+        ("validationException", None),
+    ],
+)
+def test_errors_within_an_event_stream_of_aws(code, cause):
+    error = botocore.exceptions.EventStreamError({"Error": {"Code": code}}, "ConverseStream")
+    assert find_failure_cause(error) is cause
+
+
+def test_only_the_wrappers_of_boto3_count_without_a_cause():
+    cut_off = botocore.exceptions.ResponseStreamingError(error="broken")
+    short = botocore.exceptions.IncompleteReadError(actual_bytes=1, expected_bytes=2)
+    upload = type("S3UploadFailedError", (Exception,), {})()
+    download = type("RetriesExceededError", (Exception,), {"last_exception": short})()
+    mistake = KeyError()
+    upload.__context__ = mistake.__context__ = cut_off
+    assert [*map(find_failure_cause, (upload, download, mistake))] == [UNKNOWN, UNKNOWN, None]
 
 
 async def test_grpc_statuses(monkeypatch):

@@ -14,6 +14,7 @@ import pytest
 import redis
 import sqlalchemy
 from django.conf import UserSettingsHolder, global_settings, settings
+from redis._parsers import BaseParser
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import onceflow
@@ -161,6 +162,48 @@ def test_an_exhausted_pool_is_an_outage(postgres):
     with engine.connect():
         assert find_failure_cause(catch(engine.connect)) is FailureCause.OUTAGE
     engine.dispose()
+
+
+@pytest.mark.parametrize(
+    ("message", "cause"),
+    [
+        ("query_wait_timeout", FailureCause.OUTAGE),
+        ("client_login_timeout (server down)", FailureCause.OUTAGE),
+        (
+            "server login has been failing, try again later (server_login_retry)",
+            FailureCause.OUTAGE,
+        ),
+        ("server conn crashed?", FailureCause.UNKNOWN),
+        ("insufficient data left in message", None),
+        ("transaction blocks not allowed in statement pooling mode", None),
+    ],
+)
+def test_the_errors_of_pgbouncer_are_told_from_protocol_violations(message, cause):
+    for cls in (psycopg.errors.ProtocolViolation, asyncpg.ProtocolViolationError):
+        assert find_failure_cause(cls(message)) is cause
+
+
+def test_no_host_in_the_wanted_role_is_an_outage(postgres, runner):
+    url = f"postgresql://onceflow@127.0.0.1:{postgres.process.port}/postgres"
+    error = catch(runner.run, asyncpg.connect(url, target_session_attrs="standby"))
+    assert find_failure_cause(error) is FailureCause.OUTAGE
+
+
+def test_the_limit_of_a_mysql_user_is_an_outage():
+    error = pymysql.OperationalError(pymysql.constants.ER.USER_LIMIT_REACHED, "max_questions")
+    assert find_failure_cause(error) is FailureCause.OUTAGE
+
+
+@pytest.mark.parametrize(
+    ("reply", "cause"),
+    [
+        ("NOREPLICAS Not enough good replicas to write.", FailureCause.OUTAGE),
+        ("OOM command not allowed when used memory > 'maxmemory'.", FailureCause.QUOTA),
+        ("WRONGTYPE Operation against a key holding the wrong kind of value", None),
+    ],
+)
+def test_redis_replies(reply, cause):
+    assert find_failure_cause(BaseParser.parse_error(reply)) is cause
 
 
 @pytest.mark.long

@@ -6,6 +6,7 @@ Libraries are recognized by their class and attribute names, so that none is imp
 from __future__ import annotations
 
 import errno
+import re
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any, Final, cast
@@ -48,12 +49,29 @@ _AWS_CODES: Final = _index(
     {
         _RATE_LIMITED: "Throttling ThrottlingException ThrottledException RequestThrottled "
         "RequestThrottledException TooManyRequestsException RequestLimitExceeded "
-        "ProvisionedThroughputExceededException BandwidthLimitExceeded EC2ThrottledException",
+        "ProvisionedThroughputExceededException BandwidthLimitExceeded EC2ThrottledException "
+        "LimitExceededException",
         _FAILED: "RequestTimeout RequestTimeoutException PriorRequestNotComplete "
         "TransactionInProgressException",
     }
 )
 """The codes that botocore retries although their HTTP status is 400."""
+
+_AWS_STREAM_CODES: Final = _index(
+    {
+        _UNAVAILABLE: "serviceUnavailableException badGatewayException modelNotReadyException",
+        _RATE_LIMITED: "throttlingException KMSThrottlingException",
+        _FAILED: "internalServerException modelTimeoutException modelStreamErrorException "
+        "InternalStreamFailure InternalFailureException InternalStreamingException",
+    }
+)
+"""The errors that AWS sends within an event stream. They have no HTTP status."""
+
+_STATUS_PATTERNS: Final = {
+    ("requests.RetryError", "urllib3.MaxRetryError"): r"too many (\d{3}) error responses'\)\)$",
+    ("httpx.ProxyError", "httpx2.ProxyError"): r"^(\d{3}) ",
+}
+"""Finds the HTTP status of errors that have it only in their message."""
 
 _GRPC_STATUSES: Final = _index(
     {
@@ -73,8 +91,9 @@ _SQL_STATES: Final = _index(
 )
 _MYSQL_ERRORS: Final = _index(
     {
-        # No connection, a shutdown, too many clients, a read-only server, a Galera node that joins.
-        _UNAVAILABLE: "2002 2003 2005 1053 1040 1203 1290 1836 1047",
+        # No connection, a shutdown, too many clients or queries, a read-only server, a Galera node
+        # that joins.
+        _UNAVAILABLE: "2002 2003 2005 1053 1040 1203 1226 1290 1836 1047",
         _DISCONNECTED: "0 2006 2013 2055 1927 4031",
         # A deadlock, an interrupted query, a timeout of a lock or a statement.
         _FAILED: "1213 1317 1205 1969 3024",
@@ -94,13 +113,22 @@ _RESPONSE_TIMEOUTS: Final = frozenset({"TimeoutError", "APITimeoutError"})
 _CLASSES: Final = _index(
     {
         _UNAVAILABLE: "ConnectionError ClientConnectionError NetworkError RemoteProtocolError "
-        "APIConnectionError ClusterDownError TryAgainError",
+        "APIConnectionError ClusterDownError TryAgainError TargetServerAttributeNotMatched",
         _DISCONNECTED: "ConnectionClosedError",
         _FAILED: "ReadTimeout WriteTimeout ReadTimeoutError ChunkedEncodingError "
-        "ClientPayloadError gaierror",
+        "ClientPayloadError ResponseStreamingError gaierror",
     }
 )
 _MESSAGES: Final = {
+    # PgBouncer gives its own errors the code 08P01, which PostgreSQL uses for malformed requests.
+    ("psycopg.ProtocolViolation", "psycopg2.ProtocolViolation", "asyncpg.ProtocolViolationError"): (
+        (_UNAVAILABLE, ("query_wait_timeout", "client_login_timeout", "server_login_retry")),
+        (_UNAVAILABLE, ("no more connections allowed", "cannot connect", "connect failed")),
+        (_UNAVAILABLE, ('" is disabled', "shutting down")),
+        (_DISCONNECTED, ("server conn crashed", "server connection closed", "client_idle_timeout")),
+        (_DISCONNECTED, ("database configuration changed", "idle transaction timeout")),
+        (_FAILED, ("query timeout", "query_timeout")),
+    ),
     ("psycopg.OperationalError", "psycopg2.OperationalError"): (
         (_UNAVAILABLE, ("connection failed", "connection is bad", "connection to server at")),
         (_UNAVAILABLE, ("failed to resolve host", "could not translate host name")),
@@ -111,6 +139,12 @@ _MESSAGES: Final = {
     ),
     ("redis.TimeoutError",): ((_UNAVAILABLE, ("Timeout connecting",)),),
     ("redis.ReadOnlyError",): ((_UNAVAILABLE, ("",)),),
+    ("redis.OutOfMemoryError",): ((_RATE_LIMITED, ("",)),),  # A large value alone can cause it.
+    ("redis.ResponseError",): ((_UNAVAILABLE, ("NOREPLICAS Not enough good",)),),
+    ("botocore.IncompleteReadError", "urllib3.ProtocolError"): ((_FAILED, ("",)),),
+    ("httpx.ProxyError", "httpx2.ProxyError"): (  # SOCKS
+        (_UNAVAILABLE, ("SOCKS server failure", "unreachable", "Connection refused")),
+    ),
     ("sqlalchemy.TimeoutError",): ((_UNAVAILABLE, ("QueuePool limit",)),),
     ("sqlite3.OperationalError",): ((_FAILED, ("is locked",)),),
     ("builtins.OSError",): ((_UNAVAILABLE, ("Multiple exceptions: [Errno",)),),  # asyncio
@@ -142,9 +176,10 @@ def _classify_one(error: BaseException) -> ServiceError | None:
 
 
 def _classify_response(error: BaseException, names: set[str]) -> ServiceError | None:
-    status = _read_status(error)
+    status = _read_status(error) or _parse_status(error, names)
     if "botocore.ClientError" in names:
-        if kind := _AWS_CODES.get(str(read_path(error, "response", "Error", "Code"))):
+        code = str(read_path(error, "response", "Error", "Code"))
+        if kind := _AWS_CODES.get(code) or (None if status else _AWS_STREAM_CODES.get(code)):
             return kind
     elif names & {"openai.APIError", "anthropic.APIError"} and status in {None, 200}:
         name = read_path(error, "body", "error", "type") or read_path(error, "body", "type")
@@ -159,6 +194,13 @@ def _read_status(error: BaseException) -> int | None:
     paths.append(("response", "ResponseMetadata", "HTTPStatusCode"))
     statuses = (read_path(error, *path) for path in paths)
     return next((int(each) for each in statuses if isinstance(each, int)), None)
+
+
+def _parse_status(error: BaseException, names: set[str]) -> int | None:
+    for classes, pattern in _STATUS_PATTERNS.items():
+        if names.intersection(classes) and (found := re.search(pattern, _get_message(error))):
+            return int(found[1])
+    return None
 
 
 def _classify_code(error: BaseException, names: set[str]) -> ServiceError | None:
@@ -189,8 +231,12 @@ def _classify_class(error: BaseException, _: set[str]) -> ServiceError | None:
 
 
 def _has_text(error: BaseException, texts: tuple[str, ...]) -> bool:
-    message = _try(lambda: str(error)) or ""
+    message = _get_message(error)
     return any(each in message for each in texts)
+
+
+def _get_message(error: BaseException) -> str:
+    return _try(lambda: str(error)) or ""
 
 
 def walk_causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -199,7 +245,19 @@ def walk_causes(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None and id(error) not in seen:
         seen.add(id(error))
         yield error
-        error = error.__cause__
+        error = error.__cause__ or _get_wrapped_error(error)
+
+
+def _get_wrapped_error(error: BaseException) -> BaseException | None:
+    """Return the cause of an error of boto3's transfers, which are raised without ``from``.
+
+    The ``__context__`` of other errors does not count: a mistake in an ``except`` block has one.
+    """
+    if type(error).__name__ == "S3UploadFailedError":
+        return error.__context__
+    is_wrapper = type(error).__name__ == "RetriesExceededError"
+    wrapped = read_path(error, "last_exception") if is_wrapper else None
+    return wrapped if isinstance(wrapped, BaseException) else None
 
 
 def read_path(holder: object, *names: str) -> Any:
