@@ -142,13 +142,22 @@ def check_table_join_commit(
             # The response may be older than the right table, but never than the left one.
             matches = [[left.id, e.id] for e in read if (e.topic, e.key) == ("right", left.group)]
             is_right = ids in (*matches, [left.id] * (join.how == "left"))
-        if not (is_right or key.startswith(SENTINEL)):
+        if not (is_right or key.startswith(SENTINEL) or _may_be_from_load(so_far, key, ids)):
             yield GuaranteeViolation("table join: wrong update", f"{key}: {ids}, not {expected}")
         elif not key.startswith(SENTINEL) and _has_always_joined(ledger.plan):
             times_ms = _possible_times_ms(so_far, key, [ledger.records[each] for each in ids])
             if record.timestamp_ms not in times_ms:
                 detail = f"{key}: {ids} at {record.timestamp_ms}, not at {sorted(times_ms)}"
                 yield GuaranteeViolation("table join: wrong timestamp", detail)
+
+
+def _may_be_from_load(so_far: Plan, key: str, ids: list[str]) -> bool:
+    """Exception: a table that is added later passes through its earlier values while it loads."""
+    join = so_far.table_join
+    lefts = [each for each in so_far.records if (each.topic, each.key) == (join.left, key)]
+    matched = {each.group for each in lefts} if join.has_foreign_key else {key}
+    rights = [each for each in so_far.records if each.topic == "right" and each.key in matched]
+    return so_far.restart is Restart.ADD_TABLES and {*ids} <= {e.id for e in lefts + rights}
 
 
 def _has_always_joined(plan: Plan) -> bool:
