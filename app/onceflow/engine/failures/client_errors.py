@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any, Final, cast
 
+from onceflow.public_names import get_public_name
+
 
 class ServiceError(Enum):
     """What a client's exception says about the service."""
@@ -253,9 +255,9 @@ def _get_wrapped_error(error: BaseException) -> BaseException | None:
 
     The ``__context__`` of other errors does not count: a mistake in an ``except`` block has one.
     """
-    if type(error).__name__ == "S3UploadFailedError":
+    if get_public_name(type(error)) == "S3UploadFailedError":
         return error.__context__
-    is_wrapper = type(error).__name__ == "RetriesExceededError"
+    is_wrapper = get_public_name(type(error)) == "RetriesExceededError"
     wrapped = read_path(error, "last_exception") if is_wrapper else None
     return wrapped if isinstance(wrapped, BaseException) else None
 
