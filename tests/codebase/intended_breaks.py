@@ -15,6 +15,7 @@ _EVENTS = (
     "field_removed",
     "global_lookup_stale",
     "expiry_undid_write",
+    "iceberg_snapshot_lost",
     "late_records_dropped",
     "grace_shortened",
     "key_order_ignored",
@@ -25,6 +26,7 @@ _EVENTS = (
     "records_reordered",
     "response_before_commit",
     "sink_time_suspicious",
+    "sink_topic_truncated",
     "sqlite_on_network_mount",
     "table_begins_late",
     "tls_not_used",
@@ -73,6 +75,8 @@ INTERNAL: tuple[str, ...] = (
     "onceflow.settings.Settings.with_kept_defaults()",
     "onceflow.settings.resolve_aliases*",
     "onceflow.sinks.*.bind_compatibility()",
+    "onceflow.sinks.Iceberg.advice",
+    "onceflow.sinks.Kafka.advice",
     "onceflow.sinks.SQLite.advice",
 )
 """Members of public classes and modules that only the engine used, and no guide showed."""

@@ -206,3 +206,26 @@ def test_check_verifies_the_catalog_the_table_and_write_access(shop, tmp_path):
     expect(1, "Cannot load the Iceberg table shop.orders")
     (tmp_path / "catalog").rename(tmp_path / "away")
     expect(1, "Cannot connect to the catalog")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("to", "ids"), [("lost", [1, 2, 3]), ("current", [1, 3])])
+def test_a_rollback_stops_the_worker_until_the_advised_resume(shop, to, ids):
+    worker = shop.program.start("one", ONCEFLOW_ON_STOP="leave")
+    shop.send_rows({"id": 1})
+    shop.wait_for_rows(worker, 1)
+    first = shop.table.current_snapshot().snapshot_id
+    shop.send_rows({"id": 2})
+    shop.wait_for_rows(worker, 2)
+    shop.table.manage_snapshots().rollback_to_snapshot(first).commit()
+    shop.send_rows({"id": 3})
+    assert worker.wait() == 4, worker.tail()
+    assert f"--to {to} --execute" in worker.log()
+    code, finding = shop.check()
+    assert (code, f"--to {to} --execute" in finding) == (1, True)
+    group = shop.app_id
+    until(lambda: not shop.admin.describe_consumer_groups([group])[group].result().members)
+    code, _, err = shop.run("outbox", "resume", "APP", "--to", to, "--execute")
+    assert code == 0, err
+    worker = shop.program.start("one")
+    assert [row["id"] for row in shop.wait_for_rows(worker, len(ids))] == ids

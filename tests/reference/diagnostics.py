@@ -10,7 +10,6 @@ FIRSTS = {
     DiagnosticKind.AGENT_REPLACED: "Declarations and topology",
     DiagnosticKind.OUTAGE_NOT_AWAITED: "External services",
     DiagnosticKind.TOO_MANY_PARTITIONS: "Capacity",
-    DiagnosticKind.ICEBERG_SNAPSHOT_LOST: "Targets of sinks",
     DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED: "Values, windows and lookups",
     DiagnosticKind.TABLE_KEY_SPLIT: "Keys and partitions",
     DiagnosticKind.STATE_ABANDONED: "Changes between deployments",

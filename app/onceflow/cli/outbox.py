@@ -85,7 +85,7 @@ def status(
                     "database": None if row is None else row.offset,
                     "checkpoint": checkpoint.offset if checkpoint and is_local else None,
                     "pending": pending,
-                    "problem": at if isinstance(at, str) else None,
+                    "problem": at if isinstance(at, str) else outbox.loss and outbox.loss.problem,
                 }
             )
     print_result({"partitions": rows}, output, lambda _: print_table(rows))
@@ -123,10 +123,12 @@ def resume(
     app_path: AppPath,
     *,
     to: Annotated[
-        Literal["earliest", "latest"] | None,
+        Literal["earliest", "latest", "lost", "current"] | None,
         typer.Option(
             description="Where partitions without usable progress resume: earliest if the "
-            "database has none of their messages, latest if it has all of them."
+            "database has none of their messages, latest if it has all of them. After an Iceberg "
+            "table or a Kafka topic has lost rows: lost to deliver them again, current to "
+            "continue without them."
         ),
     ] = None,
     offsets: Annotated[
@@ -172,13 +174,62 @@ def resume(
     if (given or is_all) and len(outboxes) > 1:
         names = ", ".join(each.sink.name for each in outboxes)
         raise ConfigError(f"--offset and --all need --sink, one of {names}. Nothing was changed.")
-    plans = [(each, plan_resume(each, to, given, is_all=is_all)) for each in outboxes]
     requirements = REQUIREMENTS["outbox resume"]
+    lossy = [each for each in outboxes if each.loss]
+    if to in ("lost", "current"):
+        if is_all or (given and to == "current"):
+            raise ConfigError(f"--to {to} conflicts with --all or --offset. Nothing was changed.")
+        stopped = asyncio.run(inspect_stopped_app(runtime.app, requirements))
+        stopped.require(requirements, print_message)
+        _resolve_losses(runtime, lossy, given if to == "lost" else None, execute=execute)
+        return
+    if lossy:
+        raise ConfigError(
+            f"The sink {lossy[0].sink.name} has lost rows. Nothing was changed. First run the "
+            "command with --to lost or --to current."
+        )
+    plans = [(each, plan_resume(each, to, given, is_all=is_all)) for each in outboxes]
     asyncio.run(inspect_stopped_app(runtime.app, requirements)).require(requirements, print_message)
     if not any(plan for _, plan in plans):
         print_message("All partitions have usable progress. Nothing was changed.")
         return
     _apply_plans(runtime, plans, {} if discard_valid else given, execute=execute)
+
+
+def _resolve_losses(
+    runtime: EngineRuntime,
+    outboxes: list[OutboxStatus],
+    offsets: dict[int, int] | None,
+    *,
+    execute: bool,
+) -> None:
+    """Deliver the lost rows again, or accept their loss if ``offsets`` is None."""
+    from onceflow.operate.outbox_losses import execute_loss_plan, plan_acceptance, plan_redelivery
+
+    if not outboxes:
+        print_message("No sink has lost rows. Nothing was changed.")
+        return
+    plans = [
+        plan_acceptance(each) if offsets is None else plan_redelivery(runtime, each, offsets)
+        for each in outboxes
+    ]
+    print_table(
+        {
+            "sink": outbox.sink.name,
+            "partition": number,
+            "new offset": row.offset,
+            "messages to deliver": _count_messages(runtime, outbox, number, row.offset)
+            + sum(each.number == number for each in missing),
+        }
+        for outbox, rows, missing in plans
+        for number, row in rows.items()
+    )
+    if not execute:
+        print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
+        return
+    for plan in plans:
+        execute_loss_plan(plan)
+    print_message("The delivery can continue. Start the workers.")
 
 
 def _apply_plans(

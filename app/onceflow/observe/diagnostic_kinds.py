@@ -176,25 +176,6 @@ class DiagnosticKind(StrEnum):
     )
     """For a minute, the worker has been behind, and commits have taken most of its time."""
 
-    ICEBERG_SNAPSHOT_LOST = _row(
-        "iceberg_snapshot_lost",
-        Severity.ADVICE,
-        "If the table lacks rows of this sink that you need, deliver them again within "
-        "``outbox_retention``; see 'onceflow docs sinks-iceberg#lost-snapshots'.",
-    )
-    """A snapshot that appended rows to the table of an Iceberg ``sink`` is no ancestor of the
-    current snapshot. The table was rolled back, or its catalog does not commit atomically. A
-    rollback is reported at every start until the snapshot expires, whichever writer added it."""
-
-    SINK_TOPIC_TRUNCATED = _row(
-        "sink_topic_truncated",
-        Severity.ADVICE,
-        "If you need the records, deliver them again within ``outbox_retention``; see 'onceflow "
-        "docs sinks-kafka#lost-records'.",
-    )
-    """The target topic of a Kafka ``sink`` has lost records that this worker committed, as in an
-    unclean leader election. A partition ends before them, or has reused their offsets."""
-
     VALUE_NOT_ASSIGNED = _row(
         "value_not_assigned",
         Severity.ERROR,

@@ -40,6 +40,7 @@ from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
 from onceflow.operate.stopped_app.inspection import find_store_directories
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.kafka.sink import Kafka
+from onceflow.sinks.lost_rows import TargetLoss, find_target_loss
 from onceflow.sinks.merging import MergingSink
 from onceflow.sinks.outbox import OutboxRun, OutboxSink
 
@@ -66,6 +67,7 @@ class OutboxStatus:
     partitions: Mapping[int, OutboxPartitionStatus]
     has_offset_backup: bool
     markers: Mapping[Partition, MarkerRange] = field(default_factory=dict[Partition, MarkerRange])
+    loss: TargetLoss | None = None
 
     def find_next_offset(self, number: int) -> int | str:
         """Return the offset at which delivery continues, or the reason why it is unknown."""
@@ -111,6 +113,7 @@ async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> Outbox
         )
         with closing(sink):
             identity, rows = sink.open(scope), sink.progress()
+            loss = find_target_loss(sink)
         marks = await admin.fetch_watermarks(
             [Partition(name, number) for number in range(topic.partition_count)]
         )
@@ -123,7 +126,7 @@ async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> Outbox
         for each, mark in sorted(marks.items())
     }
     markers = metadata.scan(kinds.OUTBOX_MARKERS)
-    return OutboxStatus(sink, name, scope, identity, partitions, has_backup, markers)
+    return OutboxStatus(sink, name, scope, identity, partitions, has_backup, markers, loss)
 
 
 def read_messages(

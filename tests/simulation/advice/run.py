@@ -17,6 +17,7 @@ from simulation.advice import (  # noqa: F401
     repeats,
     rescales,
     restores,
+    targets,
     topics,
     traps,
     upgrades,

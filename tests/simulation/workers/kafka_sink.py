@@ -195,10 +195,6 @@ class Run:
         for topic in self.topics:
             if violation := next(self.find_violations(topic), None):
                 self.simulation.report_problem(violation[0], f"{topic}: {violation[1]}")
-        for runtime in filter(None, (each.runtime for each in self.simulation.workers)):
-            for each in runtime.context.diagnostics.found:
-                if each.name == "sink_topic_truncated":
-                    self.simulation.report_problem("false advice", each.message)
 
     def wait_for(self, what: str, condition: Callable[[], object], bound_s: float) -> None:
         simulation = self.simulation

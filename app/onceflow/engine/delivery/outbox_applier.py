@@ -66,10 +66,8 @@ from onceflow.limits import (
     TRIM_INTERVAL_S,
 )
 from onceflow.observe import metric_definitions
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.sinks.advice import get_advice
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.kafka.sink import Kafka
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved
@@ -238,13 +236,6 @@ class OutboxSinkWriter(OutboxState):
                 f"{self.sink.where}. None were written there. Correct the sink's address."
             )
         self.identity, self._open_error = identity.encode(), None
-        self._report_advice()
-
-    def _report_advice(self) -> None:
-        if advice := get_advice(self.sink):
-            self.context.diagnostics.report(
-                DiagnosticKind(advice.name), sink=self.sink.name, meaning=advice.message
-            )
 
     async def check_before_start(self, declared: Collection[str]) -> None:
         """Check the sink's progress before the worker adds messages to the outbox.
@@ -503,7 +494,6 @@ class OutboxSinkWriter(OutboxState):
     async def _verify_progress(self) -> None:
         """Raise `ProgressMoved` unless the database still has everything that was written."""
         found = await self.call_sink(self.sink.read_partition_progress, self.partition_numbers)
-        self._report_advice()
         if any(found.get(number) != at for number, at in self.progress.items()):
             raise ProgressMoved(f"The progress rows of {self.topic} have changed.")
         self._verified_s, self.expired = env.monotonic(), self.checkpoints.find_expired_offsets()

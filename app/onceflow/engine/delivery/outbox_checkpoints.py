@@ -64,6 +64,16 @@ def _find_blocks(metadata: MetadataRecords, topic: str, topic_id: str) -> _Block
     }
 
 
+def list_dead_lettered(
+    metadata: MetadataRecords, topic: str, topic_id: str
+) -> Iterator[tuple[int, int]]:
+    """Yield the partition number and offset of each outbox message that has a dead letter."""
+    for (number, block), bits in _find_blocks(metadata, topic, topic_id).items():
+        for bit in range(bits.bit_length()):
+            if bits >> bit & 1:
+                yield number, block * _BLOCK_OFFSETS + bit
+
+
 def encode_dead_letter_cutoff(
     metadata: MetadataRecords, partition: Partition, topic_id: str, end: int
 ) -> Iterator[MetadataRecord]:

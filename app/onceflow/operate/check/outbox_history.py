@@ -15,6 +15,7 @@ from onceflow.observe.redaction import redact_text
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
 from onceflow.operate.outbox import OutboxStatus, read_messages, read_outbox_status
+from onceflow.sinks.lost_rows import build_loss_error
 from onceflow.sinks.outbox import OutboxSink
 
 if TYPE_CHECKING:
@@ -65,6 +66,8 @@ async def _has_run_before(runtime: EngineRuntime, sink: OutboxSink, topic: str) 
 def _check_progress(
     runtime: EngineRuntime, status: OutboxStatus, report: CheckFindingFactory
 ) -> Finding | None:
+    if status.loss:
+        return report.from_error(build_loss_error(status.sink, status.loss))
     # Workers may refill an empty database by themselves, so a database gets only a warning.
     is_final = not status.sink.loses_rows_with_progress
     for number, (bounds, row, at) in status.partitions.items():

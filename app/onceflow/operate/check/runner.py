@@ -82,7 +82,6 @@ from onceflow.operate.target_app import CommandTarget
 from onceflow.operate.topology_export import list_required_resources
 from onceflow.settings import Settings, host_port
 from onceflow.sinks import Files, Iceberg
-from onceflow.sinks.advice import get_advice
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.missing_target import MissingTargetError
 from onceflow.sinks.outbox import OutboxSink
@@ -265,8 +264,6 @@ async def _check_sink_opens(
     finding = report.ok(f"{label}: opened and closed successfully")
     if isinstance(sink, Iceberg):
         finding = await asyncio.to_thread(check_iceberg_table, sink, label)
-    if advice := get_advice(sink):
-        finding = report.warning(f"{label}: {advice.message}", f"{advice.fix.capitalize()}.")
     await asyncio.to_thread(sink.close)
     found = await check_outbox_history(runtime, sink, has_target=True) if runtime else None
     return found or finding

@@ -21,6 +21,7 @@ from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import TopicDescription
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.lost_rows import build_loss_error, find_target_loss
 from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.participant import Participant
 
@@ -113,6 +114,8 @@ async def has_undelivered_rows(
         with closing(sink):
             identity = sink.open(scope)
             progress, rejected = sink.progress(), sink.untold(numbers)
+            if loss := find_target_loss(sink):  # The outbox has the only copy of the lost rows.
+                raise build_loss_error(sink, loss)
         starts = dict(lows)
         for partition, low in lows.items():
             at, checkpoint = (

@@ -26,6 +26,7 @@ from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.table.update import (
     AssertRefSnapshotId,
     AssertTableUUID,
+    SetPropertiesUpdate,
     SetSnapshotRefUpdate,
     TableUpdate,
 )
@@ -39,12 +40,14 @@ from onceflow.public_names import get_public_name
 from onceflow.sinks.iceberg.commits import get_last_update_ms, install_commit_hooks, send_commit
 from onceflow.sinks.iceberg.data_files import plan_uploads
 from onceflow.sinks.iceberg.local_files import SyncedFileIO
+from onceflow.sinks.iceberg.lost_snapshots import SnapshotLineage
 from onceflow.sinks.iceberg.protocol import TableWarning
 from onceflow.sinks.outbox import ProgressMoved
 from onceflow.sinks.write_steps import WriteSteps
 
 _FORMAT_VERSION: Final = 2
 _MAIN: Final = "main"
+_LOADING_MODE: Final = "snapshot-loading-mode"
 
 _UPLOAD_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 """The default of pyiceberg's ``max-workers``. Its pool is avoided: hung uploads would fill it."""
@@ -83,7 +86,7 @@ def connect(properties: Mapping[str, Any], timeout_s: float) -> Catalog:
     catalog: Any = load_catalog(**properties)
     install_commit_hooks(catalog)
     if isinstance(catalog, RestCatalog):
-        catalog.properties.setdefault("snapshot-loading-mode", "refs")
+        catalog.properties.setdefault(_LOADING_MODE, "refs")
         session: Any = vars(catalog)["_session"]
         session.request = partial(session.request, timeout=timeout_s)
     return catalog
@@ -104,6 +107,18 @@ def load_table(catalog: Catalog, name: str) -> Table:
         catalog.properties[PY_IO_IMPL] = f"{SyncedFileIO.__module__}.{SyncedFileIO.__name__}"
         return catalog.load_table(name)
     return table
+
+
+def load_with_lineage(catalog: Catalog, name: str, lineage: SnapshotLineage) -> Table:
+    """Load a table, with all its snapshots if the newest do not show the sink's last commit."""
+    table = load_table(catalog, name)
+    if catalog.properties.get(_LOADING_MODE) != "refs" or lineage.is_confirmed(table.metadata):
+        return table
+    catalog.properties[_LOADING_MODE] = "all"
+    try:
+        return load_table(catalog, name)
+    finally:
+        catalog.properties[_LOADING_MODE] = "refs"
 
 
 def _check_partitioning(table: Table, name: str) -> None:
@@ -155,12 +170,13 @@ class LoadedTable:
 
     Attributes:
         call: Runs a function that does I/O, with a timeout.
-        on_committed: Receives the table's metadata after a commit, and the commit's properties.
+        on_committed: Receives the table's metadata after a commit.
     """
 
     table: Table
     call: Callable[[Callable[[], Any]], Any]
-    on_committed: Callable[[TableMetadata, Mapping[str, str | None]], None]
+    on_committed: Callable[[TableMetadata], None]
+    lineage: SnapshotLineage
 
     @property
     def properties(self) -> Mapping[str, str]:
@@ -200,8 +216,15 @@ class LoadedTable:
         with short_switch_interval:  # A commit can take seconds of pure Python.
             committed = self.call(lambda: self._send(self._stage(files, properties)))
         if committed is not None:
-            self.on_committed(committed, properties)
+            self.on_committed(committed)
         return committed is not None
+
+    def store_loss(self) -> None:
+        """Mark the sink's last snapshot as lost, because expiry may remove the evidence."""
+        if marker := self.lineage.build_loss_marker(self.table.metadata):
+            update = SetPropertiesUpdate(updates=marker)
+            if self.call(lambda: self._send([update])) is None:
+                raise ProgressMoved("The table has changed; it is checked again.")
 
     def _stage(
         self, files: Sequence[DataFile], properties: Mapping[str, str | None]
@@ -215,10 +238,13 @@ class LoadedTable:
             | _adjust_for_manifests(self.table)
         )
         transaction = view.transaction()
-        changed = {key: value for key, value in properties.items() if value is not None}
-        with transaction._append_snapshot_producer({}) as append:  # noqa: SLF001
+        summary = self.lineage.build_summary(self.table.metadata, properties)
+        with transaction._append_snapshot_producer(summary) as append:  # noqa: SLF001
             for file in files:
                 append.append_data_file(file)
+        snapshot_id = append.snapshot_id if summary else None
+        properties = {**properties, **self.lineage.build_marker(self.table.metadata, snapshot_id)}
+        changed = {key: value for key, value in properties.items() if value is not None}
         if changed:
             transaction.set_properties(changed)
         if removed := (properties.keys() - changed.keys()) & self.properties.keys():

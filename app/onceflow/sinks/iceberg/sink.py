@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import AbstractContextManager, closing, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -16,6 +17,7 @@ import msgspec
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import is_columnar, pa, preload_arrow
 from onceflow.columns.time_reading import TimeOptions
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -30,10 +32,9 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import HIDDEN, is_secret_name, redact_text
 from onceflow.output_name_suffix import add_name_suffix
-from onceflow.sinks.advice import AdvisingSink
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.iceberg.connection import CallFailedError, CatalogConnection
-from onceflow.sinks.iceberg.lost_snapshots import LostSnapshotDetector
+from onceflow.sinks.iceberg.lost_snapshots import SnapshotLineage
 from onceflow.sinks.iceberg.messages import (
     decode_message,
     encode_messages,
@@ -42,9 +43,10 @@ from onceflow.sinks.iceberg.messages import (
 )
 from onceflow.sinks.iceberg.protocol import SnapshotSink
 from onceflow.sinks.iceberg.table_options import TableOptions
+from onceflow.sinks.lost_rows import LossDetectingSink, TargetLoss, build_loss_error
 from onceflow.sinks.merging import MergingSink
 from onceflow.sinks.missing_target import MissingTargetError
-from onceflow.sinks.outbox import BatchPolicy
+from onceflow.sinks.outbox import BatchPolicy, ProgressChanges
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import build_sink_not_open_error
 from onceflow.sinks.sql_table import RefreshNeededError, SqlTableSink
@@ -85,7 +87,7 @@ class _Columns(NamedTuple):
     adder: ColumnAdder | None
 
 
-class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
+class Iceberg(SnapshotSink, MergingSink, SqlTableSink, LossDetectingSink):
     """Appends the rows that an agent yields to an Apache Iceberg table, exactly once.
 
     The sink needs the extra `onceflow[iceberg]`. Rows are committed to an outbox topic with their
@@ -162,7 +164,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
         self._schema_lock: AbstractContextManager[object] = nullcontext()
         self._identity = ""
         self._has_warned = False
-        self._losses = LostSnapshotDetector()
+        self._is_clearing_loss = False
 
     def open(self, scope: Scope) -> str:
         from onceflow.sinks.iceberg import catalog, table_creation  # noqa: PLC0415 - takes a second
@@ -253,6 +255,29 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
         kept, rejected = split_off_rejected_rows(self._load_table().table, message)
         return kept, [*map(self.format_outbox_message, rejected)]
 
+    def read_partition_progress(self, numbers: AbstractSet[int]) -> Mapping[int, Progress]:
+        del numbers
+        return self._get_progress(self._load_and_compare({}))
+
+    def find_loss(self) -> TargetLoss | None:
+        table = self._load_table()
+        return table.lineage.find_loss(table.table.metadata)
+
+    def clear_loss(self, changes: ProgressChanges) -> None:
+        self._is_clearing_loss = True
+        try:
+            self._commit_snapshot([], changes)
+        finally:
+            self._is_clearing_loss = False
+
+    def _load_and_compare(self, changes: ProgressChanges) -> LoadedTable:
+        # A commit is valid only on the version that is checked here, so none follows a gap.
+        table = cast("LoadedTable", super()._load_and_compare(changes))
+        if not self._is_clearing_loss and (loss := table.lineage.find_loss(table.table.metadata)):
+            table.store_loss()
+            raise build_loss_error(self, loss)
+        return table
+
     def close(self) -> None:
         super().close()
         connections, self._connections = self._connections, None
@@ -305,21 +330,20 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
     def _load_table(
         self, timeout_s: float | None = None, connection: CatalogConnection | None = None
     ) -> LoadedTable:
-        from onceflow.sinks.iceberg.catalog import LoadedTable, load_table  # noqa: PLC0415
+        from onceflow.sinks.iceberg.catalog import LoadedTable, load_with_lineage  # noqa: PLC0415
 
-        is_delivery = connection is None
+        lineage = SnapshotLineage(self._scope, self.name)
         connection, started_s = connection or self._require_open().delivery, env.monotonic()
         table = connection.call_catalog(
-            lambda catalog: load_table(catalog, self.label), timeout_s or self._timeout_s / 4
+            lambda catalog: load_with_lineage(catalog, self.label, lineage),
+            timeout_s or self._timeout_s / 4,
         )
         if self._identity and self._identity != str(table.metadata.table_uuid):
             raise DataAtRisk(
                 f"Another table has replaced {self.where}, and lacks the delivered rows. No more "
                 "rows will be written. See 'onceflow docs disaster-recovery'."
             )
-        if is_delivery:  # The load of another thread may be older than the last commit.
-            self.advice = self._losses.check_load(table.metadata) or self.advice
-        loaded = LoadedTable(table, connection.call, self._check_snapshots)
+        loaded = LoadedTable(table, connection.call, self._check_snapshots, lineage)
         schema = self._read_columns(loaded)
         with self._schema_lock:
             if started_s >= self._schema_read_s:  # Another thread may have read a newer one.
@@ -340,8 +364,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, AdvisingSink):
             adder = new_columns.ColumnAdder(loaded.table, self._options.max_columns, create_fitter)
         return _Columns(version, schema.schema_id, create_fitter(schema), field_filter, adder)
 
-    def _check_snapshots(self, table: TableMetadata, offsets: Mapping[str, str | None]) -> None:
-        self.advice = self._losses.check_commit(table, offsets) or self.advice
+    def _check_snapshots(self, table: TableMetadata) -> None:
         count = len(table.snapshots)
         if count > SNAPSHOTS_MANY and not self._has_warned:
             log.warning(

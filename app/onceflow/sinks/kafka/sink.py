@@ -2,13 +2,15 @@
 
 progress/<scope>/<sink>/<partition>                      JSON: `_StoredProgress`
 rejected/<scope>/<sink>/<partition>/<offset>/<topic id>  MessagePack: `RefusedMessage`
+lost/<scope>/<sink>/                                     text: the loss that stops the delivery
+resumed/<scope>/<sink>/<partition>                       JSON: `_StoredProgress` after a resume
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Literal, cast
@@ -27,7 +29,8 @@ from onceflow.errors import (
     RowsRefused,
     SerializationError,
 )
-from onceflow.ids import is_same_topic
+from onceflow.ids import Partition, is_same_topic
+from onceflow.kafka.blocking_admin_requests import list_watermarks
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import CorruptedInTransit, describe_sink_error
@@ -37,16 +40,21 @@ from onceflow.observe.logs import get_librdkafka_logger
 from onceflow.observe.redaction import redact_text
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.settings import bootstrap_of, parse_kafka_numbers
-from onceflow.sinks.advice import AdvisingSink
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.kafka.messages import (
     RecordEncoders,
     decode_message,
     serialize_record,
 )
+from onceflow.sinks.kafka.missing_records import (
+    DeliveredMessage,
+    build_ambiguity_error,
+    find_missing_messages,
+)
 from onceflow.sinks.kafka.progress_log import ProgressLog
 from onceflow.sinks.kafka.target import TargetCluster
 from onceflow.sinks.kafka.topics import NotCompactedError, TopicReplacedError
+from onceflow.sinks.lost_rows import LossDetectingSink, TargetLoss, build_loss_error
 from onceflow.sinks.outbox import (
     BatchPolicy,
     OutboxRun,
@@ -72,6 +80,9 @@ _TOPICS_CHECK_S: Final = 1.0
 
 _REASON_CHARS: Final = 2_000
 
+_REDELIVERY_BYTES: Final = 1024 * 1024
+"""The size at which a transaction with lost records is committed."""
+
 _DEAD_LETTER_BYTES: Final = 16_000
 """A message stays this far below the size limit, to leave room for a dead letter's headers."""
 
@@ -82,7 +93,7 @@ class _StoredProgress(msgspec.Struct):
     target_topic_id: str
 
 
-class Kafka(OutboxSink, SteppedSink, AdvisingSink):
+class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
     """Writes the values that an agent yields to a topic of another Kafka cluster, exactly once.
 
     An agent yields a value, a `KafkaRecord`, a `Delete` for a tombstone, or a list of these. The
@@ -156,6 +167,7 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
         self._message_bytes_max = max(each.producer_bytes for each in limits) - _DEAD_LETTER_BYTES
         self._target: TargetCluster | None = None
         self._scope = ""
+        self._stored_loss: TargetLoss | None = None
 
     def encode(self, value: object) -> EncodedRows:
         items = cast("Sequence[object]", value) if is_row_collection(value) else [value]
@@ -181,6 +193,7 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
     def open(self, scope: Scope) -> str:
         self.close()
         self._scope = scope.scope
+        self._stored_loss = None
         try:
             self._target = TargetCluster(
                 self._config, self.label, self._progress_topic, self.write_steps
@@ -211,7 +224,8 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
     def read_partition_progress(self, numbers: AbstractSet[int]) -> Mapping[int, Progress]:
         found = self._read_progress(lambda _: [*map(self._build_key, numbers)])
         if self._target is not None:
-            self.advice = self._target.truncation.check_end_offsets() or self.advice
+            self._target.truncation.check_end_offsets()
+        self._stop_after_loss()
         return found.get((self._scope, self.name), {})
 
     def read_all_progress(self) -> Mapping[tuple[str, str], Mapping[int, Progress]]:
@@ -222,7 +236,11 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
     ) -> dict[tuple[str, str], dict[int, Progress]]:
         found: dict[tuple[str, str], dict[int, Progress]] = {}
         with self._use_target() as target:
-            for key, value in target.read(select).items():
+            loss_key = self._build_prefix("lost")
+            values = target.read(lambda log: [*select(log), loss_key])
+            problem = values.get(loss_key, b"").decode(errors="replace")
+            self._stored_loss = TargetLoss(problem) if problem else None
+            for key, value in values.items():
                 parts = _PROGRESS_KEY.fullmatch(key)
                 if parts and (row := self._decode_progress(target, value)):
                     scope, name, number = map(bytes.decode, parts.groups())
@@ -251,6 +269,7 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
         self.write_steps.run(lambda: self._write(runs))
 
     def _write(self, runs: Sequence[OutboxRun]) -> None:
+        self._stop_after_loss()
         changes: dict[int, tuple[Progress | None, Progress]] = {}
         rejected: dict[bytes, bytes] = {}
         for run in runs:
@@ -273,6 +292,68 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
             except SerializationError as error:
                 raise self._build_rejection(error, None) from error
             target.topics.check_ids(target.deadline_s)  # Producers address topics by name.
+            target.truncation.check_sent_records()
+        self._stop_after_loss()
+
+    def _stop_after_loss(self) -> None:
+        """Raise the error for a known loss, once the progress topic has it for other workers."""
+        if not self._stored_loss and self._target and (problem := self._target.truncation.problem):
+            with self._use_target() as target:  # The new transaction aborts an open one.
+                target.begin({self._build_prefix("lost"): problem.encode()}, lambda _: True)
+                target.commit()
+            self._stored_loss = TargetLoss(problem)
+        if self._stored_loss:
+            raise build_loss_error(self, self._stored_loss)
+
+    def find_loss(self) -> TargetLoss | None:
+        self._read_progress(lambda _: [])
+        return self._stored_loss
+
+    def read_resume_points(self) -> dict[int, Progress]:
+        """Return the offsets before which an operator has decided about missing records."""
+        prefix = self._build_prefix("resumed")
+        with self._use_target() as target:
+            values = target.read(lambda log: log.list_keys(prefix))
+            rows = {key: self._decode_progress(target, value) for key, value in values.items()}
+        return {int(key.removeprefix(prefix)): row for key, row in rows.items() if row}
+
+    def find_missing_messages(
+        self, read_delivered: Callable[[], Iterable[DeliveredMessage]]
+    ) -> list[DeliveredMessage]:
+        """Return the messages that the topic lacks, or raise `ConfigError` if that is unknown."""
+        with self._use_target() as target:
+            partitions = [Partition(self.label, n) for n in range(target.topics.partition_count)]
+            bounds = target.topics.request(
+                lambda client, s: list_watermarks(client, partitions, s), target.deadline_s
+            )
+        if target.topics.is_compacted:
+            raise build_ambiguity_error(self.label, "compaction removes records too")
+        return find_missing_messages(self._config, bounds, read_delivered)
+
+    def deliver_again(self, missing: Sequence[DeliveredMessage]) -> None:
+        """Commit lost messages without changing the progress. The loss stays stored."""
+        loss, start, size_bytes = self.find_loss(), 0, 0
+        for end, each in enumerate(missing if loss else (), 1):
+            size_bytes += len(each.message)
+            if loss and (size_bytes >= _REDELIVERY_BYTES or end == len(missing)):
+                with self._use_target() as target:
+                    records = [
+                        record
+                        for number, at, _, message in missing[start:end]
+                        for record in self._list_records(
+                            target, OutboxRun(number, "", at, at + 1, [at], [message])
+                        )
+                    ]
+                    marker = {self._build_prefix("lost"): loss.problem.encode()}
+                    target.begin(marker, lambda _: True)
+                    target.send(records)
+                    target.commit()
+                start, size_bytes = end, 0
+
+    def clear_loss(self, changes: ProgressChanges) -> None:
+        if not self._move_progress(changes, {self._build_prefix("lost"): None}):
+            raise ProgressMoved(f"A worker has delivered records to {self.where}.")
+        self._stored_loss = None
 
     def _list_records(self, target: TargetCluster, run: OutboxRun) -> list[OutgoingRecord]:
         records: list[OutgoingRecord] = []
@@ -293,7 +374,7 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
         return RowsRefused(f"{self.where} rejects a record: {error}", culprit=index)
 
     def _begin(
-        self, target: TargetCluster, changes: ProgressChanges, rejected: Mapping[bytes, bytes]
+        self, target: TargetCluster, changes: ProgressChanges, others: Mapping[bytes, bytes | None]
     ) -> bool:
         def is_expected(log: ProgressLog) -> bool:
             return all(
@@ -306,36 +387,52 @@ class Kafka(OutboxSink, SteppedSink, AdvisingSink):
             self._build_key(number): msgspec.json.encode(_StoredProgress(*new, topic_id))
             for number, (_, new) in sorted(changes.items())
         }
-        return target.begin({**rows, **rejected}, is_expected)
+        return target.begin({**rows, **others}, is_expected)
 
     def commit(self) -> None:
         with self._use_target(float("inf")) as target:
             target.commit()
-            self.advice = target.truncation.check_commit() or self.advice
+            target.truncation.record_commit()
 
     def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
         return self.replace_many_progress({number: (expected, new)})
 
     def replace_many_progress(self, changes: ProgressChanges) -> bool:
-        with self._use_target() as target:
-            if self._begin(target, changes, {}):
-                target.commit()
+        self._move_progress(changes, {})
         return True
 
+    def _move_progress(self, changes: ProgressChanges, others: Mapping[bytes, None]) -> bool:
+        """Set the progress without a delivery, so earlier messages no longer count as missing."""
+        with self._use_target() as target:
+            prefix, topic_id = self._build_prefix("resumed"), target.topics.ids[self.label]
+            points = {
+                b"%b%d" % (prefix, number): msgspec.json.encode(_StoredProgress(*new, topic_id))
+                for number, (expected, new) in changes.items()
+                if number >= 0 and (expected or new.offset)
+            }
+            if is_expected := self._begin(target, changes, {**points, **others}):
+                target.commit()
+        return is_expected
+
     def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
+        return self.list_rejected(numbers)[:OUTBOX_UNTOLD_MAX]
+
+    def list_rejected(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
+        """Return all rejected messages of these partitions that have no dead letter yet."""
         prefix = self._build_prefix("rejected")
         wanted = tuple(b"%b%d/" % (prefix, number) for number in numbers)
         with self._use_target(_TOPICS_CHECK_S) as target:
             values = target.read(lambda log: log.list_keys(wanted)).values()
         found = [self._decode(msgspec.msgpack.decode, each, RefusedMessage) for each in values]
-        return sorted(found, key=lambda each: (each.number, each.offset))[:OUTBOX_UNTOLD_MAX]
+        return sorted(found, key=lambda each: (each.number, each.offset))
 
     def told(self, messages: Sequence[RefusedMessage]) -> None:
         self._delete_keys([*map(self._build_rejection_key, messages)])
 
     def delete_bookkeeping(self) -> bool:
         with self._use_target() as target:
-            found = target.read(lambda log: log.list_keys(self._build_prefix("progress")))
+            prefixes = tuple(map(self._build_prefix, ("progress", "resumed", "lost")))
+            found = target.read(lambda log: log.list_keys(prefixes))
         self._delete_keys([*found])
         return True
 

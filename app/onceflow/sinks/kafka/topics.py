@@ -62,7 +62,7 @@ class TargetTopics:
         self.batch_bytes = BATCH_BYTES
         self.refreshed_s = float("-inf")
         self.size_limit = RecordSizeLimit(topic, config.options)
-        self._is_compacted = False
+        self.is_compacted = False
         self._admin = SharedAdminClient(config, ConnectionMonitor())
 
     def request[T](self, request: Callable[[Any, float], T], deadline_s: float) -> T:
@@ -135,14 +135,14 @@ class TargetTopics:
         limits = {name: int(each.get(TOPIC_LIMIT_CONFIG, 0)) for name, each in configs.items()}
         self.size_limit.set_topic_limit(limits[self.topic] or None)
         self.batch_bytes = min([BATCH_BYTES, *filter(None, limits.values())]) // 2 or 1
-        self._is_compacted = "compact" in configs[self.topic].get("cleanup.policy", "")
+        self.is_compacted = "compact" in configs[self.topic].get("cleanup.policy", "")
 
     def check_record(self, record: SerializedRecord) -> None:
         """Raise `SerializationError` if the topic would reject a record.
 
         A broker rejects whole batches, so finding the record that way takes many transactions.
         """
-        if record.key is None and self._is_compacted:
+        if record.key is None and self.is_compacted:
             raise SerializationError("it has no key, but the topic is compacted")
         if record.partition is not None and record.partition >= self.partition_count:
             raise SerializationError(f"the topic has no partition {record.partition}")

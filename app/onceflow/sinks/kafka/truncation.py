@@ -15,9 +15,6 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import list_watermarks
 from onceflow.kafka.client_protocols import DeliveryCallback
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
-from onceflow.observe.diagnostics import Diagnostic
-from onceflow.sinks.advice import describe_target
 from onceflow.sinks.kafka.topics import TargetTopics
 
 _SAMPLED_RECORDS: Final = 64
@@ -31,9 +28,14 @@ _ENDS_TIMEOUT_S: Final = 1.0
 
 
 class TruncationDetector:
-    """Compares each partition's last committed offset with later acknowledgements and its end."""
+    """Compares each partition's last committed offset with later acknowledgements and its end.
+
+    Attributes:
+        problem: The first loss that was found. Later records may hide it, so it is never reset.
+    """
 
     def __init__(self, topics: TargetTopics) -> None:
+        self.problem = ""
         self._topics = topics
         self._committed: dict[int, int] = {}
         self._first_since_commit: dict[int, int | None] = {}
@@ -56,36 +58,31 @@ class TruncationDetector:
             if number not in self._first_since_commit:
                 self._first_since_commit[number] = message.offset()
 
-    def check_commit(self) -> Diagnostic | None:
-        advice = self._find_loss(self._first_since_commit)
+    def check_sent_records(self) -> None:
+        """Look for a loss before the records that would follow it are committed."""
+        self._compare(self._first_since_commit)
+
+    def record_commit(self) -> None:
         self._first_since_commit.clear()
         for number, message in self._last_in_transaction.items():
             if (offset := message.offset()) is not None:  # A retried request may get no offset.
                 self._committed[number] = offset
-        return advice
 
-    def check_end_offsets(self) -> Diagnostic | None:
+    def check_end_offsets(self) -> None:
         if self._committed and env.monotonic() - self._ends_read_s >= _ENDS_INTERVAL_S:
             self._ends_read_s = env.monotonic()
             partitions = [Partition(self._topics.topic, each) for each in self._committed]
-            with suppress(OnceflowError):  # Advice must not interrupt the delivery.
+            with suppress(OnceflowError):  # Other partitions may still be available.
                 marks = self._topics.request(
                     lambda client, s: list_watermarks(client, partitions, s),
                     self._ends_read_s + _ENDS_TIMEOUT_S,
                 )
-                return self._find_loss({p.number: each.high for p, each in marks.items()})
-        return None
+                self._compare({p.number: each.high for p, each in marks.items()})
 
-    def _find_loss(self, ends: Mapping[int, int | None]) -> Diagnostic | None:
+    def _compare(self, ends: Mapping[int, int | None]) -> None:
         losses = [
             f"partition {number} went back from offset {self._committed[number] + 1} to {end}"
             for number, end in sorted(ends.items())
             if end is not None and 0 <= end <= self._committed.get(number, -1)
         ]
-        if not losses:
-            return None
-        return describe_target(
-            DiagnosticKind.SINK_TOPIC_TRUNCATED,
-            f"the target topic {self._topics.topic} has lost committed records "
-            f"({', '.join(losses)}). Workers do not deliver them again",
-        )
+        self.problem = self.problem or ", ".join(losses)

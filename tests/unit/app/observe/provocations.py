@@ -226,8 +226,6 @@ ELSEWHERE = {
         "topic_misspelt": "simulation/test_topic_advice.py",
         "too_many_partitions": "unit/app/engine/commit/test_capacity_advice.py",
         "commits_slow": "simulation/test_catching_up.py",
-        "iceberg_snapshot_lost": "unit/app/sinks/iceberg/test_iceberg_lost_snapshots.py",
-        "sink_topic_truncated": "simulation/test_sink_truncation.py",
         "window_bounds_conflict": "simulation/calendar_operations.py",
         "idle_timeout_missing": "simulation/test_delayed_producers.py",
         "calls_conflict": "unit/app/engine/calls/test_key_order.py",

@@ -70,12 +70,13 @@ def test_commit_without_a_snapshot_does_not_go_back_in_time(lake):
     assert lake.table.metadata.last_updated_ms > ahead_ms
 
 
-def test_summary_does_not_grow_with_the_outbox_partitions(lake):
+def test_summary_grows_only_by_the_offsets_of_the_outbox_partitions(lake):
     sink = lake.create(COLUMNS)
     for numbers in ([0], range(1, 49)):
         sink.replace_many_progress(dict.fromkeys(numbers, (None, Progress("t", 0))))
     first, second = lake.table.snapshots()
-    assert first.summary == second.summary
+    sizes = [len(each.summary.model_dump_json()) for each in (first, second)]
+    assert sizes[1] - sizes[0] < 48 * 10
 
 
 @pytest.mark.parametrize("is_arrow", [False, True])

@@ -1,13 +1,14 @@
-"""Rows that a rollback or a faulty catalog removes come with advice; maintenance causes none."""
+"""A table that has lost the sink's rows stops the delivery; maintenance does not."""
 
 from __future__ import annotations
 
 import pyarrow as pa
 import pytest
-from pyiceberg.table import StaticTable
 
+from onceflow.errors import DataAtRisk
+from onceflow.sinks.gid import Scope
 from onceflow.sinks.iceberg import catalog
-from onceflow.sinks.iceberg.protocol import parse_progress
+from onceflow.sinks.iceberg.protocol import format_progress
 
 
 @pytest.fixture
@@ -28,38 +29,95 @@ def expire(lake, *indexes):
     lake.table.maintenance.expire_snapshots().by_ids(ids).commit()
 
 
-def test_rollback_is_reported_and_the_manual_restores_the_rows(lake, sink):
-    lost = lake.table.current_snapshot().snapshot_id
+def append_unlabelled(lake, sink, number, offset=None):
+    """Append as another writer, or with ``offset`` as a worker that labels no snapshots."""
+    with lake.table.transaction() as commit:
+        commit.append(pa.table({"id": [number]}))
+        if offset is not None:
+            rows = {0: sink.progress()[0]._replace(offset=offset)}
+            commit.set_properties(
+                format_progress(Scope.of("cluster", "app").scope, sink.name, rows)
+            )
+
+
+def expect_stop(lake, sink):
+    """Return the offset that matches the remaining rows, if it is known."""
+    rows = lake.read_ids()
+    for each in (sink, lake.open()):
+        with pytest.raises(DataAtRisk, match=r"--to lost --execute.*--to current --execute"):
+            lake.deliver(each, {"id": 99})
+        with pytest.raises(DataAtRisk):
+            each.read_partition_progress({0})
+    assert lake.read_ids() == rows
+    kept = sink.find_loss().kept
+    return kept and kept[0].offset
+
+
+@pytest.mark.parametrize(("offset", "rows"), [(1, [1, 2, 3]), (2, [1, 3])])
+def test_rollback_stops_the_delivery_until_the_loss_is_cleared(lake, sink, offset, rows):
     roll_back(lake, 0)
+    assert expect_stop(lake, sink) == 1
+    at = sink.progress()[0]
+    sink.clear_loss({0: (at, at._replace(offset=offset))})
+    lake.deliver(lake.open(), *[{"id": n} for n in (1, 2, 3)][offset:])
+    assert (lake.read_ids(), sink.find_loss()) == (rows, None)
+
+
+def test_rollback_between_write_and_commit_appends_nothing(lake, sink):
+    lake.write(sink, sink.encode({"id": 3}).payload)
+    roll_back(lake, 0)
+    with pytest.raises(DataAtRisk):
+        sink.commit()
+    assert lake.read_ids() == [1]
+
+
+def test_undone_rollback_ends_the_stop(lake, sink):
+    roll_back(lake, 0)
+    expect_stop(lake, sink)
+    lost = lake.table.snapshots()[1].snapshot_id
+    lake.table.manage_snapshots().set_current_snapshot(lost).commit()
     lake.deliver(sink, {"id": 3})
-    assert lake.read_ids() == [1, 3]
-    assert str(lost) in sink.advice.message
-    assert lake.open().advice == sink.advice
-    roll_back(lake, 0)
-    files = [StaticTable.from_metadata(e.metadata_file) for e in lake.table.metadata.metadata_log]
-    [offsets] = parse_progress(next(e for e in files if e.snapshots()).properties).values()
-    sink.replace_progress(0, sink.progress()[0], offsets[0])
-    lake.deliver(sink, *[{"id": n} for n in (1, 2, 3)][offsets[0].offset :])
     assert lake.read_ids() == [1, 2, 3]
 
 
-def test_rollback_is_reported_by_the_next_commit_if_loads_omit_the_history(lake, sink, monkeypatch):
-    def load_refs(*arguments, load=catalog.load_table):
-        table = load(*arguments)
-        table.metadata = table.metadata.model_copy(update={"snapshots": [table.current_snapshot()]})
+def test_stop_outlasts_the_expiry_of_its_evidence(lake, sink):
+    roll_back(lake, 0)
+    append_unlabelled(lake, sink, 9)
+    assert expect_stop(lake, sink) == 1
+    expire(lake, 0, 1)
+    assert expect_stop(lake, sink) is None
+
+
+def test_history_is_loaded_if_the_current_snapshot_proves_nothing(lake, sink, monkeypatch):
+    def load_refs(connected, name, load=catalog.load_table):
+        table = load(connected, name)
+        if connected.properties.setdefault("snapshot-loading-mode", "refs") == "refs":
+            update = {"snapshots": [table.current_snapshot()]}
+            table.metadata = table.metadata.model_copy(update=update)
         return table
 
     monkeypatch.setattr(catalog, "load_table", load_refs)
-    lake.deliver(lake.open(), {"id": 3})
-    lake.deliver(sink, {"id": 4})
-    assert sink.advice is None
     roll_back(lake, 0)
-    lake.deliver(restarted := lake.open(), {"id": 5})
-    assert restarted.advice.name == "iceberg_snapshot_lost"
+    append_unlabelled(lake, sink, 9)
+    assert expect_stop(lake, sink) == 1
+
+
+@pytest.mark.parametrize(("index", "kept"), [(2, 3), (1, 2)])
+def test_unlabelled_deliveries_before_the_gap_are_respected(lake, sink, index, kept):
+    append_unlabelled(lake, sink, 3, offset=3)
+    lake.deliver(sink, {"id": 4})
+    roll_back(lake, index)
+    assert expect_stop(lake, sink) == kept
+
+
+def test_unlabelled_delivery_behind_the_gap_leaves_the_offset_unknown(lake, sink):
+    roll_back(lake, 0)
+    append_unlabelled(lake, sink, 3, offset=3)
+    assert expect_stop(lake, sink) is None
 
 
 @pytest.mark.parametrize("keeps_offsets", [True, False])
-def test_overwritten_commit_is_reported_unless_it_will_be_repeated(lake, sink, keeps_offsets):
+def test_overwritten_commit_stops_the_sink_unless_it_will_be_repeated(lake, sink, keeps_offsets):
     table = lake.table
     lake.catalog.drop_table("shop.orders")
     stale = lake.catalog.register_table(
@@ -69,11 +127,11 @@ def test_overwritten_commit_is_reported_unless_it_will_be_repeated(lake, sink, k
         second_commit.append(pa.table({"id": [9]}))
         second_commit.set_properties(table.properties if keeps_offsets else {})
     assert (lake.read_ids(), sink.progress()[0].offset) == ([1, 9], 1 + keeps_offsets)
-    assert (sink.advice is not None) == keeps_offsets
+    assert (sink.find_loss() is not None) == keeps_offsets
 
 
 @pytest.mark.parametrize("expired", [(), (0,), (1,), (2,), (0, 1, 2)])
-def test_rewrite_expiry_and_branches_cause_no_advice(lake, sink, expired):
+def test_rewrite_expiry_and_branches_are_no_loss(lake, sink, expired):
     lake.table.overwrite(lake.table.scan().to_arrow())
     expire(lake, *expired)
     lake.table.manage_snapshots().create_branch(
@@ -81,11 +139,12 @@ def test_rewrite_expiry_and_branches_cause_no_advice(lake, sink, expired):
     ).commit()
     lake.table.append(pa.table({"id": [9]}), branch="audit")
     lake.deliver(sink, {"id": 3})
-    assert (lake.read_ids(), sink.advice, lake.open().advice) == ([1, 2, 3], None, None)
+    assert lake.read_ids() == [1, 2, 3]
 
 
-def test_rollback_of_a_deletion_causes_no_advice(lake, sink):
+def test_rollback_of_another_writer_is_no_loss(lake, sink):
+    append_unlabelled(lake, sink, 9)
     lake.table.delete("id = 1")
     roll_back(lake, 1)
     lake.deliver(sink, {"id": 3})
-    assert (lake.read_ids(), sink.advice) == ([1, 2, 3], None)
+    assert lake.read_ids() == [1, 2, 3]

@@ -114,8 +114,7 @@ def test_rollback_keeps_the_progress_and_rejects_a_zombie(lake):
     lake.table.manage_snapshots().rollback_to_snapshot(first).commit()
     with pytest.raises(ProgressMoved):
         zombie.commit()
-    lake.deliver(sink, {"id": 3})
-    assert (lake.read_ids(), sink.progress()[0].offset) == ([1, 3], 3)
+    assert (lake.read_ids(), sink.progress()[0].offset) == ([1], 2)
 
 
 def test_replaced_table_stops_the_delivery_but_fails_no_record(lake, intercept):

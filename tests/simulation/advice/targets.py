@@ -1,0 +1,112 @@
+"""Advice for a Kafka sink whose target topic has lost records."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from onceflow.ids import Partition
+from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.sinks import Kafka, KafkaRecord
+from simulation.advice.shop import CARDS, follows, topic
+from simulation.workers.kafka_sink import MISSING_PARTITION, TARGET
+
+PARTS = 20
+"""The records per payment: more per transaction than the sink samples. Half of them are twins."""
+
+LOSS = "To deliver the lost rows again"
+
+
+def _declare(app):
+    @app.agent(topic(app, "payments"), sink=[Kafka(TARGET, topic="ledger", name="ledger")])
+    async def export(stream):
+        async for card, cents in stream.items():
+            records = [KafkaRecord(f"{cents} {n // 2}", key=card) for n in range(PARTS)]
+            if (card, cents) == ("card0", 10):
+                records.append(KafkaRecord("rejected", partition=MISSING_PARTITION))
+            yield records
+
+
+class _Ledger:
+    """A target topic with two partitions, of which the first loses records."""
+
+    def __init__(self, shop, config=None):
+        self.shop, self.target = shop, shop.simulation.add_cluster(TARGET)
+        self.target.create_topic("ledger", 2, config or {})
+        shop.deploy(_declare, outbox_retention="5m")
+        shop.start()
+        shop.pay()
+        shop.sleep(10)
+
+    def read_partition(self, number):
+        polls = read_to_end(ClientConfig(TARGET), Partition("ledger", number))
+        return [
+            each
+            for runs, _ in polls
+            for run in runs
+            for each in zip(run.offsets, run.keys, run.values, strict=True)
+        ]
+
+    def read(self):
+        return Counter(each[1:] for number in (0, 1) for each in self.read_partition(number))
+
+    def lose_a_round(self):
+        before = len(self.read_partition(0))
+        self.shop.pay()
+        delivered = self.read()
+        self.target.truncate(Partition("ledger", 0), self.read_partition(0)[before][0])
+        lost = delivered - self.read()
+        assert 0 < lost.total() < PARTS * len(CARDS)
+        return lost
+
+    def expect(self, *, missing=0):
+        self.shop.start()
+        self.shop.pay()
+        self.shop.sleep(40)
+        found = self.read()
+        assert self.shop.worker.process is not None
+        assert set(found.values()) == {2}
+        assert found.total() == PARTS * len(self.shop.read("payments")) - missing
+
+
+@follows(LOSS)
+def lost_target_records_are_delivered_again(shop):
+    ledger = _Ledger(shop)
+    ledger.lose_a_round()
+    left = ledger.read_partition(0)
+    shop.pay()
+    shop.read_exit()
+    shop.sleep(400)  # Longer than the outbox's retention.
+    error = shop.fail_to_start()
+    assert ledger.read_partition(0) == left
+    shop.run("outbox status MODULE:APP")
+    assert "went back" in shop.output
+    assert "--to lost" in shop.run("outbox resume MODULE:APP --all --to latest --execute", code=2)
+    shop.run("outbox resume MODULE:APP --to lost")
+    assert ledger.read_partition(0) == left
+    shop.follow(error, "--to lost")
+    assert "No sink has lost rows" in shop.follow(error, "--to lost")
+    ledger.expect()
+
+
+@follows(LOSS)
+def accepted_loss_of_an_idle_target_stays_accepted(shop):
+    ledger = _Ledger(shop)
+    accepted = ledger.lose_a_round().total()
+    shop.follow(shop.read_exit(), "--to current")
+    ledger.expect(missing=accepted)
+    ledger.lose_a_round()
+    shop.follow(shop.read_exit(), "--to lost")
+    ledger.expect(missing=accepted)
+
+
+@follows(LOSS)
+def lost_records_of_a_compacted_target_are_not_guessed(shop):
+    ledger = _Ledger(shop, {"cleanup.policy": "compact"})
+    lost = ledger.lose_a_round()
+    error = shop.read_exit()
+    assert "compaction" in shop.follow(error, "--to lost", code=2)
+    shop.follow(error, "--to current")
+    shop.run("outbox resume MODULE:APP --all --to earliest --execute")
+    shop.start()
+    shop.wait(lambda: not lost - ledger.read())
