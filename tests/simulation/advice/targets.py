@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 
 from onceflow.ids import Partition
@@ -110,3 +111,22 @@ def lost_records_of_a_compacted_target_are_not_guessed(shop):
     shop.run("outbox resume MODULE:APP --all --to earliest --execute")
     shop.start()
     shop.wait(lambda: not lost - ledger.read())
+
+
+@follows(LOSS)
+def target_loses_records_after_the_outbox_was_trimmed(shop):
+    ledger = _Ledger(shop)
+    shop.sleep(400)
+    shop.run("outbox status MODULE:APP -o json")
+    assert all(each["start"] for each in json.loads(shop.output)["partitions"]), shop.output
+    ledger.lose_a_round()
+    shop.follow(shop.read_exit(), "--to lost")
+    ledger.expect()
+
+
+@follows(LOSS)
+def expired_target_records_are_not_taken_for_lost(shop):
+    ledger = _Ledger(shop, {"retention.ms": "5000"})
+    ledger.target.clean_logs()
+    ledger.lose_a_round()
+    assert "retention may have deleted" in shop.follow(shop.read_exit(), "--to lost", code=2)
