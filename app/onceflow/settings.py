@@ -224,9 +224,9 @@ class Settings(BaseModel):
 
     on_error: OnError = OnError.RETRY
     """Error policy for a record that cannot be deserialized, makes an agent raise, or exceeds
-    record_timeout_s. "retry" retries it and then applies on_retries_exhausted, "wait" retries it
-    indefinitely, "dead_letter" writes it to the dead-letter queue, "stop" stops the worker, and
-    "skip" drops it. An agent can override this setting."""
+    record_timeout_s. "retry" waits out outages, and otherwise retries it and then applies
+    on_retries_exhausted. "wait" retries it indefinitely, "dead_letter" writes it to the dead-letter
+    queue, "stop" stops the worker, and "skip" drops it. An agent can override this setting."""
 
     on_retries_exhausted: OnRetriesExhausted = OnRetriesExhausted.DEAD_LETTER
     """Error policy for a record that has failed all of its retries: "dead_letter" writes it to the

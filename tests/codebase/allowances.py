@@ -32,6 +32,7 @@ MANY_PARAMETERS = {"simulate": "it is public, and has one for each option of its
 """Functions that may exceed the limit on parameters."""
 
 LATE_LINKS = {
+    "FailedCallbackTracker.try_wait": "The pauser of callbacks is built after the punctuator.",
     "RecordDeliveryGate.hooks": "readers call the intake and the failure handler, which need the gate",
     "RecordIntake.calls": "calls report to the failure handler, which needs the intake's merges",
     "KafkaClients.recover_offsets": "the offset backup reads Kafka with the clients",

@@ -22,6 +22,7 @@ _EVENTS = (
     "local_time_guessed",
     "lookup_saw_future",
     "lookup_without_wait",
+    "outage_not_awaited",
     "producer_cluster_ignored",
     "records_reordered",
     "response_before_commit",

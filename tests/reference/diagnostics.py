@@ -8,7 +8,7 @@ from reference.source import attribute_docs
 
 FIRSTS = {
     DiagnosticKind.AGENT_REPLACED: "Declarations and topology",
-    DiagnosticKind.OUTAGE_NOT_AWAITED: "External services",
+    DiagnosticKind.IDEMPOTENCY_KEY_SHARED: "External services",
     DiagnosticKind.TOO_MANY_PARTITIONS: "Capacity",
     DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED: "Values, windows and lookups",
     DiagnosticKind.TABLE_KEY_SPLIT: "Keys and partitions",

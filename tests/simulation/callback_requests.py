@@ -22,7 +22,7 @@ def _make_app(behavior):
     results = app.topic("results", value_type=int)
     counts = app.Table("counts", default=int, per_partition=True)
 
-    @app.agent(app.topic("requests", value_type=int))
+    @app.agent(app.topic("requests", value_type=int), transient=())
     async def double(stream):
         async for number in stream:
             if behavior == "writes":

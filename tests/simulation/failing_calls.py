@@ -97,6 +97,7 @@ def create_app(scenario, call):
 
 
 WAIT, TRANSIENT = {"on_error": "wait"}, {"transient": ConnectionError}
+RETRIES_ONLY = {"transient": ()}
 DEAD_LETTER = {"on_error": "dead_letter"}
 SLOTS = {"ahead": "at_once", "key order": "concurrency"}
 
@@ -108,7 +109,7 @@ _FAILING = {
     "long backoff": ({**WAIT, "retry_backoff_ms": 60_000}, 2, 0),
     "retry after": (TRANSIENT, 4, 60),
     "short retry after": (TRANSIENT, 2, 1),
-    "retry after, few retries": ({}, 4, 60),
+    "retry after, few retries": (RETRIES_ONLY, 4, 60),
     "rate limit": ({**TRANSIENT, "rate_limit": 20, "retry_backoff_ms": 0}, 4, 0),
 }
 _FAILING_AHEAD = {
@@ -130,9 +131,10 @@ BAD_RECORDS = {
 }
 
 _REFUSING = {
-    "retry": ({}, 0),
+    "default": ({}, 0),
+    "retry": (RETRIES_ONLY, 0),
     "transient": (TRANSIENT, 0),
-    "retry after": ({}, 20),
+    "retry after": (RETRIES_ONLY, 20),
     "retry after, transient": (TRANSIENT, 1),
     "retry after, dead letter": (DEAD_LETTER, 20),
     "retry after, rate limit": ({**DEAD_LETTER, "rate_limit": 20}, 20),
@@ -148,7 +150,7 @@ QUOTAS = {
     )
     for style, slots in SLOTS.items()
     for name, options, after_s in [
-        ("retry after", {}, 1),
+        ("retry after", RETRIES_ONLY, 1),
         ("retry after, transient", TRANSIENT, 1),
         ("retry after, dead letter", DEAD_LETTER, 1),
         ("transient", TRANSIENT, 0),

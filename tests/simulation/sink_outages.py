@@ -166,7 +166,7 @@ def survive_outage(source, sink, shop):
 
 def make_app_with_failing_rows(on_error, partitions):
     async def push(_):
-        raise ConnectionError("the dashboard is down")
+        raise OSError("the dashboard rejects the row")
 
     app = onceflow.App("shop", topic_partitions=partitions, on_error=on_error)
     rows = app.Table("clicks", on_window_close=lambda *_: (yield {}), sink=[push])

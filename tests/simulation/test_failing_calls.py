@@ -66,7 +66,7 @@ def test_an_outage_does_not_run_through_the_backlog(outcome, name):
     if options.get("on_error") == "dead_letter":
         rounds = OUTAGE_S // scenario.retry_after_s + 1
         lost_max = rounds * (1 if "rate_limit" in options else slots)
-    elif scenario.retry_after_s or "transient" in options:
+    elif scenario.retry_after_s or options.get("transient") != ():
         lost_max = 0
     else:
         lost_max = slots * OUTAGE_S / (0.1 + 0.2 + 0.4 + 4 * CALL_S)

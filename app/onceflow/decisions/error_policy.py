@@ -11,8 +11,8 @@ memory, per agent.
 the same cause, the agent stops retrying such failures. A small sample of records still gets all
 retries. A successful retry turns retries back on.
 
-**Transient errors.** An error that the agent's ``transient=`` names is retried, and uses up no
-retry, unless `outage_evidence` has found the record at fault.
+**Transient errors.** An error that is typical of an outage, or that ``transient=`` names, is
+retried and uses up no retry, unless `outage_evidence` has found the record at fault.
 
 **Crashes.** A record that crashes the process is a *poison pill*. A crash does not show
 which record caused it, and the poison pill may be thousands of records past the committed
@@ -44,7 +44,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PROBATION_ATTEMPTS,
     count_single_record_attempts,
 )
-from onceflow.decisions.outage_evidence import FailureCause, OutageEvidence, TransientFailure
+from onceflow.decisions.outage_evidence import OutageEvidence, TransientFailure
 from onceflow.errors import invariant
 from onceflow.ids import Offset, OnRetriesExhausted, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX
@@ -136,6 +136,9 @@ UNLIMITED_RETRIES: Final = 2**63
 """The ``retries_max`` of an agent with ``on_error="wait"``, which retries forever."""
 
 
+_TEST_BACKOFF_S: Final = 0.01
+
+
 class FailureOptions(Struct, frozen=True):
     """The error policy (``on_error``) of an agent. ``retries_max=0`` disables retries."""
 
@@ -148,6 +151,8 @@ class FailureOptions(Struct, frozen=True):
     """Recognizes the transient errors."""
     needs_evidence: bool = False
     """Whether a record may be the cause of some of them."""
+    outage_failures_max: int | None = None
+    """In a test, the number of quick attempts that replace the wait for evidence."""
 
 
 class FailureKind(StrEnum):
@@ -594,13 +599,13 @@ class FailurePolicy:
         return ApplyFailureActionNow(options.action)
 
     def is_transient(self, failure: RecordFailure) -> bool:
-        """Return whether the agent's ``transient=`` names the error, and a retry can help."""
+        """Return whether the record waits for a service, instead of using up its retries."""
         classify = self.get_options(failure.agent).classify_error
         if classify is None or failure.raised is None or failure.kind in _NEVER_TRANSIENT:
             return False
         if (found := classify(failure.raised)) is None:
             return False
-        return found.cause is FailureCause.OUTAGE or not any(
+        return found.is_named or not any(
             evidence.is_at_fault((failure.partition, failure.offset))
             for (agent, _), evidence in self._evidence.items()
             if agent == failure.agent
@@ -611,10 +616,10 @@ class FailurePolicy:
 
         The two are separate because they usually call different services.
         """
-        if not self.get_options(agent).needs_evidence:
-            return None
-        key = agent, is_loop
-        return self._evidence.get(key) or self._evidence.setdefault(key, OutageEvidence())
+        options, key = self.get_options(agent), (agent, is_loop)
+        if options.needs_evidence and key not in self._evidence:
+            self._evidence[key] = OutageEvidence(options.outage_failures_max)
+        return self._evidence.get(key)
 
     def cancel_loop_calls(self, now_s: float) -> None:
         """Stop awaiting the outcomes of the agents' loops, because the epoch has ended."""
@@ -631,15 +636,22 @@ class FailurePolicy:
     def plan_retry(self, failure: RecordFailure, tried: int) -> AbortAndRetry:
         """Return the decision to retry, with the delay after the failure number ``tried``."""
         options = self.get_options(failure.agent)
-        return AbortAndRetry(after_s=max(_compute_backoff_s(options, tried), failure.retry_after_s))
+        if options.outage_failures_max and self.is_transient(failure):
+            return AbortAndRetry(after_s=_TEST_BACKOFF_S)
+        return AbortAndRetry(after_s=max(compute_backoff_s(options, tried), failure.retry_after_s))
 
     def forget_transient_failures(self, committed: Mapping[Partition, Offset]) -> None:
         """Forget the transient errors of records that are committed, or no longer owned."""
+
+        def is_finished(record: tuple[Partition, int]) -> bool:
+            partition, offset = record
+            return partition not in committed or offset < committed[partition]
+
         for partition, offset, agent in list(self._transient_failures):
-            if partition not in committed or offset < committed[partition]:
+            if is_finished((partition, offset)):
                 del self._transient_failures[partition, offset, agent]
         for evidence in self._evidence.values():
-            evidence.forget_committed(committed)
+            evidence.forget(is_finished)
 
     def on_retry_succeeded(self, agent: str) -> None:
         """Reset the agent's count of repeated failures after a successful retry."""
@@ -887,7 +899,7 @@ def without_retries(options: FailureOptions) -> FailureOptions:
     return replace(options, retries_max=0)
 
 
-def _compute_backoff_s(options: FailureOptions, tried: int) -> float:
+def compute_backoff_s(options: FailureOptions, tried: int) -> float:
     return min(options.backoff_s * 2 ** min(tried - 1, 32), options.backoff_s_max)
 
 

@@ -1,6 +1,6 @@
 """Decides whether a service or a record is at fault, where the error alone cannot tell.
 
-A timeout, a status 500 or a 429 may mean an outage, or a record that the service can never process.
+A refused connection, a timeout or a 429 may mean an outage, or a record that can never succeed.
 The agent's other calls are the evidence. They are weighed in the order in which they began, so that
 neither slow successes from before an outage nor quick failures distort it.
 
@@ -9,30 +9,29 @@ A record is *at fault* if either of two rules holds:
 - **Others succeed.** A failure is a *strike* if the first attempts just before and after it
   succeeded. If a service fails at random, a record gets a strike before its success with a
   probability of at most 0.2, whatever the failure rate. `STRIKES_MAX` strikes are therefore proof.
-- **No call succeeds**, and the record has waited long enough. An agent that processes its records
-  in order may have no other call to make until then. Calls that fail together are an outage, so
-  the wait grows fourfold with each further failing record that no later success has overtaken.
+- **Others have succeeded**, after the record's first failure, and it has waited long enough since.
+  Failing records may block all partitions, so that the agent has no other call to make. Calls that
+  fail together are an outage, so the wait grows fourfold with each further failing record that no
+  later success has overtaken.
+
+Without such evidence, a record waits without limit.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from enum import IntEnum, auto
-from typing import Final, NamedTuple
-
-from onceflow.ids import Offset, Partition
+from typing import Any, Final, NamedTuple
 
 STRIKES_MAX: Final = 8
 
 LONE_WAIT_S: Final = 180.0
-"""How long one failing record waits without evidence. A bounded run tolerates five minutes."""
+"""How long an overtaken record waits while no call succeeds. Bounded runs tolerate five minutes."""
 
 _WAIT_GROWTH: Final = 4
-_WAIT_S_MIN: Final = 0.5
-"""What remains of `LONE_WAIT_S` if such records keep turning out to be at fault."""
 
 _OVERTAKING_CALLS: Final = 3
 """So many later successes show that an outage did not begin with a record's first failure."""
@@ -48,14 +47,14 @@ class FailureCause(IntEnum):
     """What a transient error says about its cause. Later members point more to the record."""
 
     OUTAGE = auto()
-    """The service is unavailable, or the program has named the error."""
+    """The service is unavailable. Other records may use other hosts."""
     QUOTA = auto()
     """A rate limit, which some requests exceed on their own."""
     UNKNOWN = auto()
 
 
 WAIT_S_MIN: Final = {
-    FailureCause.OUTAGE: math.inf,
+    FailureCause.OUTAGE: 90.0,  # Longer than most restarts and failovers.
     FailureCause.QUOTA: 90.0,  # Most quotas are per minute.
     FailureCause.UNKNOWN: 30.0,
 }
@@ -63,13 +62,19 @@ WAIT_S_MIN: Final = {
 
 
 class TransientFailure(NamedTuple):
-    """A transient error, with the whole delay that the service has asked for."""
+    """A transient error, with the whole delay that the service has asked for.
+
+    Fields:
+        is_named: whether the program has named the error, so that no record is blamed for it.
+    """
 
     cause: FailureCause
     retry_after_s: float = 0.0
+    is_named: bool = False
 
 
-RecordId = tuple[Partition, int]
+type RecordId = Hashable
+"""A partition and an offset, or the id of a callback's row."""
 
 
 @dataclass(eq=False, slots=True)
@@ -93,20 +98,27 @@ class _FailingRecord:
     """A record whose last attempt had a transient error.
 
     Fields:
-        since_s: its first failure, or its last one in a known outage.
+        since_s: its first failure, or its last one with a named error.
         successes: the number of the agent's successes before its first attempt.
     """
 
     since_s: float
     successes: int
     strikes: int = 0
+    failures: int = 0
     is_at_fault: bool = False
 
 
 class OutageEvidence:
-    """Weighs the calls of one agent. Every `begin` needs an `end`, or a later `cancel_all`."""
+    """Weighs the calls of one agent. Every `begin` needs an `end`, or a later `cancel_all`.
 
-    def __init__(self) -> None:
+    Args:
+        failures_max: for tests, which cannot wait for evidence. A record is at fault after so many
+            failures, or at once if their cause is unknown, because timeouts are slow.
+    """
+
+    def __init__(self, failures_max: int | None = None) -> None:
+        self._failures_max = failures_max
         self._unweighed = deque[ObservedCall]()
         self._running: dict[RecordId, ObservedCall] = {}
         self._failing: dict[RecordId, _FailingRecord] = {}
@@ -119,9 +131,11 @@ class OutageEvidence:
         self._first_failures = 0
         """The number of records and lists that have begun to fail since that success."""
         self._call_s_min = _CALL_S_MIN
-        self._lone_wait_s = LONE_WAIT_S
-        self._has_guessed = False
-        """Whether a record was blamed without evidence since the last success."""
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether a record is failing, so that the outcomes of other calls matter."""
+        return bool(self._failing)
 
     def is_at_fault(self, record: RecordId) -> bool:
         return (failing := self._failing.get(record)) is not None and failing.is_at_fault
@@ -159,27 +173,22 @@ class OutageEvidence:
         for call in [*self._unweighed]:
             self.end(call, now_s)
 
-    def forget_committed(self, committed: Mapping[Partition, Offset]) -> None:
-        """Forget the records that are committed, or no longer owned."""
-        for partition, offset in [*self._failing]:
-            if partition not in committed or offset < committed[partition]:
-                del self._failing[partition, offset]
+    def forget(self, is_finished: Callable[[Any], bool]) -> None:
+        """Forget the failing records that get no further attempt."""
+        for record in [*filter(is_finished, self._failing)]:
+            del self._failing[record]
+            self._failed_since.pop(record, None)
 
     def _weigh_success(self, call: ObservedCall, ended_s: float) -> None:
         recovered = self._failing.pop(call.record, None)
         if ended_s - call.begun_s < self._call_s_min:
             return
-        if recovered is not None:
-            needed_s = _WAIT_GROWTH * (ended_s - recovered.since_s)
-            self._lone_wait_s = min(max(self._lone_wait_s, needed_s), LONE_WAIT_S)
-        else:
+        if recovered is None:
             self._successes += 1
             self._count_strikes()
-            if self._has_guessed:
-                self._lone_wait_s = max(self._lone_wait_s / 2, _WAIT_S_MIN)
         self._failed_since.clear()
         self._last_success_s, self._was_first_attempt = ended_s, recovered is None
-        self._first_failures, self._has_guessed = 0, False
+        self._first_failures = 0
 
     def _count_strikes(self) -> None:
         for record in self._failed_since:
@@ -196,15 +205,18 @@ class OutageEvidence:
         is_first = call.record not in self._failing
         failing = self._failing.setdefault(call.record, _FailingRecord(ended_s, self._successes))
         self._first_failures += is_first
-        if failure.cause is FailureCause.OUTAGE:
+        if failure.is_named:
             failing.since_s, failing.strikes, failing.successes = ended_s, 0, self._successes
         elif call.is_single and not failing.is_at_fault:
             self._failed_since.setdefault(call.record, is_first)
-            self._judge(call, failing, failure)
+            failing.failures += 1
+            failing.is_at_fault = self._judge(call, failing, failure)
 
     def _judge(
         self, call: ObservedCall, failing: _FailingRecord, failure: TransientFailure
-    ) -> None:
+    ) -> bool:
+        if self._failures_max is not None:
+            return failure.cause is FailureCause.UNKNOWN or failing.failures >= self._failures_max
         wait_s = WAIT_S_MIN[failure.cause]
         if failure.retry_after_s:
             wait_s = failure.retry_after_s + _RETRY_AFTER_WAIT_S
@@ -214,20 +226,19 @@ class OutageEvidence:
         if self._is_failing_alone(call.record) and (
             has_strikes or (self._is_overtaken(failing) and quiet_s >= wait_s)
         ):
-            failing.is_at_fault = True
-        elif (
-            failure.cause is FailureCause.UNKNOWN
-            and quiet_s >= max(self._lone_wait_s, failure.retry_after_s)
-            and quiet_s >= self._get_outage_wait_s()
-        ):
-            failing.is_at_fault = self._has_guessed = True
+            return True
+        return (
+            failure.cause is not FailureCause.QUOTA
+            and self._is_overtaken(failing)
+            and quiet_s >= max(self._get_outage_wait_s(), failure.retry_after_s)
+        )
 
     def _is_overtaken(self, failing: _FailingRecord) -> bool:
         return self._successes - failing.successes >= _OVERTAKING_CALLS
 
     def _get_outage_wait_s(self) -> float:
-        """Return how long to wait because of the records that fail together, or 0."""
+        """Return how long to wait because of the records that fail together."""
         failing = filter(None, map(self._failing.get, self._failed_since))
         unsuspected = sum(not (each.strikes or self._is_overtaken(each)) for each in failing)
         together = max(self._first_failures, unsuspected)
-        return LONE_WAIT_S * _WAIT_GROWTH ** min(together - 1, 32) if together > 1 else 0
+        return LONE_WAIT_S * _WAIT_GROWTH ** min(max(together - 1, 0), 32)

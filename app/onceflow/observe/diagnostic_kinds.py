@@ -139,16 +139,6 @@ class DiagnosticKind(StrEnum):
     application, and is running or has read further. Each would also process the records of the
     other."""
 
-    OUTAGE_NOT_AWAITED = _row(
-        "outage_not_awaited",
-        Severity.ADVICE,
-        "Add ``transient=onceflow.is_transient_error``. For the ``sink=`` of a window or timer, "
-        'set ``on_error="wait"`` on the app.',
-    )
-    """An agent without ``transient=`` has dead-lettered or skipped five records, each within two
-    minutes of the last, after errors that are typical of an outage, such as failed connections,
-    timeouts, rate limits and server errors."""
-
     IDEMPOTENCY_KEY_SHARED = _row(
         "idempotency_key_shared",
         Severity.ADVICE,

@@ -374,10 +374,11 @@ class LogEvent(StrEnum):
     Action: Keep the data directories, and run ``onceflow state repair``."""
 
     WINDOW_CLOSE_FAILED = "window_close_failed"
-    """error: A window-close or timer callback raised, and ``on_error`` is ``skip``. The window or
-    timer is discarded as if the callback had done nothing.
+    """error: A window-close or timer callback raised. If ``on_error`` is ``skip``, the window or
+    timer is discarded as if the callback had done nothing. Otherwise the ``error`` is typical of an
+    outage, and the callback waits.
 
-    Action: Fix the callback; ``exception`` has the traceback."""
+    Action: Restore the service, or fix the callback; ``exception`` has the traceback."""
 
     EPOCH_SIZE_LIMITED = "epoch_size_limited"
     """info: A sink or broker did not finish a commit in time. Transactions now hold at most

@@ -20,16 +20,6 @@ def _asks_for_impossible_concurrency(design, part, agent):
     return part.call == "key order" and not part.is_in_key_order
 
 
-def _gives_up_records_in_an_outage(design, part, agent):
-    """Return whether a service or function of the part fails, and its caller does not wait."""
-    target = design.hold_up.target
-    is_called = target in part.services or part.outputs.get(target) == "function"
-    if not target.endswith(("-service", "-results")):
-        return is_called and design.on_error != "wait"
-    waits = (part.on_error or design.on_error) == "wait" or part.call_option == "transient"
-    return is_called and not waits
-
-
 def _has_two_callers_of_a_topic(design, part, topic):
     is_direct = part.route in {None, "deduplicate"} and part.call in {"inline", "after a write"}
     return is_direct and part.neighbour == "input" and topic == f"{part.name}-input"
@@ -37,7 +27,6 @@ def _has_two_callers_of_a_topic(design, part, topic):
 
 CAUSES = {
     "idempotency_key_shared": _has_two_callers_of_a_topic,
-    "outage_not_awaited": _gives_up_records_in_an_outage,
     "concurrency_ignored": _asks_for_impossible_concurrency,
     "order_not_guaranteed": _reads_forwarded_records,
 }

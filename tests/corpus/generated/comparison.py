@@ -172,8 +172,9 @@ def find_diagnostic_differences(expected, found, has_cause=lambda selector: Fals
     confirmed = {*filter(has_cause, found.diagnostics | found.advice)}
     wrong_results = {each for each in confirmed if each.partition(":")[0] in WRONG_RESULTS}
     advice = {each for each in found.advice if each.partition(":")[0] not in ONLY_LOGGED}
-    # The late topic has the records that this diagnostic reported as dropped.
-    kept = {each for each in expected.diagnostics if not each.startswith("late_records_dropped")}
+    # The late topic has the records that one reported as dropped, and outages are awaited.
+    removed = "late_records_dropped", "outage_not_awaited"
+    kept = {each for each in expected.diagnostics if not each.startswith(removed)}
     changes = {
         "diagnostics:new": found.diagnostics - expected.diagnostics - wrong_results,
         "diagnostics:missing": kept - found.diagnostics - found.advice,

@@ -24,7 +24,18 @@ def _is_kept_late_record(design, part, name, text):
     return "-late " in name and name.endswith(":count") and "expected []" in text
 
 
+def _waits_for_an_outage(design, part, *_):
+    """Return whether a service or function of the part fails, and its caller has the default."""
+    target = design.hold_up and design.hold_up.target
+    if target not in part.services and part.outputs.get(target) != "function":
+        return False
+    if not target.endswith(("-service", "-results")):
+        return design.on_error == "retry"
+    return (part.on_error or design.on_error) == "retry" and part.call_option != "transient"
+
+
 CHANGES = {
+    "Records wait for an unavailable service by default": _waits_for_an_outage,
     "A late record was kept nowhere": _is_kept_late_record,
     "Sends to a sorted topic inherit the event time of their input": _is_time_of_a_sorted_send,
 }

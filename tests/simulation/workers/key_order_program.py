@@ -81,6 +81,7 @@ def make_app(design: Design, service: Service, database: SimulatedDatabase, **se
                 "sink": sinks + ([_topic(app, "yields")] if design.has("topic sink") else []),
                 "on_error": design.on_error,
                 "retries_max": RETRIES,
+                "transient": (),  # The oracle counts the retries after timeouts too.
                 "retry_backoff_ms": 10,
                 "call_timeout_s": CALL_TIMEOUT_S if design.has("timeouts") else _FOREVER_S,
             }

@@ -329,6 +329,8 @@ def _options(agent: Agent) -> str:
     if agent.has_isolated_partitions:
         values["isolated_partitions"] = True
     options = [_arguments(values)]
+    if any(each.error in {Error.TIMEOUT, Error.HANG} for each in agent.failures):
+        options.append("transient=()")  # The oracle counts retries; see `service_failures`.
     if agent.style in AHEAD_OPTIONS:
         options.append(AHEAD_OPTIONS[agent.style].format(name=agent.name))
     options += _sink_option(agent.sinks)

@@ -1,4 +1,4 @@
-"""Runs agents with ``transient=is_transient_error`` through outages, among bad records.
+"""Runs agents, most of them with no error options, through outages, among bad records.
 
 The service answers a bad record with the same errors that all records get in an outage. Healthy
 records keep arriving in partitions 0 and 1, so the agent always has other calls to make.
@@ -24,8 +24,11 @@ GAP_S = 3
 BAD_RECORD_S = 150
 """The time that one bad record may take while other calls succeed."""
 
-STYLES = "plain", "plain after a write", "concurrent", "lists", "ahead", "ahead lists", "key order"
-BAD_RECORDS = "500", "500", "hang", "429", "too large", "400"
+STYLES = (
+    *("plain", "plain after a write", "concurrent", "lists", "ahead", "ahead lists", "key order"),
+    *("function sink", "function sink of timers"),
+)
+BAD_RECORDS = "refused", "refused", "503", "500", "hang", "429", "too large", "400"
 OUTAGES = "refused", "503", "529", "500", "500", "hang", "429", "retry after"
 PATTERNS = "down", "down", "down", "flaky", "flapping", "quota"
 
@@ -61,7 +64,7 @@ class Design:
 
 def draw_design(rng: Random) -> Design:
     style, partitions = rng.choice(STYLES), rng.choice((3, 4))
-    options = {"on_error": rng.choice(("retry", "retry", "dead_letter"))}
+    options = rng.choice(({}, {}, {}, {"on_error": "dead_letter"}))
     slots = rng.choice((2, 4, 20))
     if style == "concurrent":
         options["concurrency"] = slots
@@ -136,6 +139,7 @@ def make_app(design: Design, service: Service) -> onceflow.App:  # noqa: C901 - 
         topic_partitions=design.partitions,
         record_timeout_s=TIMEOUT_S,
         commit_interval_ms=500,
+        ignore_diagnostics=["record_key_elsewhere"],  # The design chooses the partitions.
     )
     source, out = app.topic("in", value_type=int), app.topic("out", value_type=int)
 
@@ -157,9 +161,26 @@ def make_app(design: Design, service: Service) -> onceflow.App:  # noqa: C901 - 
             for value in await service.call(values):
                 await out.send(value=value)
 
-    declare = partial(app.agent, source, transient=onceflow.is_transient_error, **design.options)
+    async def push(value):
+        await out.send(value=await service.call(value))
+
+    async def pass_on(stream):
+        async for value in stream:
+            yield value
+
+    async def set_timers(stream):
+        async for event in stream.events():
+            timers.set(event.key, at=event.timestamp, value=event.value)
+
+    transient = onceflow.is_transient_error if "on_error" in design.options else None
+    declare = partial(app.agent, source, transient=transient, **design.options)
     if design.style.startswith("ahead"):
         declare(ahead=service.call)(receive)
+    elif design.style == "function sink":
+        declare(sink=[push])(pass_on)
+    elif design.style == "function sink of timers":
+        timers = app.Timers("due", on_due=lambda _, value: [value], clock="wall", sink=[push])
+        declare()(set_timers)
     else:
         agents = {"plain after a write": send_and_request, "lists": request_lists}
         declare()(agents.get(design.style, request))

@@ -363,8 +363,9 @@ class App(faust.App):
                 `retries_max`.
             retry_backoff_ms: The delay before the first retry. None uses the setting
                 `retry_backoff_ms`.
-            transient: The errors to wait for, whatever `on_error` says: `is_transient_error`, an
-                exception class, a function that takes the exception, or a tuple of these.
+            transient: More errors to wait for, whatever `on_error` says: an exception class, a
+                function that takes the exception, `is_transient_error`, or a tuple of these.
+                `"retry"` waits for outages anyway, unless this is `()`.
             uses: The tables that the agent reads or writes and the topics that it sends to, as
                 objects or names. Workers find these themselves, so declare them only if a worker
                 asks for it, or to replace what workers have observed with earlier code.

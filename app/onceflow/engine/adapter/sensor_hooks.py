@@ -110,13 +110,18 @@ class SensorHooks:
         traces = runtime.tracing.traces if found else None
         return cls(plain, traces, stream, observer) if found or observer else None
 
+    def if_needed(self) -> SensorHooks | None:
+        """Return None while nothing needs the calls, which would slow down every record."""
+        has_failures = self._observer is not None and self._observer.has_failures
+        return self if has_failures or self._sensors or self._traces is not None else None
+
     def on_records_in(self, events: Sequence[RecordEvent]) -> None:
         """Report to the sensors that the agent is receiving ``events``; begin a tracing span.
 
         Any events that remain from the previous call are first reported as finished.
         """
         self.on_records_out()
-        if self._observer is not None and events:
+        if self._observer is not None and self._observer.has_failures and events:
             offsets = [each.offset for each in events]
             self._call = self._observer.begin(events[0].batch.partition, offsets)
         if not self._sensors and self._traces is None:

@@ -297,12 +297,12 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         cursor, gate, app = channel.cursor, channel.cursor.gate, self.app
         decode, values_of = channel.reading()
         processors, set_current, new = self._processors, current_event_ref.set, object.__new__
-        event: RecordEvent | None = None
-        batch: InFlightBatch | None = None
+        event = batch = None
         started_here = await self._start_reading(self._ack_mode, is_single=True)
-        hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
+        all_hooks, task = SensorHooks.for_stream(app, self), asyncio.current_task()
         try:
             while (batch := await self._next_batch(cursor, batch)) is not None:
+                hooks = all_hooks and all_hooks.if_needed()
                 values, punctuator = values_of(batch.run), get_punctuator(app)
                 count, merge, closers = len(values), cursor.merge, gate.closed_sessions.closers
                 while cursor.batch is batch:
@@ -362,7 +362,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
         except StopAsyncIteration:
             return
         finally:
-            self._report_reader_exit([event] if event else [], self._ack_mode, task, hooks)
+            self._report_reader_exit([event] if event else [], self._ack_mode, task, all_hooks)
             await self._stop_reading(channel, started_here=started_here)
 
     async def _next_batch(

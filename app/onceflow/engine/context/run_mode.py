@@ -76,6 +76,8 @@ class RunMode:
         enforces_size_limits: Whether entries and records must fit Kafka's size limits.
         probes_topics: Whether the first record of a shared topic is paced; see `reader_pacing`.
         backs_off_after_aborts: Whether a partition pauses after its record has caused an abort.
+        outage_failures_max: After how many failures a record stops waiting for a service that its
+            agent waits for by default. None leaves that to the outcomes of other calls.
         spaces_watermark_commits: Whether commits that only pass on watermarks keep an interval.
         skips_quiet_tasks: Whether most commits visit only the tasks with news; see `commit_scope`.
         progress_poll_s: The interval between polls for end offsets. None lets each poll choose.
@@ -101,6 +103,7 @@ class RunMode:
     enforces_size_limits: bool = True
     probes_topics: bool = True
     backs_off_after_aborts: bool = True
+    outage_failures_max: int | None = None
     spaces_watermark_commits: bool = True
     skips_quiet_tasks: bool = True
     progress_poll_s: float | None = None
@@ -167,6 +170,7 @@ def build_test_mode(clock: Clock, *, enforces_size_limits: bool) -> RunMode:
         enforces_size_limits=enforces_size_limits,  # The limits of the real topics are unknown.
         probes_topics=False,  # The order of agents would depend on how fast they are.
         backs_off_after_aborts=False,  # An epoch stays open while the test does other things.
+        outage_failures_max=10,  # A test cannot wait for minutes.
         spaces_watermark_commits=False,  # The clock stands still between two commits.
         skips_quiet_tasks=False,  # Each commit must see the time that the test has set.
         progress_poll_s=0.001,  # A poll of the log in memory costs nothing.
@@ -186,6 +190,7 @@ def build_try_mode(test: RunMode) -> RunMode:
             "retries_max": 0,  # The user waits for the error.
             "strict": False,  # The command lists all diagnostics.
         },
+        outage_failures_max=0,  # As for `retries_max`.
         waits_for_full_lists=False,  # The next line is fed only after the results of this one.
     )
 
@@ -209,6 +214,7 @@ def build_replay_mode(
             "record_timeout_s": DEBUGGER_TIMEOUT_S,
             "shadow_calls": ShadowCalls.ALLOW if with_calls else ShadowCalls.REFUSE,
         },
+        outage_failures_max=0,  # As in ``onceflow try``.
         waits_for_full_lists=False,  # The original commit has delivered them.
         waits_for_sources=is_whole,  # Otherwise intermediate topics have their recorded content.
         follows_global_tables=False,  # Replicas stay at the start; lookups find changes in tasks.

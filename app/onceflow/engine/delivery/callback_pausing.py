@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
+    from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -74,8 +75,8 @@ class CallbackPauser(EpochListener):
         """The offsets whose commit a task waits for, by its partition of their rows topic."""
         self._barriers: dict[Partition, OutboxBarrier] = {}
         """What a task waits for after those offsets, by its partition of a rows topic."""
-        self._failed_topics: dict[str, int] = {}
-        """The rows topics with a failure in this transaction, and their partition counts."""
+        self._failed_tables: dict[str, int] = {}
+        """The tables with a failure in this transaction, and their partition counts."""
         self._yields: dict[str, _Yield] = {}
         self._markers = EndOffsetTracker(self.clients)
         self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
@@ -84,9 +85,6 @@ class CallbackPauser(EpochListener):
         """Map each rows topic to the name of its table."""
         tables = self.state.list_tables()
         return {each.rows.get_topic_name(): each.name for each in tables if each.rows is not None}
-
-    def _find_part(self, rows_topic: str) -> Part:
-        return self._find_part_of_table(self._map_rows_topics()[rows_topic])
 
     def _find_part_of_table(self, table: str) -> Part:
         agents: dict[str, Any] = dict(self.context.app.agents)
@@ -118,9 +116,15 @@ class CallbackPauser(EpochListener):
 
     def pause_for(self, batch: CallbackRowBatch, for_s: float) -> None:
         """Pause the callback of a row for a backoff. The caller must abort the transaction."""
-        self._failed_topics[batch.partition.topic] = batch.callback.table.partition_count
-        if TableCallbacks(batch.number, batch.callback.table.name) not in self.paused.callbacks:
-            self.paused.pause_for(self.build_pause(batch.task, batch.partition.topic), for_s)
+        self.pause_callback(batch.callback, for_s)
+
+    def pause_callback(self, batch: CallbackBatch, for_s: float) -> None:
+        """Pause a callback for a backoff. The caller must abort the transaction."""
+        table = batch.table
+        self._failed_tables[table.name] = table.partition_count
+        if TableCallbacks(batch.number, table.name) not in self.paused.callbacks:
+            task = TaskId(table.partition_count, batch.number)
+            self.paused.pause_for(self.build_table_pause(task, table.name), for_s)
 
     async def take_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
         """Pause the callbacks of the new tasks until they can overtake no older row."""
@@ -232,19 +236,19 @@ class CallbackPauser(EpochListener):
 
     def on_commit(self, ended: EpochEnded) -> None:
         self._resume_tasks(ended.offsets)
-        for topic, each in [*self._yields.items()]:
+        for table, each in [*self._yields.items()]:
             if any(ended.offsets.get(p, at + 1) > at for p, at in each.offsets.items()):
-                self._yields.pop(topic).end()
+                self._yields.pop(table).end()
 
     def on_abort(self, ended: EpochEnded) -> None:
-        while self._failed_topics:
-            self._yield_to_other_parts(*self._failed_topics.popitem(), ended)
+        while self._failed_tables:
+            self._yield_to_other_parts(*self._failed_tables.popitem(), ended)
         self.paused.include_idle_partitions()
 
-    def _yield_to_other_parts(self, rows_topic: str, count: int, ended: EpochEnded) -> None:
+    def _yield_to_other_parts(self, table: str, count: int, ended: EpochEnded) -> None:
         tasks = [TaskId(count, n) for n in range(count) if TaskId(count, n) in self.tasks.open]
-        pause: Pause = frozenset().union(*(self.build_pause(each, rows_topic) for each in tasks))
-        own = self._find_part(rows_topic).topics  # These may have to wait for the paused inputs.
+        pause: Pause = frozenset().union(*(self.build_table_pause(each, table) for each in tasks))
+        own = self._find_part_of_table(table).topics  # These may wait for the paused inputs.
         aborted = {
             at.partition: ended.offsets.get(at.partition, MIN_OFFSET)
             for at in ended.inputs
@@ -252,6 +256,6 @@ class CallbackPauser(EpochListener):
         }
         if aborted:
             end = self.paused.pause_for(pause, RETRY_BACKOFF_S_MAX)
-            self._yields[rows_topic] = _Yield(aborted, end)
+            self._yields[table] = _Yield(aborted, end)
         elif len({each.number for each in self.paused.callbacks if each in pause}) > 1:
             self.paused.pause_for(pause, _YIELD_S)

@@ -19,7 +19,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
+from msgspec.structs import replace
+
 from onceflow.decisions.error_policy import AbortAndRetry
+from onceflow.decisions.outage_evidence import OutageEvidence
+from onceflow.engine.delivery.callback_outages import CallbackOutages
 from onceflow.engine.delivery.callback_row_batch import CallbackRowBatch, CallbackRowId
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import (
@@ -33,6 +37,7 @@ from onceflow.engine.execution.stream_reader import (
     DeliveredRecords,
     StreamReader,
 )
+from onceflow.engine.failures.call_observer import CallObserver
 from onceflow.engine.failures.dead_letters import NO_OFFSET
 from onceflow.engine.failures.skip_without_abort import build_record_failure
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_error
@@ -99,6 +104,8 @@ class _RowFailure(NamedTuple):
     called_ms: Sequence[int]
     error: Exception
     tried: int
+    excused: int
+    """How many of those attempts have met an outage, and use up no retry."""
     is_exhausted: bool
     forget_at_s: float
     is_varying: bool
@@ -115,7 +122,10 @@ class CallbackRowWriter(EpochListener):
     pauser: CallbackPauser
 
     def __post_init__(self) -> None:
+        self.callbacks.try_wait = CallbackOutages(self.pauser).try_wait
         self._failed: dict[CallbackRowId, _RowFailure] = {}
+        self._evidence: dict[str, OutageEvidence] = {}
+        """The outcomes of the calls of function sinks, by the agent of the rows topic."""
         self._awaited: set[CallbackRowId] = set()
         """The failed rows that this transaction has not come to yet."""
         self._positions: Counter[tuple[Partition, bytes | None, int | None]] = Counter()
@@ -193,7 +203,7 @@ class CallbackRowWriter(EpochListener):
             sinks = [*agent.participants, *agent.outbox_sinks]
             if left := self.dispatcher.try_add(sinks, record.value, reader):
                 await self.dispatcher.add(left, record.value, reader, skips=True)
-            await agent.send_to_faust_sinks(record.value, reader)
+            await self._call_functions(agent, batch, record, reader)
         except Exception as error:
             if batch.attempt_id is not self.failures.gate.attempt_id:
                 raise
@@ -212,6 +222,36 @@ class CallbackRowWriter(EpochListener):
                 self._apply_failure_action(batch, record, error)
                 return
             self.callbacks.has_new_failure = True
+
+    async def _call_functions(
+        self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent, reader: StreamReader
+    ) -> None:
+        """Pass a row to the remaining sinks. A success is evidence against the failing rows."""
+        evidence = self._evidence.get(agent.name)
+        if evidence is None or not evidence.has_failures:
+            await agent.send_to_faust_sinks(record.value, reader)
+            return
+        call = evidence.begin(batch.row_id, env.monotonic())
+        try:
+            await agent.send_to_faust_sinks(record.value, reader)
+            evidence.end(call, env.monotonic(), has_succeeded=True)
+        except Exception as error:
+            CallObserver(self.failures.policy, agent.name, evidence).fail(call, error)
+            raise
+        finally:
+            evidence.end(call, env.monotonic())
+
+    def _is_at_fault(self, batch: CallbackRowBatch, error: Exception) -> bool:
+        """Return whether the calls for other rows show that a row's error is no outage."""
+        policy = self.failures.policy
+        options = policy.get_options(batch.agent)
+        if batch.agent not in self._evidence:
+            self._evidence[batch.agent] = OutageEvidence(options.outage_failures_max)
+        evidence = self._evidence[batch.agent]
+        if not evidence.has_failures:  # Then `_call_functions` has not observed the call.
+            observer = CallObserver(policy, batch.agent, evidence)
+            observer.fail_record(batch.row_id, error, is_single=True)
+        return evidence.is_at_fault(batch.row_id)
 
     def _on_awaited_row_written(self, row_id: CallbackRowId) -> None:
         """End the transaction after a partition's last failed row.
@@ -242,10 +282,16 @@ class CallbackRowWriter(EpochListener):
         failures, known = self.failures, self._find_failure(batch)
         if batch.attempt_id is not failures.gate.attempt_id:
             return False
+        is_at_fault = self._is_at_fault(batch, error)
         reason = failures.dead_letters.report_failure(batch.suspected, error).reason
         tried, after_s = known.tried + 1 if known else 1, 0.0
         failure = build_record_failure(batch.suspected, error)
-        verdict = failures.policy.choose_retry_or_action(failure, tried)
+        if is_at_fault:
+            failure = replace(failure, raised=None)  # The policy then sees no outage.
+        is_excused = failures.policy.is_transient(failure)
+        excused = (known.excused if known else 0) + is_excused
+        counted = tried if is_excused else tried - excused
+        verdict = failures.policy.choose_retry_or_action(failure, counted)
         if not isinstance(verdict, AbortAndRetry):
             failures.policy.on_action_applied(failure)
         elif verdict.stop_message is None:
@@ -270,6 +316,7 @@ class CallbackRowWriter(EpochListener):
             batch.callback.run.event_times,
             error,
             tried,
+            excused,
             is_exhausted,
             forget_at_s,
             is_varying,
@@ -304,6 +351,8 @@ class CallbackRowWriter(EpochListener):
             for row_id, each in self._failed.items()
             if row_id in self._awaited and each.forget_at_s > now_s
         }
+        for evidence in self._evidence.values():
+            evidence.forget(lambda row_id: row_id not in self._failed)
         if self._rows >= self._rows_max:
             self._rows_max = self._rows * 1.25
         self.on_abort(ended)

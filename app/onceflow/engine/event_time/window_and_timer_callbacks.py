@@ -2,7 +2,7 @@
 
 A callback's sends and table writes belong to the current transaction, like those of an agent. If a
 callback raises or times out, no input record can be blamed. The transaction is retried up to
-``retries_max`` times, and then the worker stops.
+``retries_max`` times, and then the worker stops. For outages, see `callback_outages`.
 
 With ``on_error="skip"``, the failure is logged instead, and the window or timer is deleted. If the
 failed callback has sent or written anything, the transaction is aborted and repeated without that
@@ -20,7 +20,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from hashlib import sha256
 from types import coroutine
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import Struct
 
@@ -195,6 +195,7 @@ class FailedCallbackTracker(EpochListener):
         diverted: the errors of the skipped callbacks whose window or timer goes to the
             dead-letter queue or the late topic.
         paused: the partition numbers and table names whose callbacks wait for a sink.
+        try_wait: returns whether a failed callback waits for a service, and pauses it if so.
         is_epoch_full: whether the transaction should commit before further callbacks run.
     """
 
@@ -202,6 +203,7 @@ class FailedCallbackTracker(EpochListener):
         self.has_new_failure = False
         self.ran_out_of_time = self.is_epoch_full = False
         self.paused = paused
+        self.try_wait: Callable[[CallbackBatch, BaseException], bool] = lambda *_: False
         self.failed: set[WindowOrTimerId] = set()
         self.diverted: dict[WindowOrTimerId, RecordTooLarge | ClosedWindowError] = {}
         self._skipped: set[WindowOrTimerId] = set()
@@ -283,6 +285,8 @@ class WindowAndTimerCallbackRunner:
         is_awaited = not is_bounded and any(each.batch or each.batches for each in gate.cursors)
         self._enough_s = begun_s + budget_s * (CLOSING_SHARE if is_awaited else 1)
         self.call_count = 0
+        self._timeout: asyncio.Timeout | None = None
+        """The timeout of the last call that has suspended."""
         closing = [each for each in state.list_tables() if each.closes_windows()]
         self._changed = sum([len(part.dirty) for each in closing for part in each.parts.values()])
         self._ttl_tables = [each for each in closing if each.kind.ttl_ms is not None]
@@ -485,6 +489,11 @@ class WindowAndTimerCallbackRunner:
                 self.skipped.add(target)
                 self.skipped.diverted[target] = failure.with_traceback(None)
             return
+        # A call that hangs would hold up all output of the worker in every attempt.
+        has_hung = self._timeout is not None and self._timeout.expired()
+        if not has_hung and self.skipped.try_wait(cast("CallbackBatch", event.batch), failure):
+            self.skipped.has_new_failure = True
+            return
         if self.context.settings.on_error is not OnError.SKIP:
             advice = (
                 "Fix the callback, or set on_error='skip' to skip failed calls and discard their "
@@ -539,7 +548,8 @@ class WindowAndTimerCallbackRunner:
             waited_for = next(running.__await__(), _FINISHED)
             if waited_for is not _FINISHED:
                 batch.prepare_tables()
-                async with asyncio.timeout(self.context.settings.record_timeout_s):
+                self._timeout = asyncio.timeout(self.context.settings.record_timeout_s)
+                async with self._timeout:
                     await _resume_coroutine(running, waited_for)
             if event.held_values:
                 event.held_values.store_changes(event)

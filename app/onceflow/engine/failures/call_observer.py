@@ -1,4 +1,4 @@
-"""Reports the calls of an agent with ``transient=is_transient_error`` to its `OutageEvidence`."""
+"""Reports the calls of an agent that waits for outages to its `OutageEvidence`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from onceflow.decisions.error_policy import FailurePolicy
-from onceflow.decisions.outage_evidence import FailureCause, ObservedCall, OutageEvidence
+from onceflow.decisions.outage_evidence import ObservedCall, OutageEvidence, RecordId
 from onceflow.engine.execution.stream_reader import FailureOffsetRange
 from onceflow.engine.failures.service_errors import add_note_once
 from onceflow.environment import env
@@ -35,6 +35,10 @@ class CallObserver:
         evidence = policy.get_evidence(agent, is_loop=is_loop)
         return evidence and cls(policy, agent, evidence)
 
+    @property
+    def has_failures(self) -> bool:
+        return self._evidence.has_failures
+
     def begin(self, partition: Partition, offsets: Sequence[int]) -> ObservedCall:
         record = partition, offsets[0]
         return self._evidence.begin(record, env.monotonic(), is_single=len(offsets) == 1)
@@ -43,11 +47,11 @@ class CallObserver:
         """Note a success or a cancellation. Nothing happens if the call has failed."""
         self._evidence.end(call, env.monotonic(), has_succeeded=has_succeeded)
 
-    def fail(self, call: ObservedCall, error: BaseException) -> None:
+    def fail(self, call: ObservedCall, error: BaseException, now_s: float | None = None) -> None:
+        now_s = env.monotonic() if now_s is None else now_s
         failure = self._classify and self._classify(error)
-        self._evidence.end(call, env.monotonic(), failure)
-        is_doubtful = failure is not None and failure.cause is not FailureCause.OUTAGE
-        if is_doubtful and self._evidence.is_at_fault(call.record):
+        self._evidence.end(call, now_s, failure)
+        if failure and not failure.is_named and self._evidence.is_at_fault(call.record):
             add_note_once(error, _AT_FAULT)
 
     def conclude(self, call: ObservedCall, error: BaseException | None) -> None:
@@ -57,10 +61,15 @@ class CallObserver:
             self.fail(call, error)
 
     def fail_records(self, culprits: FailureOffsetRange, error: BaseException) -> None:
-        """Note a failure in the agent's loop, which may have ended before it is reported."""
-        record, is_single = (culprits.partition, culprits.offset), culprits.records == 1
-        call = self._evidence.find_running(record)
-        self.fail(call or self._evidence.begin(record, env.monotonic(), is_single=is_single), error)
+        """Note a failure in the agent's loop."""
+        record = culprits.partition, culprits.offset
+        self.fail_record(record, error, is_single=culprits.records == 1)
+
+    def fail_record(self, record: RecordId, error: BaseException, *, is_single: bool) -> None:
+        """Note a failure of a call that may have ended already, or was not observed."""
+        evidence, now_s = self._evidence, env.monotonic()
+        call = evidence.find_running(record) or evidence.begin(record, now_s, is_single=is_single)
+        self.fail(call, error, now_s)
 
 
 @contextmanager

@@ -35,8 +35,6 @@ from onceflow.engine.execution.stream_reader import (
 from onceflow.engine.failures.dead_letter_room import DeadLetterRoom
 from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS, find_closed_read
 from onceflow.engine.failures.fingerprints import hash_content
-from onceflow.engine.failures.outage_advice import OutageAdvisor
-from onceflow.engine.failures.service_errors import find_failure_cause
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation, Fingerprint
 from onceflow.errors import SerializationError
@@ -138,13 +136,12 @@ def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers
 
 
 class _LastError(NamedTuple):
-    """An agent's last error for a record, and whether it is typical of an outage.
+    """An agent's last error for a record.
 
     ``set_aside`` is that of a `ClosedWindowError`.
     """
 
     text: ErrorText
-    is_transient: bool = False
     set_aside: Callable[[InFlightBatch, int], None] | None = None
 
 
@@ -416,7 +413,6 @@ class DeadLetterWriter(EpochListener):
 
     def __post_init__(self) -> None:
         self.errors: dict[tuple[Partition, int, str], _LastError] = {}
-        self._outages = OutageAdvisor(self.context)
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self.on_given_up: Callable[[str, Partition, int], None] = lambda *_: None
         """Is told the agent, partition and offset of each record whose retries are exhausted."""
@@ -434,8 +430,6 @@ class DeadLetterWriter(EpochListener):
         offset: int,
         agent: str,
         error: BaseException,
-        *,
-        is_retriable: bool = True,
     ) -> ErrorText:
         """Format an agent's error on the record at ``offset``, and return the text.
 
@@ -443,8 +437,7 @@ class DeadLetterWriter(EpochListener):
         this error.
         """
         text = format_error(error, redact_text)
-        is_transient = is_retriable and find_failure_cause(error) is not None
-        self.errors[partition, offset, agent] = _LastError(text, is_transient)
+        self.errors[partition, offset, agent] = _LastError(text)
         return text
 
     def report_failure(self, suspected: SuspectedFailureRecords, error: BaseException) -> ErrorText:
@@ -462,7 +455,7 @@ class DeadLetterWriter(EpochListener):
         if self.tracing.traces is not None:
             self.tracing.traces.record_error(suspected, error)
         if culprits.records == 1 or key not in self.errors:
-            self.errors[key] = _LastError(text, find_failure_cause(error) is not None)
+            self.errors[key] = _LastError(text)
         if _count_failure_and_should_log(self._failed, agent):
             log.error(
                 LogEvent.RECORD_FAILED,
@@ -510,9 +503,6 @@ class DeadLetterWriter(EpochListener):
             each: self.errors.get((partition, offset, each), _KILLED) for each in (agent, *others)
         }
         error = _merge_errors({name: each.text for name, each in errors.items()})
-        for name, each in errors.items():
-            if each.is_transient:
-                self._outages.count_record(name)
         self.on_given_up(agent, partition, offset)
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         if action is OnRetriesExhausted.SKIP:
@@ -545,7 +535,6 @@ class DeadLetterWriter(EpochListener):
         del ended
         self.written.clear()
         self._unlogged.clear()
-        self._outages.discard_uncommitted()
         self._ended.clear()
         self._failed.clear()
 
@@ -573,7 +562,6 @@ class DeadLetterWriter(EpochListener):
             self.context.status_board.record_dead_letter(
                 *at.partition, at.offset, agent, error, wall_ms() / 1000
             )
-        self._outages.report_committed()
         self.on_abort(ended)
 
     def _send_dead_letter(

@@ -215,9 +215,7 @@ class FailureHandler(EpochListener):
         if self.stores.has_damaged_store:  # A codec or a timestamp extractor may read a table.
             return
         offset = batch.run.offsets[index]
-        text = self.dead_letters.store_error(
-            batch.partition, offset, agent, error, is_retriable=False
-        )
+        text = self.dead_letters.store_error(batch.partition, offset, agent, error)
         failure = RecordFailure(
             batch.partition,
             Offset(offset),

@@ -21,9 +21,19 @@ def resolve_failure_options(
     retries_max: int | None = None,
     backoff_ms: int | None = None,
     transient: TransientErrors | None = None,
+    outage_failures_max: int | None = None,
 ) -> FailureOptions:
-    """Return an agent's error-handling options. Arguments that are None use ``settings``."""
+    """Return an agent's error-handling options. Arguments that are None use ``settings``.
+
+    ``outage_failures_max`` is that of the `RunMode`. It limits only the default wait for outages.
+    """
     on_error = policy or settings.on_error
+    # `transient=()` turns the default off, and `is_transient_error` asks for it explicitly.
+    is_default = transient is None or (bool(transient.named) and not transient.needs_evidence)
+    if is_default and on_error is OnError.RETRY and outage_failures_max != 0:
+        transient = TransientErrors(transient.named if transient else (), needs_evidence=True)
+    else:
+        outage_failures_max = None
     retries_max = settings.retries_max if retries_max is None else retries_max
     backoff_ms = settings.retry_backoff_ms if backoff_ms is None else backoff_ms
     retrying = FailureOptions(
@@ -33,6 +43,7 @@ def resolve_failure_options(
         backoff_s_max=max(RETRY_BACKOFF_S_MAX, backoff_ms / 1000),
         classify_error=transient,
         needs_evidence=transient is not None and transient.needs_evidence,
+        outage_failures_max=outage_failures_max,
     )
     if on_error in {OnError.RETRY, OnError.WAIT}:
         return retrying

@@ -1,4 +1,4 @@
-"""Applies an agent's ``transient=`` to an error, and reads the error's ``Retry-After``."""
+"""Decides which errors an agent waits for, and reads an error's ``Retry-After``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from onceflow.engine.failures.client_errors import (
 )
 from onceflow.engine.failures.timeout_errors import is_missing_ack_error
 from onceflow.environment import env
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, RowsRefused
 from onceflow.limits import RETRY_AFTER_S_MAX
 
 _CAUSES: Final[dict[ServiceError | None, FailureCause]] = {
@@ -40,10 +40,10 @@ def is_transient_error(error: BaseException) -> bool:
     It knows the errors of aiohttp, httpx, requests, gRPC, botocore, the OpenAI and Anthropic
     clients, psycopg, asyncpg, PyMySQL, SQLAlchemy, Django and redis.
 
-    Pass this function itself to `App.agent` as `transient=`. The agent then also waits after a
-    timeout or a status 500, for which the function returns False because a record can cause them
-    too. If a record keeps failing in such a way while the agent's other calls succeed, `on_error`
-    applies to it.
+    With the default `on_error="retry"`, agents wait for these errors, and also after a timeout or a
+    status 500, for which the function returns False. If a record keeps failing while the agent's
+    other calls succeed, `on_error` applies to it. For the same behaviour under another policy, pass
+    this function itself to `App.agent` as `transient=`.
 
     Args:
         error: The exception. Those from which it was raised (`raise ... from`) count too.
@@ -52,8 +52,11 @@ def is_transient_error(error: BaseException) -> bool:
 
 
 def find_failure_cause(error: BaseException) -> FailureCause | None:
-    """Return what ``transient=is_transient_error`` makes of an error; None if it does not wait."""
-    return None if is_missing_ack_error(error) else _CAUSES.get(classify_client_error(error))
+    """Return what an error says about a service, or None if it is not worth waiting for."""
+    # A sink has already told its outages from the rows that it rejects.
+    if is_missing_ack_error(error) or isinstance(error, RowsRefused):
+        return None
+    return _CAUSES.get(classify_client_error(error))
 
 
 def read_retry_after_s(error: BaseException, limit_s: float = RETRY_AFTER_S_MAX) -> float:
@@ -98,7 +101,7 @@ class TransientErrors:
     """An agent's ``transient=``. Calling it classifies an error, and never raises.
 
     Fields:
-        named: the program's own classes and predicates, whose errors count as outages.
+        named: the program's own classes and predicates, whose errors are awaited without limit.
         needs_evidence: whether it includes `is_transient_error`.
     """
 
@@ -107,11 +110,12 @@ class TransientErrors:
 
     def __call__(self, error: BaseException) -> TransientFailure | None:
         cause = FailureCause.OUTAGE
-        for each in _walk_leaves(error, self._is_named):
+        unnamed = [*_walk_leaves(error, self._is_named)]
+        for each in unnamed:
             if not self.needs_evidence or (found := find_failure_cause(each)) is None:
                 return None
             cause = max(cause, found)
-        return TransientFailure(cause, read_retry_after_s(error, math.inf))
+        return TransientFailure(cause, read_retry_after_s(error, math.inf), is_named=not unnamed)
 
     def _is_named(self, error: BaseException) -> bool:
         return any(_passes(test, error) for test in self.named)

@@ -353,7 +353,10 @@ class EngineRuntime(EngineComponents):
         records.
         """
         policy = self.failures.policy
-        policy.default = resolve_failure_options(self.context.settings)
+        failures_max = self.context.mode.outage_failures_max
+        policy.default = resolve_failure_options(
+            self.context.settings, outage_failures_max=failures_max
+        )
         for name, agent in self.app.agents.items():
             policy.options[name] = resolve_failure_options(
                 self.context.settings,
@@ -361,6 +364,7 @@ class EngineRuntime(EngineComponents):
                 agent.retries_max,
                 agent.retry_backoff_ms,
                 agent.transient,
+                failures_max,
             )
             if self.context.topology.has_event_time and _may_repartition(agent):
                 self.context.topology.pending_repartitions.add(name)

@@ -96,8 +96,9 @@ class WorkerStallMonitor:
                 error=why,
                 meaning="the worker is stalled and reports that it is not ready; no data is lost. "
                 "It exits if the stall continues and a restart could help",
-                action="remove the cause of the last error; a record that keeps failing may reach "
-                "on_error later. See 'onceflow docs error-handling#outage-or-bad-record'"
+                action="remove the cause of the last error. If the record itself is bad, catch the "
+                "error in the agent, or pass transient=() to give it up after its retries. "
+                "See 'onceflow docs error-handling#outage-or-bad-record'"
                 if isinstance(stall.item, Partition)
                 and self.failures.policy.is_waiting_for_service(stall.item)
                 else "see 'onceflow docs troubleshooting'",

@@ -55,9 +55,7 @@ class UnreadableRecordHandler:
             self.metadata.put_once(kinds.BACKFILL_FAILURE, key, place)
             if table.name not in followed:
                 agent = str(table.follower)
-                text = self.dead_letters.store_error(
-                    run.partition, offset, agent, error, is_retriable=False
-                )
+                text = self.dead_letters.store_error(run.partition, offset, agent, error)
                 action = self.policy.get_options(agent).action
                 reasons.setdefault(action, {})[agent] = text.reason
         for action, agents in reasons.items():

@@ -49,15 +49,15 @@ def about(seconds):
     return pytest.approx(seconds, abs=3)
 
 
-@pytest.mark.parametrize("failure", [QUOTA, UNKNOWN])
+@pytest.mark.parametrize("failure", [OUTAGE, QUOTA, UNKNOWN])
 def test_a_record_that_fails_among_successes_is_at_fault(failure):
     agent = Agent()
     assert agent.fail_until_blamed([0], failure, agent.succeed) == about(WAIT_S_MIN[failure.cause])
 
 
-def test_a_known_outage_is_never_put_down_to_a_record():
+def test_a_named_error_is_never_put_down_to_a_record():
     agent = Agent()
-    assert agent.fail_until_blamed([0], OUTAGE, agent.succeed) is None
+    assert agent.fail_until_blamed([0], OUTAGE._replace(is_named=True), agent.succeed) is None
 
 
 def test_a_retry_after_is_believed_for_an_hour_beyond_its_delay():
@@ -70,9 +70,15 @@ def test_cache_hits_do_not_show_that_the_service_is_up():
     assert agent.fail_until_blamed([0], QUOTA, lambda: agent.succeed(took_s=0.0001)) is None
 
 
+@pytest.mark.parametrize("failure", [OUTAGE, UNKNOWN])
 @pytest.mark.parametrize(("records", "factor"), [(1, 1), (2, 4), (3, 16)])
-def test_without_other_calls_records_that_fail_together_wait_longer(records, factor):
-    assert Agent().fail_until_blamed(range(records), UNKNOWN) == about(factor * LONE_WAIT_S)
+def test_an_overtaken_record_waits_longer_the_more_records_fail_later(failure, records, factor):
+    agent = Agent()
+    agent.call(0, failure)
+    agent.succeed(3)
+    offsets = [*range(1, records + 1), 0]
+    assert agent.fail_until_blamed(offsets, failure) == about(factor * LONE_WAIT_S)
+    assert not agent.evidence.is_at_fault((PARTITION, 1))
 
 
 @pytest.mark.parametrize("took_s", [0.0001, 0.1])
@@ -81,11 +87,12 @@ def test_one_recovered_record_does_not_make_the_others_fail_alone(took_s):
     for offset in range(4):
         agent.call(offset, UNKNOWN)
     agent.call(3, took_s=took_s)
-    assert agent.fail_until_blamed(range(3), UNKNOWN) > 15 * LONE_WAIT_S
+    assert agent.fail_until_blamed(range(3), UNKNOWN) is None
 
 
-def test_without_other_calls_a_rate_limit_is_awaited_without_limit():
-    assert Agent().fail_until_blamed([0], QUOTA) is None
+@pytest.mark.parametrize("failure", [OUTAGE, QUOTA, UNKNOWN])
+def test_without_other_calls_a_record_waits_without_limit(failure):
+    assert Agent().fail_until_blamed([0], failure) is None
 
 
 def test_the_last_unfinished_record_is_at_fault_if_later_calls_have_succeeded():
@@ -104,17 +111,6 @@ def test_slow_successes_from_before_an_outage_are_no_evidence():
             agent.evidence.end(running.pop(), agent.now_s, has_succeeded=True)
 
     assert agent.fail_until_blamed([0], QUOTA, finish_one) is None
-
-
-def test_frequent_bad_records_shorten_the_wait_until_an_outage_restores_it():
-    agent, waits_s = Agent(), []
-    for offset in range(20):
-        waits_s.append(agent.fail_until_blamed([offset], UNKNOWN))
-        agent.succeed()
-    assert waits_s[-1] < 2
-    assert sum(waits_s) < 2.2 * LONE_WAIT_S
-    agent.fail_until_blamed([20], UNKNOWN)
-    assert agent.fail_until_blamed([21], UNKNOWN) == about(4 * LONE_WAIT_S)
 
 
 @pytest.mark.parametrize("rate", [0.1, 0.5, 0.9, 0.99])

@@ -147,11 +147,6 @@ ADVICE = {
         loop="_ in stream",
     ),
     "windows_never_close": Program("count().tumbling(60)"),
-    "outage_not_awaited": Program(
-        body="raise ConnectionError",
-        steps=at(*range(5)),
-        settings=(("on_error", "skip"), ("retries_max", 0)),
-    ),
     "idempotency_key_shared": Program(
         "@app.agent(usage)\nasync def refund(stream):\n"
         "    async for _ in stream:\n        faust.current_event().idempotency_key()",

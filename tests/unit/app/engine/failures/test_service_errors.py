@@ -75,6 +75,41 @@ async def test_invalid_options_are_rejected(options):
         onceflow.App("shop").agent("in", **options)(lambda stream: stream)
 
 
+@pytest.mark.parametrize("style", ["plain", "ahead", "sink", "timer"])
+@pytest.mark.parametrize(
+    ("error", "failures", "is_lost"),
+    [(ConnectionError, 8, False), (ConnectionError, 99, True), (TimeoutError, 4, True)],
+)
+async def test_a_unit_test_rides_out_a_short_outage_and_gives_up_soon(
+    tmp_path, style, error, failures, is_lost
+):
+    app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=1)
+    errors, accepted = [error] * failures, []
+
+    async def call(value):
+        if errors:
+            raise errors.pop()
+        accepted.append(value)
+
+    timers = app.Timers("due", on_due=lambda *_: [1], sink=[call])
+    options = {"ahead": {"ahead": call}, "sink": {"sink": [call]}}.get(style, {})
+
+    @app.agent(app.topic("in", key_type=str, value_type=int), **options)
+    async def ask(stream):
+        async for value in stream:
+            if style == "plain":
+                await call(value)
+            elif style == "timer":
+                timers.set("k", at=1000)
+            yield value
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("in", 1, key="k", timestamp=1000)
+        await driver.finish()
+        assert len(driver.outputs("shop-dead-letter")) == is_lost
+    assert accepted == [1] * (not is_lost)
+
+
 @pytest.mark.parametrize("style", ["plain", "sending", "ahead"])
 async def test_transient_errors_use_up_no_retries(tmp_path, style):
     app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=1, retries_max=1)
