@@ -159,10 +159,10 @@ def leader_epoch(kafka, topic):
     return -1 if epoch is None else epoch
 
 
-def sums_of_a_worker(kafka, directory, app, count):
+def sums_of_a_worker(kafka, directory, app, count, **environ):
     """Return what a new worker emits, which has to end a forgotten transaction first."""
     program = Program(directory, SOURCE, bootstrap=kafka.bootstrap, app_id=app)
-    worker = program.start("w0")
+    worker = program.start("w0", **environ)
     try:
         rows = program.wait_values(f"sums-{app}", count)
         assert "transaction_forgotten" in worker.log()
@@ -209,7 +209,8 @@ def test_a_worker_ends_a_hanging_transaction_that_blocks_only_its_metadata_recor
     create(cluster, only_at_away(topic, **{"cleanup.policy": "compact"}))
     confirm(cluster, writer_of(cluster, "noted"), topic, (note.key, note.value))
 
-    assert sums_of_a_worker(cluster, tmp_path, "noted", 5) == [0, 1, 3, 6, 10]
+    one_replica = {"TOPIC_REPLICATION_FACTOR": "1"}
+    assert sums_of_a_worker(cluster, tmp_path, "noted", 5, **one_replica) == [0, 1, 3, 6, 10]
 
 
 @pytest.mark.long

@@ -154,7 +154,7 @@ def table_behind_calls(bank):
 def _declare_calls(bank, get_seconds, app, topic):
     out = topic("out")
 
-    @app.agent(topic("in"), concurrency=8, retries_max=1)
+    @app.agent(topic("in"), concurrency=8, retries_max=1, transient=())
     async def call(stream):
         async for key, n in stream.items():
             await bank.call(n, get_seconds(n))

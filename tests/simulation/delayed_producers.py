@@ -143,13 +143,13 @@ def disorder(shop):
 
 
 def slow_payments(shop):
-    """Each order is paid after a second, but the payments arrive 10 s later."""
+    """Each order is paid after a second, but the payments arrive 12 s later."""
     shop.start()
-    for second in range(16):
+    for second in range(18):
         if second < 5:
             shop.send(0, key=b"%d" % second)
-        if second >= 11:
-            shop.send(0, 10, "payments", b"%d" % (second - 11))
+        if second >= 13:
+            shop.send(0, 12, "payments", b"%d" % (second - 13))
         shop.simulation.sleep(1)
 
 

@@ -20,7 +20,9 @@ class SlowShop(outbox_recovery.Shop):
         def make_app():
             app = onceflow.App("shop", topic_partitions=8, **settings)
             source, counts = app.topic("in"), app.Table("counts", default=int)
-            uses = {"uses": [counts], "order": "time"} if is_merged else {}
+            # Without transient=(), a timeout would count as an outage.
+            timed = {"transient": ()} if is_merged else {}
+            uses = {"uses": [counts], "order": "time", **timed} if is_merged else {}
             app.agent(source, sink=[app.topic("out")], concurrency=concurrency, **uses)(classify)
 
             async def count(stream):
@@ -30,7 +32,7 @@ class SlowShop(outbox_recovery.Shop):
                     counts[key] += 1
                     on_count()
 
-            app.agent(source)(count)
+            app.agent(source, **timed)(count)
             if is_merged:
                 app.agent(app.topic("other"), name="other")(count)
             return app

@@ -13,6 +13,7 @@ from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.kafka import changelog_reader
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.kafka.configuration import ClientConfig
 from onceflow.operate import lag
 from onceflow.operate.dlq import redrive
 from onceflow.operate.dlq.dead_letters import (
@@ -148,7 +149,8 @@ def find_ready_dead_letters(log, app_id):
     """Return the dead-letter queue and its records that are ready for replay."""
     dead, notes = f"{app_id}-dead-letter", f"{app_id}-dead-letter-replayed"
     log.create(notes, 1, {})
-    box = DeadLetterQueue(app_id, None, dead, f"id-{dead}", 1, notes, has_notes=True)
+    config = ClientConfig("memory:1")
+    box = DeadLetterQueue(app_id, config, dead, f"id-{dead}", 1, notes, has_notes=True)
     letters = list(box.read_dead_letters(None, lambda *_: None))
     counts = {p.topic: 1 + p.number for p in sorted(log.all_partitions())}
     plan = redrive.plan_redrive(letters, box.read_receipts(), counts, lambda _: True)
