@@ -477,7 +477,7 @@ class Stream(UnsupportedJoinsMixin[V_co]):
                 if channel.cursor.turns is not None:
                     begin_turn(channel.cursor.turns, event, stop)
                 self.events_total += stop - start
-                if hooks:
+                if hooks and hooks.if_needed():
                     hooks.on_records_in(
                         [RecordEvent(channel, batch, n, None) for n in range(start, stop)]
                     )
