@@ -190,7 +190,6 @@ def build_try_mode(test: RunMode) -> RunMode:
             "retries_max": 0,  # The user waits for the error.
             "strict": False,  # The command lists all diagnostics.
         },
-        outage_failures_max=0,  # As for `retries_max`.
         waits_for_full_lists=False,  # The next line is fed only after the results of this one.
     )
 
@@ -214,7 +213,7 @@ def build_replay_mode(
             "record_timeout_s": DEBUGGER_TIMEOUT_S,
             "shadow_calls": ShadowCalls.ALLOW if with_calls else ShadowCalls.REFUSE,
         },
-        outage_failures_max=0,  # As in ``onceflow try``.
+        outage_failures_max=0,  # The user waits for the error.
         waits_for_full_lists=False,  # The original commit has delivered them.
         waits_for_sources=is_whole,  # Otherwise intermediate topics have their recorded content.
         follows_global_tables=False,  # Replicas stay at the start; lookups find changes in tasks.
