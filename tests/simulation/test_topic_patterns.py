@@ -7,6 +7,7 @@ from simulation.topic_patterns import SCENARIOS
 
 def test_each_record_of_a_pattern_is_processed_once():
     cases = [(name, 0) for name in SCENARIOS]
+    cases += [("an_audit_skips_only_the_original", seed) for seed in (1, 2)]
     results = run_in_subprocesses("simulation.topic_patterns:run_scenario", cases)
     failed = [f"{n}: {e.message}" for n, e in results if isinstance(e, CrashedRunResult)]
     assert not failed, "\n".join(failed)

@@ -183,6 +183,8 @@ class ReplayCheckpointer(EpochListener):
         self._moves = 0
         self._last_commit: tuple[int, Mapping[Partition, int]] = (0, {})
         """The wall-clock time and the input offsets of the last committed transaction."""
+        self._topics = self._checkpointed_topics = offset_backup.topics
+        """The topics at the last commit and checkpoint. A pattern's topic may be recreated."""
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
@@ -272,6 +274,7 @@ class ReplayCheckpointer(EpochListener):
         is_due = (
             is_last
             or offsets.keys() != self._last_checkpoint[1].keys()
+            or self._topics != self._checkpointed_topics
             or wall_ms() - self._last_checkpoint[0] >= CHECKPOINT_INTERVAL_MS
             or self._moves > _MOVES_MAX
         )
@@ -294,7 +297,9 @@ class ReplayCheckpointer(EpochListener):
             del self._steps[: self._taken]
             self._sorts = {}
             self._last_checkpoint, self._moves, self._taken = self._last_commit, 0, None
+            self._checkpointed_topics = self._topics
         self._last_commit = wall_ms(), ended.offsets
+        self._topics = self._offset_backup.topics
         self._sorts |= {(each, at.position): at for each, at in self._sort_states.items()}
         self._add_epoch_steps(self._last_commit[0], ended)
 
@@ -346,9 +351,7 @@ class ReplayCheckpointer(EpochListener):
             for source in self._state_registry.list_state_sources()
             if task.store is not None and source.partition_count == task.id.partition_count
         }
-        topics = {
-            n: (at.topic_id, at.partition_count) for n, at in self._offset_backup.topics.items()
-        }
+        topics = {name: (at.topic_id, at.partition_count) for name, at in self._topics.items()}
         # A task's `partitions` lack those of a topic that was subscribed to after it had opened.
         grouped = group_by_task(committed.keys(), self._context.topology.partition_counts)
         offsets = {each: committed[each] for task in tasks for each in sorted(grouped[task.id])}
