@@ -72,9 +72,9 @@ async def test_a_sensor_is_notified_when_each_record_starts_and_ends(tmp_path):
 def test_an_application_without_a_custom_sensor_has_no_sensor_overhead():
     app, _ = an_app()
     stream = SimpleNamespace(reader=SimpleNamespace(agent=""))
-    assert SensorHooks.for_stream(app, stream) is None
+    assert SensorHooks.for_stream(app, stream).if_needed() is None
     app.sensors.add(faust.Sensor())
-    assert SensorHooks.for_stream(app, stream) is None
+    assert SensorHooks.for_stream(app, stream).if_needed() is None
 
 
 @pytest.fixture
