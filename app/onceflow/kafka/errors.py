@@ -556,8 +556,8 @@ class ConnectionMonitor:
 
     Attributes:
         count: The number of errors so far. Only the thread that polls the client changes it.
-        last: The latest error. A rejected login is not overwritten by the "all brokers down" error
-            that follows it.
+        last: The latest error. A rejected login or an untrusted certificate is not overwritten by
+            the "all brokers down" error that follows it.
         last_s: The monotonic time at which the latest error was reported.
     """
 
@@ -574,7 +574,7 @@ class ConnectionMonitor:
         is_login = self._is_login_rejected or (
             self.last is not None and self.last.code() == _K._RETRY
         )
-        if error.code() != KafkaError._ALL_BROKERS_DOWN or not is_login:
+        if error.code() != KafkaError._ALL_BROKERS_DOWN or not (is_login or self._is_untrusted):
             self.last = error
         if self._forward is not None:
             self._forward(error)
@@ -582,6 +582,10 @@ class ConnectionMonitor:
     @property
     def _is_login_rejected(self) -> bool:
         return self.last is not None and is_rejected_login(self.last)
+
+    @property
+    def _is_untrusted(self) -> bool:
+        return self.last is not None and "certificate verify failed" in self.last.str()
 
     def get_auth_error(self, operation: str) -> OnceflowError | None:
         """Return a ConfigError if the client's last error is a rejected login; otherwise None."""
@@ -616,8 +620,7 @@ class ConnectionMonitor:
         if auth_error is not None:
             return auth_error
         detail = f" Last client error: {self.last.str()}." if self.last is not None else ""
-        is_untrusted = "certificate verify failed" in detail
-        remedy = _UNTRUSTED_BROKER_REMEDY if is_untrusted else _UNREACHABLE_BROKER_REMEDY
+        remedy = _UNTRUSTED_BROKER_REMEDY if self._is_untrusted else _UNREACHABLE_BROKER_REMEDY
         return Unreachable(
             f"{operation}: no response within {timeout_s:g} s. No data is lost.{detail} {remedy}"
         )

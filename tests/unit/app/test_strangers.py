@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import faust
 import psycopg
 import pytest
+from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 from faust.auth import GSSAPICredentials, SASLCredentials
 from faust.types.auth import AuthProtocol
@@ -391,6 +392,7 @@ def test_an_untrusted_broker_is_reported_with_both_remedies(authorities):
         while not monitor.count:
             client.poll(1)
         del client
+    monitor(KafkaError(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down"))  # It may follow.
     message = redact_text(str(monitor.build_timeout_error("cluster id", 1)))
     assert "set ssl.ca.location" in message
     assert "enable.ssl.certificate.verification=false" in message
