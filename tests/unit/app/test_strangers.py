@@ -383,6 +383,13 @@ def test_the_credentials_of_faust_use_tls_unless_the_user_chooses_plaintext():
     assert protocol(login) == "SASL_PLAINTEXT"
 
 
+def test_an_untrusted_certificate_is_remembered_if_it_comes_as_a_transport_error():
+    monitor = ConnectionMonitor()
+    monitor(KafkaError(KafkaError._TRANSPORT, "SSL routines::certificate verify failed"))
+    monitor(KafkaError(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down"))
+    assert "set ssl.ca.location" in str(monitor.build_timeout_error("cluster id", 1))
+
+
 def test_an_untrusted_broker_is_reported_with_both_remedies(authorities):
     ours, others = authorities
     monitor = ConnectionMonitor()
@@ -392,7 +399,6 @@ def test_an_untrusted_broker_is_reported_with_both_remedies(authorities):
         while not monitor.count:
             client.poll(1)
         del client
-    monitor(KafkaError(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down"))  # It may follow.
     message = redact_text(str(monitor.build_timeout_error("cluster id", 1)))
     assert "set ssl.ca.location" in message
     assert "enable.ssl.certificate.verification=false" in message
