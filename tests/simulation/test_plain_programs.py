@@ -68,6 +68,13 @@ PUNCTUAL = {
         9800039,
         "new_topic tumbling_windows hopping_windows chained_windows running_totals time_field",
     ),
+    "first results neither end the pause of the input, nor set a delay": (
+        10700338,
+        (
+            "dormant_topic new_topic hopping_windows chained_windows running_totals time_field "
+            "relayed duplicates disorder"
+        ),
+    ),
 }
 """For each rule, a seed that breaks without it, and the features that it drew."""
 

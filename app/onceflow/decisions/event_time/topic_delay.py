@@ -29,10 +29,14 @@ from onceflow.decisions.event_time.watermarks import (
 
 
 class SiblingSnapshot(NamedTuple):
-    """The committed offset and the watermark of one partition of the topic."""
+    """The committed offset and the watermark of one partition of the topic.
+
+    A partition that ``gets_results`` of windows or timers has new records even if all input pauses.
+    """
 
     offset: int | None
     watermark_ms: int | None
+    gets_results: bool = False
 
 
 class TopicDelayEstimator[K: Hashable]:
@@ -78,10 +82,12 @@ class TopicDelayEstimator[K: Hashable]:
             default=0,
         )
         age_ms, has_moved = max(0, wall_ms - self._newest_ms), self._newest_ms != before_ms
-        if (offsets := {each: at.offset for each, at in siblings.items()}) != self._offsets:
-            self._offsets, self._paused_ms, self._sibling_lag_ms = offsets, now_ms, None
+        if self._ends_pause(siblings):
+            self._paused_ms = now_ms
+            self._sibling_lag_ms = None
         elif has_moved and age_ms <= HOLD_MS_MAX:
             self._sibling_lag_ms = min(age_ms, self._sibling_lag_ms or age_ms)
+        self._offsets = {each: at.offset for each, at in siblings.items()}
         delay_ms = (self._sibling_lag_ms or 0) // IDLE_LAG_FACTOR
         is_idle = now_ms - self._paused_ms >= self._idle_timeout.idle_ms_before_advancing(delay_ms)
         self._idle_lag_ms = self._sibling_lag_ms if is_idle else None
@@ -89,6 +95,18 @@ class TopicDelayEstimator[K: Hashable]:
         self._moved_ms = now_ms if has_moved else self._moved_ms
         if has_moved or now_ms - self._moved_ms > self._idle_timeout.idle_after_ms:
             self._add_sample(now_ms, age_ms)
+
+    def _ends_pause(self, siblings: Mapping[K, SiblingSnapshot]) -> bool:
+        """Return whether there are new records, other than results that trail the newest input."""
+        if siblings.keys() != self._offsets.keys():
+            return True
+        is_input_ahead = any(
+            not at.gets_results and at.watermark_ms == self._newest_ms for at in siblings.values()
+        )
+        return any(
+            at.offset != self._offsets[each] and not (at.gets_results and is_input_ahead)
+            for each, at in siblings.items()
+        )
 
     def _add_sample(self, now_ms: int, age_ms: int) -> None:
         since_ms = now_ms

@@ -224,15 +224,17 @@ class Progress(NamedTuple):
             return self.limit_ms
         return None if self.spare_ms is None else self.limit_ms and self.limit_ms + self.spare_ms
 
-    def without_sender_lag(self, age_ms: int) -> int:
+    def without_sender_lag(self, age_ms: int, time_ms: int | None = None) -> int:
         """Return the part of a live result's age that the watermark of its stage does not explain.
 
         ``limit_ms`` waits for that stage. If its lag counted as delay, each stage would triple it.
+        ``time_ms`` is the time of the result, if an earlier transaction has measured its age.
         """
         if not (self.has_results and self.limit_ms) or age_ms > HOLD_MS_MAX:
             return age_ms
-        wall_ms = (self.latest_ms or 0) + (self.latest_age_ms or 0)
-        return min(age_ms, max(0, age_ms - (wall_ms - self.limit_ms)))
+        if time_ms is None:
+            time_ms = (self.latest_ms or 0) + (self.latest_age_ms or 0) - age_ms
+        return min(age_ms, max(0, self.limit_ms - time_ms))
 
     @property
     def newest_age_ms(self) -> int:
@@ -450,6 +452,10 @@ class InputWatermark(Struct, frozen=True):
             return structs.replace(
                 self,
                 watermark_ms=self._cap_watermark_at_limit(reached_ms, progress),
+                # The first results can arrive before the watermark of their stage is known.
+                estimated_delay_ms=progress.without_sender_lag(
+                    self.estimated_delay_ms, self.latest_record_ms
+                ),
                 topic_lag_ms=None if topic_ms is None else progress.prior_age_ms,
                 sender_ms=progress.sender_ms,
                 is_unused=progress.is_unused,

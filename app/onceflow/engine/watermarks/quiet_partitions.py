@@ -180,11 +180,14 @@ class QuietPartitions:
     def add_poll(self, markers: Mapping[Partition, CommittedOffset], now_ms: int) -> None:
         """Update the estimates. Call this about once a second."""
         self._track_commits(markers, now_ms)
+        results = self._flow.result_topics if self._flow else ()
 
         @cache
         def describe(topics: frozenset[str]) -> dict[Partition, SiblingSnapshot]:
             return {
-                each: SiblingSnapshot(markers[each].offset, self._get_reached_ms(each, topics))
+                each: SiblingSnapshot(
+                    markers[each].offset, self._get_reached_ms(each, topics), each.topic in results
+                )
                 for each in markers.keys() & self._list_partitions(topics)
             }
 

@@ -54,3 +54,18 @@ def test_a_paused_topic_is_followed_once_a_sibling_has_advanced_without_a_record
     assert set(list_lags_s(range(4, 300), has_records=False)) == {None}
     lags_s = list_lags_s([*range(4, 13), *range(12, 30)], has_records=False)
     assert lags_s == [None] * 9 + [12] * 18, "the sibling need not commit again"
+
+
+@pytest.mark.parametrize(("input_age_s", "lag_s"), [(30, 30), (86_400, None)])
+def test_results_end_a_pause_only_if_they_are_ahead_of_the_input(input_age_s, lag_s):
+    estimator = TopicDelayEstimator(
+        PartitionIdleTimeout(5_000), has_own_samples=False, has_senders=False
+    )
+    for now_s in range(START_S, START_S + 25):
+        siblings = {
+            "input": SiblingSnapshot(7, (now_s - input_age_s) * 1000),
+            "results": SiblingSnapshot(now_s, (now_s - 33) * 1000, gets_results=True),
+        }
+        estimator.add_poll(siblings, now_s * 1000, now_s * 1000)
+    at_ms = estimator.get_watermark_ms(now_s * 1000)
+    assert (at_ms and now_s - at_ms // 1000) == lag_s
