@@ -29,6 +29,7 @@ MAY_NAME_RELEASES = {
     "operate.upgrade.finish": "it finds the topics of a version without a manifest",
     "operate.upgrade.legacy_state_edits": "it finds edits that no metadata record mentions",
     "serialization.tables.unhinted_entries": "it reads entries without state hints",
+    "sinks.iceberg.lost_snapshots": "it reads snapshots without offsets in their summary",
 }
 """The modules of ``onceflow`` that may name a release, each with its reason."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +21,7 @@ from pyiceberg.io import PY_IO_IMPL
 from pyiceberg.manifest import DataFile
 from pyiceberg.partitioning import PartitionSpec
 from pyiceberg.schema import Schema
+from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import Table, TableProperties
 from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.table.update import (
@@ -42,6 +43,7 @@ from onceflow.sinks.iceberg.data_files import plan_uploads
 from onceflow.sinks.iceberg.local_files import SyncedFileIO
 from onceflow.sinks.iceberg.lost_snapshots import SnapshotLineage
 from onceflow.sinks.iceberg.protocol import TableWarning
+from onceflow.sinks.lost_rows import TargetLoss
 from onceflow.sinks.outbox import ProgressMoved
 from onceflow.sinks.write_steps import WriteSteps
 
@@ -219,6 +221,22 @@ class LoadedTable:
             self.on_committed(committed)
         return committed is not None
 
+    def find_loss(self) -> TargetLoss | None:
+        return self.lineage.find_loss(self.table.metadata, self._read_earlier_versions())
+
+    def _read_earlier_versions(self) -> Iterator[TableMetadata]:
+        """Yield the table's former metadata, newest first, until a file is deleted or denied."""
+
+        def read(location: str) -> TableMetadata | None:
+            with suppress(FileNotFoundError, PermissionError):
+                return FromInputFile.table_metadata(self.table.io.new_input(location))
+            return None
+
+        for entry in reversed(self.table.metadata.metadata_log):
+            if (version := self.call(partial(read, entry.metadata_file))) is None:
+                return
+            yield version
+
     def store_loss(self) -> None:
         """Mark the sink's last snapshot as lost, because expiry may remove the evidence."""
         if marker := self.lineage.build_loss_marker(self.table.metadata):
@@ -242,8 +260,8 @@ class LoadedTable:
         with transaction._append_snapshot_producer(summary) as append:  # noqa: SLF001
             for file in files:
                 append.append_data_file(file)
-        snapshot_id = append.snapshot_id if summary else None
-        properties = {**properties, **self.lineage.build_marker(self.table.metadata, snapshot_id)}
+        marker = self.lineage.build_marker(self.table.metadata, properties, append.snapshot_id)
+        properties = {**properties, **marker}
         changed = {key: value for key, value in properties.items() if value is not None}
         if changed:
             transaction.set_properties(changed)

@@ -260,8 +260,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, LossDetectingSink):
         return self._get_progress(self._load_and_compare({}))
 
     def find_loss(self) -> TargetLoss | None:
-        table = self._load_table()
-        return table.lineage.find_loss(table.table.metadata)
+        return self._load_table().find_loss()
 
     def clear_loss(self, changes: ProgressChanges) -> None:
         self._is_clearing_loss = True
@@ -273,7 +272,7 @@ class Iceberg(SnapshotSink, MergingSink, SqlTableSink, LossDetectingSink):
     def _load_and_compare(self, changes: ProgressChanges) -> LoadedTable:
         # A commit is valid only on the version that is checked here, so none follows a gap.
         table = cast("LoadedTable", super()._load_and_compare(changes))
-        if not self._is_clearing_loss and (loss := table.lineage.find_loss(table.table.metadata)):
+        if not self._is_clearing_loss and (loss := table.find_loss()):
             table.store_loss()
             raise build_loss_error(self, loss)
         return table

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pyarrow as pa
 import pytest
 
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import DataAtRisk
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.iceberg import catalog
@@ -31,10 +34,11 @@ def expire(lake, *indexes):
 
 def append_unlabelled(lake, sink, number, offset=None):
     """Append as another writer, or with ``offset`` as a worker that labels no snapshots."""
+    numbers = [] if number is None else [number]
     with lake.table.transaction() as commit:
-        commit.append(pa.table({"id": [number]}))
+        commit.append(pa.table({"id": numbers}, pa.schema({"id": pa.int64()})))
         if offset is not None:
-            rows = {0: sink.progress()[0]._replace(offset=offset)}
+            rows = {0: Progress("t", offset)}
             commit.set_properties(
                 format_progress(Scope.of("cluster", "app").scope, sink.name, rows)
             )
@@ -146,5 +150,68 @@ def test_rollback_of_another_writer_is_no_loss(lake, sink):
     append_unlabelled(lake, sink, 9)
     lake.table.delete("id = 1")
     roll_back(lake, 1)
+    lake.deliver(sink, {"id": 3})
+    assert lake.read_ids() == [1, 2, 3]
+
+
+@pytest.fixture(params=[0, 1], ids=["upgraded", "downgraded"])
+def mixed(request, lake):
+    """A sink with three commits, of which at most the first has a label."""
+    sink = lake.create({"id": pa.int64()})
+    if request.param:
+        lake.deliver(sink, {"id": 1})
+    for number in (1, 2, 3)[request.param :]:
+        append_unlabelled(lake, sink, number, offset=number)
+    return sink
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_rollback_of_unlabelled_deliveries_is_repaired(lake, mixed, index):
+    roll_back(lake, index)
+    append_unlabelled(lake, mixed, 9)
+    assert expect_stop(lake, mixed) == index + 1
+    mixed.clear_loss({0: (mixed.progress()[0], mixed.find_loss().kept[0])})
+    lake.deliver(lake.open(), *[{"id": n} for n in (2, 3, 4)][index:])
+    assert (lake.read_ids(), mixed.find_loss()) == ([1, 2, 3, 4, 9], None)
+
+
+def test_unlabelled_loss_stops_the_sink_without_metadata_files_and_after_expiry(lake, mixed):
+    roll_back(lake, 1)
+    for each in lake.table.metadata.metadata_log:
+        Path(each.metadata_file.removeprefix("file://")).unlink()
+    assert expect_stop(lake, mixed) is None
+    expire(lake, 2)
+    assert expect_stop(lake, mixed) is None
+
+
+def test_rows_behind_an_unlabelled_gap_must_be_rolled_back_too(lake, mixed):
+    roll_back(lake, 1)
+    append_unlabelled(lake, mixed, 4, offset=4)
+    assert expect_stop(lake, mixed) is None
+    roll_back(lake, 1)
+    assert expect_stop(lake, mixed) == 2
+
+
+def test_rollback_of_another_writer_among_unlabelled_deliveries_is_no_loss(lake, mixed):
+    append_unlabelled(lake, mixed, 9)
+    roll_back(lake, 2)
+    lake.deliver(mixed, {"id": 4})
+    assert lake.read_ids() == [1, 2, 3, 4]
+
+
+def test_rollback_of_another_writer_is_no_loss_without_any_history(lake, sink):
+    append_unlabelled(lake, sink, 8)
+    append_unlabelled(lake, sink, 9)
+    roll_back(lake, 2)
+    expire(lake, 0, 1)
+    for each in lake.table.metadata.metadata_log:
+        Path(each.metadata_file.removeprefix("file://")).unlink()
+    assert sink.find_loss() is None
+
+
+def test_loss_that_an_older_release_has_repaired_is_not_repaired_again(lake, sink):
+    roll_back(lake, 0)
+    append_unlabelled(lake, sink, None, offset=1)
+    append_unlabelled(lake, sink, 2, offset=2)
     lake.deliver(sink, {"id": 3})
     assert lake.read_ids() == [1, 2, 3]
