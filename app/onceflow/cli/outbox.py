@@ -219,7 +219,7 @@ def _resolve_losses(
             "partition": number,
             "new offset": row.offset,
             "messages to deliver": _count_messages(runtime, outbox, number, row.offset)
-            + sum(each.number == number for each in missing),
+            + sum(each.number == number for each in missing or ()),
         }
         for outbox, rows, missing in plans
         for number, row in rows.items()

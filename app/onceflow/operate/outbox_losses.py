@@ -33,11 +33,15 @@ if TYPE_CHECKING:
 
 
 class LossPlan(NamedTuple):
-    """The new progress of a sink, and the messages that the command delivers before it."""
+    """The new progress of a sink, and the messages that the command delivers before it.
+
+    Attributes:
+        missing: None unless the command has compared the target's records with the outbox.
+    """
 
     status: OutboxStatus
     rows: Mapping[int, Progress]
-    missing: Sequence[DeliveredMessage] = ()
+    missing: Sequence[DeliveredMessage] | None = None
 
 
 def plan_acceptance(status: OutboxStatus) -> LossPlan:
@@ -73,7 +77,8 @@ def plan_redelivery(
         if problem:
             raise ConfigError(
                 f"{status.topic}[{number}] needs the offset of its first lost message: {problem}. "
-                "Nothing was changed. Add --offset, or continue with --to current."
+                "Nothing was changed. Add --offset, which repeats all later messages, or continue "
+                "with --to current. See 'onceflow docs sinks-iceberg#lost-snapshots'."
             )
     return LossPlan(status, rows)
 
@@ -115,7 +120,8 @@ def execute_loss_plan(plan: LossPlan) -> None:
     status = plan.status
     with closing(status.sink) as sink:
         sink.open(status.scope)
-        if isinstance(sink, Kafka):
+        if isinstance(sink, Kafka) and plan.missing is not None:
             sink.deliver_again(plan.missing)
-        if isinstance(sink, LossDetectingSink):
+            sink.clear_loss({})  # Setting the progress would exempt these messages from a repair.
+        elif isinstance(sink, LossDetectingSink):
             sink.clear_loss({n: (status.partitions[n].row, new) for n, new in plan.rows.items()})

@@ -9,11 +9,12 @@ from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.sinks import Kafka, KafkaRecord
-from simulation.advice.shop import CARDS, follows, topic
+from onceflow.sinks.kafka.topics import TargetTopics
+from simulation.advice.shop import CARDS, follows, interrupt, topic
 from simulation.workers.kafka_sink import MISSING_PARTITION, TARGET
 
 PARTS = 20
-"""The records per payment: more per transaction than the sink samples. Half of them are twins."""
+"""The records per payment. Half of them are twins."""
 
 LOSS = "To deliver the lost rows again"
 
@@ -130,3 +131,136 @@ def expired_target_records_are_not_taken_for_lost(shop):
     ledger.target.clean_logs()
     ledger.lose_a_round()
     assert "retention may have deleted" in shop.follow(shop.read_exit(), "--to lost", code=2)
+
+
+def _declare_routes(app):
+    @app.agent(topic(app, "payments"), sink=[Kafka(TARGET, topic="ledger", name="ledger")])
+    async def export(stream):
+        async for name, numbers in stream.items():
+            yield [KafkaRecord(name, partition=number) for number in numbers]
+
+
+class _Routes(_Ledger):
+    """An input record lists the target partitions that get its key as their value."""
+
+    def __init__(self, shop, workers=1):
+        self.shop, self.target = shop, shop.simulation.add_cluster(TARGET)
+        self.target.create_topic("ledger", 3, {"retention.ms": "600000"})
+        shop.deploy(_declare_routes, outbox_retention="5m")
+        self.workers = [shop.start(), *(shop.start(shop.add_machine()) for _ in range(1, workers))]
+        self.sent = [], [], []
+        shop.sleep(20)
+
+    def send(self, name, numbers, source=0):
+        self.shop.kafka.append(
+            "payments", name.encode(), json.dumps(numbers).encode(), partition=source
+        )
+        for number in numbers:
+            self.sent[number].append(name)
+        self.shop.sleep(2)
+
+    def read_names(self, number):
+        return [json.loads(value) for _, _, value in self.read_partition(number)]
+
+    def lose(self, number, count=1):
+        self.target.truncate(Partition("ledger", number), self.read_partition(number)[-count][0])
+
+    def repair(self):
+        self.shop.wait(lambda: all(each.process is None for each in self.workers))
+        self.shop.follow(self.shop.read_exit(), "--to lost")
+        self.workers = [self.shop.start()]
+        self.shop.sleep(40)
+        assert self.shop.worker.process is not None
+        assert tuple(map(self.read_names, range(3))) == self.sent
+
+
+@follows(LOSS)
+def one_record_of_a_large_transaction_is_lost(shop):
+    routes = _Routes(shop)
+    routes.send("a", [0, 1, *[0] * 300])
+    routes.lose(1)
+    routes.send("b", [0, 1, *[0] * 300])
+    routes.repair()
+
+
+@follows(LOSS)
+def another_worker_refills_the_lost_offsets(shop):
+    routes = _Routes(shop, workers=2)
+    routes.send("a", [0])
+    routes.lose(0)
+    routes.send("b", [0] * 5, source=1)
+    routes.repair()
+
+
+@follows(LOSS)
+def target_loses_records_while_no_worker_runs(shop):
+    routes = _Routes(shop)
+    routes.send("a", [0, 1])
+    shop.stop()
+    routes.lose(1)
+    shop.run("outbox status MODULE:APP")
+    assert "went back" in shop.output
+    shop.sleep(400)  # Longer than the outbox's retention.
+    shop.start()
+    routes.repair()
+
+
+@follows(LOSS)
+def equal_records_return_to_their_own_partitions(shop):
+    routes = _Routes(shop)
+    routes.send("a", [0, 1, 2])
+    routes.lose(0)
+    routes.repair()
+
+
+@follows(LOSS)
+def repeated_records_are_lost_again(shop):
+    routes = _Routes(shop)
+    routes.send("a", [0])
+    routes.lose(0)
+    routes.repair()
+    routes.lose(0)
+    routes.repair()
+
+
+@follows(LOSS)
+def expired_idle_partition_does_not_prevent_the_repair(shop):
+    routes = _Routes(shop)
+    routes.send("old", [2])
+    shop.sleep(700)
+    routes.target.clean_logs()
+    routes.sent[2].clear()
+    routes.send("a", [0])
+    routes.lose(0)
+    routes.repair()
+
+
+@follows(LOSS)
+def lost_commit_marker_matters_only_before_an_abort(shop):
+    routes = _Routes(shop)
+
+    def lose_marker():
+        routes.target.truncate(Partition("ledger", 0), routes.read_partition(0)[-1][0] + 1)
+
+    routes.send("a", [0])
+    lose_marker()
+    routes.send("b", [0])
+    shop.sleep(40)
+    assert routes.read_names(0) == ["a", "b"]
+    lose_marker()
+    shop.before(TargetTopics, "check_ids", interrupt)
+    routes.send("c", [0])
+    routes.repair()
+
+
+@follows()
+def retention_and_compaction_of_the_target_are_no_loss(shop):
+    ledger = _Ledger(shop, {"cleanup.policy": "compact,delete", "retention.ms": "30000"})
+    for _ in range(2):
+        ledger.target.clean_logs()
+        shop.stop()
+        shop.start()
+        shop.sleep(40)
+    assert not ledger.read()
+    shop.pay()
+    assert ledger.read().total() == PARTS * len(CARDS)

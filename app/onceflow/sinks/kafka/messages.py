@@ -125,6 +125,13 @@ def _to_milliseconds(timestamp: object) -> int:
     return milliseconds
 
 
+def choose_partition(record: SerializedRecord, outbox_number: int, count: int) -> int | None:
+    """Return a record's partition in a topic with ``count`` of them, unless its key decides."""
+    if record.partition is None and record.key is None:  # A random one would lose the order.
+        return outbox_number % count
+    return record.partition
+
+
 def decode_message(message: bytes) -> SerializedRecord:
     """Return the record of an outbox message; raise `SerializationError` if it is malformed."""
     try:

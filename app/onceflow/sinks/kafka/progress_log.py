@@ -30,6 +30,9 @@ from onceflow.limits import OUTBOX_POLL_S, RESTORE_POLL_RECORDS
 
 WRITER_HEADER: Final = "transactional.id"
 
+ENDS_PREFIX: Final = b"ends/"
+"""Begins the keys whose values are valid whatever the outcome of their transaction."""
+
 _READING: Final = BATCH_READING | {"fetch.wait.max.ms": "100", "fetch.min.bytes": "1"}
 """A reader passes a final transaction marker only with an empty fetch, which takes this long."""
 
@@ -55,6 +58,7 @@ class ProgressLog:
         self._appended: dict[bytes | None, tuple[int, bytes | None]] = {}
         self._own: dict[bytes | None, tuple[int, bytes | None]] = {}
         """This writer's commits, which another worker's open transaction may hide from readers."""
+        self._new_ends: dict[bytes, bytes | None] = {}
 
     def list_keys(self, prefix: bytes | tuple[bytes, ...]) -> list[bytes]:
         """Return the keys with this prefix, including deleted and uncommitted ones."""
@@ -63,6 +67,11 @@ class ProgressLog:
     def get(self, key: bytes) -> bytes | None:
         """Return the committed value of a resolved key."""
         return self._own[key][1] if self.is_own(key) else self._values.get(key)
+
+    def take_ends(self, prefix: bytes) -> list[bytes]:
+        """Return the values with this key prefix that were read since the last call."""
+        found, self._new_ends = self._new_ends, {}
+        return [value for key, value in found.items() if value and key.startswith(prefix)]
 
     def is_own(self, key: bytes) -> bool:
         """Return whether the last known record of a key is one that this writer has committed."""
@@ -138,6 +147,9 @@ class ProgressLog:
         runs = self._uncommitted.poll(RESTORE_POLL_RECORDS, OUTBOX_POLL_S)
         for run in runs:
             self._last_offsets.update(zip(run.keys, run.offsets, strict=True))
+            for key, value in zip(run.keys, run.values, strict=True):
+                if key and key.startswith(ENDS_PREFIX):
+                    self._new_ends[key] = value
             for key, offset, headers in zip(run.keys, run.offsets, run.headers or (), strict=False):
                 self._writers[key, dict(headers or ()).get(WRITER_HEADER)] = offset
         return runs

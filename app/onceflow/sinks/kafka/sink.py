@@ -4,6 +4,7 @@ progress/<scope>/<sink>/<partition>                      JSON: `_StoredProgress`
 rejected/<scope>/<sink>/<partition>/<offset>/<topic id>  MessagePack: `RefusedMessage`
 lost/<scope>/<sink>/                                     text: the loss that stops the delivery
 resumed/<scope>/<sink>/<partition>                       JSON: `_StoredProgress` after a resume
+ends/<scope>/<sink>/<partition>                          JSON: `_StoredEnds`
 """
 
 from __future__ import annotations
@@ -29,8 +30,7 @@ from onceflow.errors import (
     RowsRefused,
     SerializationError,
 )
-from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.blocking_admin_requests import list_watermarks
+from onceflow.ids import is_same_topic
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import CorruptedInTransit, describe_sink_error
@@ -43,6 +43,7 @@ from onceflow.settings import bootstrap_of, parse_kafka_numbers
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.kafka.messages import (
     RecordEncoders,
+    choose_partition,
     decode_message,
     serialize_record,
 )
@@ -91,6 +92,11 @@ class _StoredProgress(msgspec.Struct):
     outbox_topic_id: str
     offset: int
     target_topic_id: str
+
+
+class _StoredEnds(msgspec.Struct):
+    target_topic_id: str
+    offsets: dict[int, int]
 
 
 class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
@@ -224,7 +230,7 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
     def read_partition_progress(self, numbers: AbstractSet[int]) -> Mapping[int, Progress]:
         found = self._read_progress(lambda _: [*map(self._build_key, numbers)])
         if self._target is not None:
-            self._target.truncation.check_end_offsets()
+            self._target.truncation.check_end_offsets_if_due()
         self._stop_after_loss()
         return found.get((self._scope, self.name), {})
 
@@ -238,6 +244,7 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
         with self._use_target() as target:
             loss_key = self._build_prefix("lost")
             values = target.read(lambda log: [*select(log), loss_key])
+            self._adopt_ends(target)
             problem = values.get(loss_key, b"").decode(errors="replace")
             self._stored_loss = TargetLoss(problem) if problem else None
             for key, value in values.items():
@@ -246,6 +253,19 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
                     scope, name, number = map(bytes.decode, parts.groups())
                     found.setdefault((scope, name), {})[int(number)] = row
         return found
+
+    def _adopt_ends(self, target: TargetCluster) -> None:
+        for value in target.take_ends(self._build_prefix("ends")):
+            stored = self._decode(msgspec.json.decode, value, _StoredEnds)
+            if is_same_topic(stored.target_topic_id, target.topics.ids[self.label]):
+                target.truncation.adopt_ends(stored.offsets)
+
+    def _encode_ends(
+        self, target: TargetCluster, number: int, ends: dict[int, int]
+    ) -> tuple[bytes, bytes]:
+        """Return a record for the progress topic. Only the owner of ``number`` writes its key."""
+        value = msgspec.json.encode(_StoredEnds(target.topics.ids[self.label], ends))
+        return b"%b%d" % (self._build_prefix("ends"), number), value
 
     def _decode_progress(self, target: TargetCluster, value: bytes | None) -> Progress | None:
         """Return None if the progress is missing, or belongs to another or an earlier topic."""
@@ -286,28 +306,46 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
             if not self._begin(target, changes, rejected):
                 raise ProgressMoved(f"Another worker has delivered records to {self.where}.")
             try:
-                target.send(records, target.truncation.sample_deliveries(len(records)))
+                self._send(target, records, min(changes, default=0))
             except CorruptedInTransit:
                 raise
             except SerializationError as error:
                 raise self._build_rejection(error, None) from error
             target.topics.check_ids(target.deadline_s)  # Producers address topics by name.
-            target.truncation.check_sent_records()
         self._stop_after_loss()
+
+    def _send(self, target: TargetCluster, records: Sequence[OutgoingRecord], number: int) -> None:
+        """Add records of the outbox partition ``number`` or later ones, and their end offsets."""
+        self._adopt_ends(target)
+        target.send(records, target.truncation.build_callbacks(records))
+        target.truncation.finish_sending()
+        ends = self._encode_ends(target, number, target.truncation.ends)
+        target.send([OutgoingRecord(self._progress_topic, 0, *ends)])
 
     def _stop_after_loss(self) -> None:
         """Raise the error for a known loss, once the progress topic has it for other workers."""
         if not self._stored_loss and self._target and (problem := self._target.truncation.problem):
-            with self._use_target() as target:  # The new transaction aborts an open one.
-                target.begin({self._build_prefix("lost"): problem.encode()}, lambda _: True)
-                target.commit()
-            self._stored_loss = TargetLoss(problem)
+            self._store_loss(TargetLoss(problem))
         if self._stored_loss:
             raise build_loss_error(self, self._stored_loss)
 
+    def _store_loss(self, loss: TargetLoss, messages: Sequence[DeliveredMessage] = ()) -> None:
+        with self._use_target() as target:
+            runs = (OutboxRun(n, "", at, at + 1, [at], [each]) for n, at, _, each in messages)
+            records = [each for run in runs for each in self._list_records(target, run)]
+            # The new transaction aborts an open one.
+            target.begin({self._build_prefix("lost"): loss.problem.encode()}, lambda _: True)
+            target.send(records)
+            target.commit()
+        self._stored_loss = loss
+
     def find_loss(self) -> TargetLoss | None:
         self._read_progress(lambda _: [])
-        return self._stored_loss
+        if self._stored_loss:
+            return self._stored_loss
+        with self._use_target(_TOPICS_CHECK_S) as target:
+            target.truncation.check_end_offsets(target.deadline_s)
+        return TargetLoss(problem) if (problem := target.truncation.problem) else None
 
     def read_resume_points(self) -> dict[int, Progress]:
         """Return the offsets before which an operator has decided about missing records."""
@@ -322,36 +360,30 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
     ) -> list[DeliveredMessage]:
         """Return the messages that the topic lacks, or raise `ConfigError` if that is unknown."""
         with self._use_target() as target:
-            partitions = [Partition(self.label, n) for n in range(target.topics.partition_count)]
-            bounds = target.topics.request(
-                lambda client, s: list_watermarks(client, partitions, s), target.deadline_s
-            )
+            bounds = target.topics.read_bounds(target.deadline_s)
         if target.topics.is_compacted:
             raise build_ambiguity_error(self.label, "compaction removes records too")
-        return find_missing_messages(self._config, bounds, read_delivered)
+        return find_missing_messages(self._config, target.topics, bounds, read_delivered)
 
     def deliver_again(self, missing: Sequence[DeliveredMessage]) -> None:
         """Commit lost messages without changing the progress. The loss stays stored."""
-        loss, start, size_bytes = self.find_loss(), 0, 0
-        for end, each in enumerate(missing if loss else (), 1):
+        if (loss := self.find_loss()) is None:
+            return
+        self._store_loss(loss)  # Even aborted records would refill the offsets that show it.
+        start = size_bytes = 0
+        for end, each in enumerate(missing, 1):
             size_bytes += len(each.message)
-            if loss and (size_bytes >= _REDELIVERY_BYTES or end == len(missing)):
-                with self._use_target() as target:
-                    records = [
-                        record
-                        for number, at, _, message in missing[start:end]
-                        for record in self._list_records(
-                            target, OutboxRun(number, "", at, at + 1, [at], [message])
-                        )
-                    ]
-                    marker = {self._build_prefix("lost"): loss.problem.encode()}
-                    target.begin(marker, lambda _: True)
-                    target.send(records)
-                    target.commit()
+            if size_bytes >= _REDELIVERY_BYTES or end == len(missing):
+                self._store_loss(loss, missing[start:end])
                 start, size_bytes = end, 0
 
     def clear_loss(self, changes: ProgressChanges) -> None:
-        if not self._move_progress(changes, {self._build_prefix("lost"): None}):
+        with self._use_target() as target:
+            prefixes = self._build_prefix("ends"), self._build_prefix("lost")
+            stale = dict.fromkeys(target.list_keys(prefixes))
+            bounds = target.topics.read_bounds(target.deadline_s)
+        key, ends = self._encode_ends(target, 0, {n: each.high for n, each in bounds.items()})
+        if not self._move_progress(changes, {**stale, key: ends}):
             raise ProgressMoved(f"A worker has delivered records to {self.where}.")
         self._stored_loss = None
 
@@ -363,9 +395,7 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
                 target.topics.check_record(each)
             except SerializationError as error:
                 raise self._build_rejection(error, index) from error
-            number = each.partition
-            if number is None and each.key is None:  # A random partition would lose the order.
-                number = run.number % target.topics.partition_count
+            number = choose_partition(each, run.number, target.topics.partition_count)
             fields = each.key, each.value, each.timestamp_ms, each.headers
             records.append(OutgoingRecord(self.label, number, *fields))
         return records
@@ -401,7 +431,9 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
         self._move_progress(changes, {})
         return True
 
-    def _move_progress(self, changes: ProgressChanges, others: Mapping[bytes, None]) -> bool:
+    def _move_progress(
+        self, changes: ProgressChanges, others: Mapping[bytes, bytes | None]
+    ) -> bool:
         """Set the progress without a delivery, so earlier messages no longer count as missing."""
         with self._use_target() as target:
             prefix, topic_id = self._build_prefix("resumed"), target.topics.ids[self.label]
@@ -431,7 +463,7 @@ class Kafka(OutboxSink, SteppedSink, LossDetectingSink):
 
     def delete_bookkeeping(self) -> bool:
         with self._use_target() as target:
-            prefixes = tuple(map(self._build_prefix, ("progress", "resumed", "lost")))
+            prefixes = tuple(map(self._build_prefix, ("progress", "resumed", "lost", "ends")))
             found = target.read(lambda log: log.list_keys(prefixes))
         self._delete_keys([*found])
         return True

@@ -99,6 +99,14 @@ class TargetCluster:
         self._read_in_steps(log, partial(log.resolve, keys))
         return {key: value for key in keys if (value := log.get(key)) is not None}
 
+    def list_keys(self, prefixes: tuple[bytes, ...]) -> list[bytes]:
+        """Return the keys with these prefixes, including deleted and uncommitted ones."""
+        return self._read_to_high_watermark().list_keys(prefixes)
+
+    def take_ends(self, prefix: bytes) -> list[bytes]:
+        """Return the stored end offsets that the last `read` or `begin` has found to be new."""
+        return [] if self._log is None else self._log.take_ends(prefix)
+
     def _read_to_high_watermark(self) -> ProgressLog:
         if self._may_be_open:
             self.connect_producer()
@@ -231,6 +239,7 @@ class TargetCluster:
                 ended = self._producer.abort_transaction(ABORT_FLUSH_S)
                 self._may_be_open = ended.outcome is not TxnEndOutcome.ABORTED
         self._destroy_producer()
+        self.truncation.record_abort()
 
     def release_clients(self) -> None:
         """Close the producer and the readers. The next call that needs them creates new ones."""

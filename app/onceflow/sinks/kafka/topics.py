@@ -8,13 +8,15 @@ from typing import Any, Final
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
-from onceflow.ids import is_same_topic
+from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.blocking_admin_requests import (
     CONSUMER_OFFSETS_TOPIC,
+    LogStartAndEndOffsets,
     SharedAdminClient,
     TopicDescription,
     describe_topics,
+    list_watermarks,
 )
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import ConnectionMonitor, translate_kafka_errors
@@ -63,6 +65,8 @@ class TargetTopics:
         self.refreshed_s = float("-inf")
         self.size_limit = RecordSizeLimit(topic, config.options)
         self.is_compacted = False
+        self.retention_ms = 0.0
+        """The age below which retention deletes no record of the target topic."""
         self._admin = SharedAdminClient(config, ConnectionMonitor())
 
     def request[T](self, request: Callable[[Any, float], T], deadline_s: float) -> T:
@@ -78,6 +82,12 @@ class TargetTopics:
     def check_ids(self, deadline_s: float) -> None:
         """Raise an error unless both topics are still those that `refresh` has found."""
         self._check(self.request(lambda c, s: describe_topics(c, [*self.ids], s), deadline_s))
+
+    def read_bounds(self, deadline_s: float) -> dict[int, LogStartAndEndOffsets]:
+        """Return the offsets of each partition of the target topic."""
+        partitions = [Partition(self.topic, n) for n in range(self.partition_count)]
+        marks = self.request(lambda c, s: list_watermarks(c, partitions, s), deadline_s)
+        return {partition.number: each for partition, each in marks.items()}
 
     def _refresh(self, client: Any, timeout_s: float) -> None:
         names = [self.topic, self.progress_topic]
@@ -136,6 +146,9 @@ class TargetTopics:
         self.size_limit.set_topic_limit(limits[self.topic] or None)
         self.batch_bytes = min([BATCH_BYTES, *filter(None, limits.values())]) // 2 or 1
         self.is_compacted = "compact" in configs[self.topic].get("cleanup.policy", "")
+        age_ms = int(configs[self.topic].get("retention.ms", 0))
+        is_size_limited = configs[self.topic].get("retention.bytes") != "-1"
+        self.retention_ms = 0 if is_size_limited else float("inf") if age_ms < 0 else age_ms
 
     def check_record(self, record: SerializedRecord) -> None:
         """Raise `SerializationError` if the topic would reject a record.
