@@ -128,7 +128,7 @@ class DiagnosticKind(StrEnum):
     )
     """A stream over ``topic`` was opened after other agents or streams had received records of that
     topic, as in ``@app.task``, or in an agent after a long ``await``. It has missed those records.
-    A stream that a web view opens is not reported."""
+    A stream in a web view, or in a task that nothing awaits, is not reported."""
 
     REPARTITION_TOPIC_SHARED = _row(
         "repartition_topic_shared",

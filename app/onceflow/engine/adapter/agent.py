@@ -11,7 +11,7 @@ import asyncio
 import inspect
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from copy import deepcopy
 from functools import cached_property
@@ -54,8 +54,8 @@ from onceflow.engine.execution.record_event import (
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.service_errors import parse_transient
+from onceflow.engine.output.commit_wait import defer_commit_wait
 from onceflow.engine.output.sender import OutputRecordSender, get_sender
-from onceflow.engine.output.web_requests import defer_commit_wait
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.table_lookup import LookupMixin, WindowWrapperLookupMixin
@@ -741,7 +741,8 @@ class Agent(KeyOrderMixin):
         await replies.add(promise.correlation_id, promise)
         if delivery != "exactly_once":
             headers = [*_to_header_pairs(headers), (DELIVERY_HEADER, delivery)]
-        with runtime.sender.override_delivery_guarantee(delivery):
+        # The reply follows the commit.
+        with runtime.sender.override_delivery_guarantee(delivery), defer_commit_wait():
             await self._send_request(promise, key, value, partition, timestamp, headers)
         try:
             await self.app.maybe_start_client()
@@ -764,7 +765,9 @@ class Agent(KeyOrderMixin):
         correlation_id: str | None = None,
         force: bool = False,
     ) -> ReplyPromise:
-        """Send a request to the agent and return Faust's `ReplyPromise` without waiting.
+        """Send a request to the agent and return Faust's `ReplyPromise`, not the reply.
+
+        In a web view, the call returns after the request is committed.
 
         Args:
             value: The value of the request.
@@ -802,10 +805,9 @@ class Agent(KeyOrderMixin):
         value, headers = self._create_req(
             key, value, promise.reply_to, promise.correlation_id, headers
         )
-        with defer_commit_wait():  # The reply follows the commit.
-            sent = await self.input.send(
-                key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
-            )
+        sent = await self.input.send(
+            key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
+        )
         replies = get_reply_reader(self.app).consumer
 
         def on_send_done(done: asyncio.Future[Any]) -> None:
@@ -815,6 +817,16 @@ class Agent(KeyOrderMixin):
 
         if isinstance(sent, asyncio.Future):
             sent.add_done_callback(on_send_done)
+
+    async def _barrier_send(self, barrier: Any, items: Any, reply_to: Any) -> AsyncIterator[str]:
+        """Send the requests of `map` or `join`, whose caller waits for replies, not for commits."""
+        requests = super()._barrier_send(barrier, items, reply_to)
+        while True:
+            with defer_commit_wait():
+                correlation_id = await anext(requests, None)
+            if correlation_id is None:
+                return
+            yield correlation_id
 
     async def _reply(self, key: Any, value: Any, reply_to: str, correlation_id: str) -> None:
         response = self._response_class(value)(key=key, value=value, correlation_id=correlation_id)

@@ -30,7 +30,7 @@ from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_txns_periodically
 from onceflow.engine.execution.cursor import SubscriptionCursor
-from onceflow.engine.output.web_requests import is_in_web_request
+from onceflow.engine.output.background_work import is_background_task, works_for_agent
 from onceflow.engine.runtime.fatal_error_handler import RaisingCrashEvent
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable
@@ -563,8 +563,9 @@ class Conductor(FaustConductor):
         at = runtime.intake.inputs.get(partition)
         # An abandoned stream is often closed only after its successor has been opened.
         is_overlapping = any(each.owner == agent for each in others)
+        has_missed = at and at.undelivered.has_missed(agent) and not is_overlapping
         # A web view can only mean the records that follow its request.
-        if at and at.undelivered.has_missed(agent) and not (is_overlapping or is_in_web_request()):
+        if has_missed and (works_for_agent() or is_background_task()):
             runtime.context.diagnostics.report(
                 DiagnosticKind.SUBSCRIBED_LATE,
                 topic=partition.topic,

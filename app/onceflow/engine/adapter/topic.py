@@ -27,6 +27,7 @@ from onceflow.engine.context.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.schema_prefetch import register_registry_codecs
+from onceflow.engine.output.commit_wait import defer_commit_wait
 from onceflow.engine.output.message_futures import link_message_future
 from onceflow.engine.output.pending_sends import AcceptedSendResult
 from onceflow.engine.output.send_grant import SendGrant
@@ -41,7 +42,6 @@ from onceflow.engine.output.unsendable_record_errors import (
     check_topic_name,
     wrap_encoding_error,
 )
-from onceflow.engine.output.web_requests import defer_commit_wait
 from onceflow.engine.runtime.first_start import check_send_before_first_start
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import is_typed_key_without_serializer
@@ -210,12 +210,13 @@ class Topic(SubscribedTopic[K, V]):
 
         - In an agent, the record joins the transaction of the input record. The call does not
           wait for the broker.
-        - In a web view, the call returns after the record is committed.
-        - In a task or an `@app.timer` function, the call only queues the record for the next
-          commit, and a crash before that commit loses it. To wait for the commit, await the result
-          too: `await (await topic.send(...))`. If too many sends are pending, the call waits.
+        - In background work, such as `@app.task`, `@app.timer`, a service or the main task of a
+          script, the call only queues the record for the next commit, and a crash before that
+          commit loses it. To wait for the commit, await the result too:
+          `await (await topic.send(...))`. If too many sends are pending, the call waits.
+        - Anywhere else, as in a web view, the call returns after the record is committed.
         - Without a running worker, the record is sent without a transaction. A web view waits for
-          the broker. Other code does not, but the process waits for such records before it exits,
+          the broker. A script does not, but the process waits for such records before it exits,
           and logs those that fail. To get an exception instead, await the result too.
 
         You can call this method from any thread or event loop.
@@ -247,14 +248,11 @@ class Topic(SubscribedTopic[K, V]):
                 an agent, this counts as a failure of the input record.
             OutsideRecord: An agent started a task, and the task calls this method after the
                 agent has finished the input record.
-            TimeoutError: In a web view, the record was not committed within `record_timeout_s`.
         """
         del force
         sender = self._sender or self.sender
         if get_ident() != sender.gate.loop.thread_id and sender.gate.loop.is_other_thread:
-            sent = await sender.gate.loop.run(
-                Topic.send,
-                self,
+            return await self._send_from_other_thread(
                 key=key,
                 value=value,
                 partition=partition,
@@ -266,10 +264,6 @@ class Topic(SubscribedTopic[K, V]):
                 callback=callback,
                 delivery=delivery,
             )
-            if delivery == "at_least_once":
-                hold_commit_for(self.get_topic_name(), asyncio.ensure_future(sent))
-            await sender.web_requests.wait_if_request(self.get_topic_name(), sent)
-            return sent
         grant = self._grant if schema is key_serializer is value_serializer is None else None
         if grant is not None and value is not None and grant.topics == self.topics:
             name, codecs = grant.topic, grant.codecs
@@ -317,7 +311,15 @@ class Topic(SubscribedTopic[K, V]):
             link_message_future(sent, message, is_callback_only=True)
         if sent.__class__ is not AcceptedSendResult:
             await sender.pace.throttle(cast("asyncio.Future[RecordMetadata]", sent))
-            await sender.web_requests.wait_if_request(name, sent)
+            await sender.commit_waiter.wait_unless_background(sent)
+        return sent
+
+    async def _send_from_other_thread(self, **record: Any) -> Awaitable[RecordMetadata]:
+        with defer_commit_wait():  # Only this thread knows who the caller is.
+            sent = await self.sender.gate.loop.run(Topic.send, self, **record)
+        if record["delivery"] == "at_least_once":
+            hold_commit_for(self.get_topic_name(), asyncio.ensure_future(sent))
+        await self.sender.commit_waiter.wait_unless_background(sent)
         return sent
 
     async def _prepare_and_encode(
@@ -392,7 +394,7 @@ class Topic(SubscribedTopic[K, V]):
                     await self.send(key=key, value=value, timestamp=at_s)
                     for key, value, at_s in zip(key_rows, rows, times_s, strict=True)
                 ]
-            await sender.web_requests.wait_if_request(name, *sends)
+            await sender.commit_waiter.wait_unless_background(*sends)
             return sends
         await self.resolve_format()
         schemas = (self._codecs or self.codecs).schemas

@@ -26,6 +26,7 @@ from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
 from onceflow.engine.adapter.web_server import report_loopback_only
 from onceflow.engine.clients.producer_cluster import SeparateBrokers
 from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
+from onceflow.engine.output.commit_wait import defer_commit_wait
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError
@@ -82,14 +83,18 @@ class Producer(FaustProducer):
         """Send an already encoded record, creating its topic first if necessary.
 
         If an input record is being processed, the send joins the open transaction. Otherwise, for
-        example in a timer, the send is queued for the next commit.
+        example in a timer, the send is queued for the next commit. A web view waits for it.
         """
         del transactional_id
-        loop = self.runtime.gate.loop
+        loop, sender = self.runtime.gate.loop, self.runtime.sender
         if loop.is_other_thread:
-            return await loop.run(self.send, topic, key, value, partition, timestamp, headers)
-        await self.runtime.topic_creator.ensure_topic(topic)
-        return self.runtime.sender.send(topic, key, value, partition, timestamp, headers)
+            with defer_commit_wait():  # Only this thread knows who the caller is.
+                sent = await loop.run(self.send, topic, key, value, partition, timestamp, headers)
+        else:
+            await self.runtime.topic_creator.ensure_topic(topic)
+            sent = sender.send(topic, key, value, partition, timestamp, headers)
+        await sender.commit_waiter.wait_unless_background(sent)
+        return sent
 
     async def send_and_wait(
         self,

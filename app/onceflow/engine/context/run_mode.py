@@ -84,7 +84,7 @@ class RunMode:
         waits_for_producers: Whether a sort allows for input that is about to be written.
         waits_for_full_lists: Whether the test driver waits for the ``within`` of ``take()``.
         waits_for_sources: Whether readers of an intermediate topic wait for its senders.
-        views_wait_for_commit: Whether the sends of a web request return only after their commit.
+        views_wait_for_commit: Whether sends outside background work return only after their commit.
         follows_global_tables: Whether records wait until the replicas of global tables catch up.
         counts_dead_letters: Whether the dead-letter queue is read for a gauge.
         reads_close_times: Whether the metadata says how far windows with ``expires=`` are closed.
@@ -137,6 +137,7 @@ _GUEST: Final = replace(
 SIMULATION: Final = replace(
     _GUEST,
     settings={**_GUEST.settings, "coordinator": None},  # The simulation has no sockets.
+    views_wait_for_commit=False,  # Nor has it requests, and its scripts run on other threads.
 )
 """A simulated worker. It keeps the worker's clock, because the simulation replaces ``env``."""
 

@@ -56,6 +56,7 @@ from onceflow.engine.execution.side_effect_guard import (
     reject_write_outside_transaction,
 )
 from onceflow.engine.execution.undo_log import RollbackPoint
+from onceflow.engine.output.commit_wait import CommitWaiter
 from onceflow.engine.output.message_futures import link_message_future
 from onceflow.engine.output.oversized_records import find_size_error, find_size_errors
 from onceflow.engine.output.pending_sends import (
@@ -71,7 +72,6 @@ from onceflow.engine.output.unacknowledged_sends import UnacknowledgedSends
 from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
 )
-from onceflow.engine.output.web_requests import RequestCommitWaiter
 from onceflow.environment import env
 from onceflow.errors import (
     ApplicationEnded,
@@ -171,7 +171,7 @@ class OutputRecordSender(EpochListener):
         self.on_send_waiting = on_send_waiting
         self.announce: Callable[..., None] | None = None
         self._plain = plain
-        self.web_requests = RequestCommitWaiter(context)
+        self.commit_waiter = CommitWaiter(context)
         self._accepted = AcceptedSendCache()
         self.delivery_override: ContextVar[str] = ContextVar("delivery")
 

@@ -27,6 +27,7 @@ from onceflow.engine.execution.django_connections import install_django_connecti
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.metadata import kinds
+from onceflow.engine.output.background_work import install_agent_job_marking
 from onceflow.engine.punctuation.punctuation import DueCallbackPunctuator
 from onceflow.engine.queries.query_service import QueryService
 from onceflow.engine.queries.table_lookup import look_up_key
@@ -227,6 +228,7 @@ class EngineRuntime(EngineComponents):
         self.context.report_state(WorkerState.STARTING)
         self.gate.loop.bind()
         install_django_connection_renewal()
+        install_agent_job_marking()
         self.app.exit_stack.callback(self._fail_pending_calls)
         # The application may have been imported long ago, in the process that forked this one.
         self._trimmed_s = env.monotonic()

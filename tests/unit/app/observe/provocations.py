@@ -120,7 +120,7 @@ ERRORS = {
     "agent_replaced": Program("app.agent(out, name='shop.rate')(drain)"),
     "subscribed_late": Program(
         "app.agent(out)(drain)\nasync def copy():\n    await anext(aiter(out.stream()))",
-        "app.add_future(asyncio.create_task(copy(), context=Context()))",
+        "Context().run(app.add_future, copy())",
         (("out", "ann", 5, 0), COMMIT, *at(1), COMMIT),
     ),
     "value_not_assigned": Program(

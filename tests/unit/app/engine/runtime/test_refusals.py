@@ -5,8 +5,6 @@ import json
 from contextlib import nullcontext, suppress
 
 import pytest
-from starlette._exception_handler import wrap_app_handling_exceptions
-from starlette.requests import Request
 
 import onceflow
 from onceflow.engine.context.worker_context import get_context
@@ -93,8 +91,7 @@ async def open_stream_after(directory, earlier, *, is_view=False):
         for cents in earlier:
             await driver.feed("orders", cents)
         await driver.settle()
-        view = wrap_app_handling_exceptions(lambda *_: copy(), Request({"type": "http"}))
-        task = asyncio.create_task(view({}, None, None) if is_view else copy())
+        task = asyncio.create_task(copy()) if is_view else app.add_future(copy())
         await asyncio.sleep(0)
         try:
             await driver.feed("orders", 2)
