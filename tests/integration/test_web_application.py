@@ -10,6 +10,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -29,8 +30,9 @@ AWAY_S = 20
 def ask(url, document=None):
     """Status and document of an answer; (0, None) if there is none."""
     body = None if document is None else json.dumps(document).encode()
+    request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
     try:
-        with urllib.request.urlopen(urllib.request.Request(url, body), timeout=30) as answer:
+        with urllib.request.urlopen(request, timeout=30) as answer:
             return answer.status, json.loads(answer.read())
     except urllib.error.HTTPError as error:
         with error:
@@ -119,9 +121,27 @@ def count_waiting_reports(port):
     return found and float(found[1])
 
 
-def test_a_two_phase_sink_needs_no_separate_coordinator(kafka, unique, postgres_place, tmp_path):
-    (tmp_path / "orders.py").write_text(WITH_SINK)
+@contextmanager
+def serve_orders(directory, environ):
+    """Run the program in ``directory``. Yield its process, its URL and its status port."""
     port, http = free_ports(2)
+    command = [sys.executable, "-m", "uvicorn", "orders:api", "--port", str(port)]
+    environ = {**environ, "ONCEFLOW_HTTP": f"127.0.0.1:{http}"}
+    with subprocess.Popen(command, cwd=directory, env=environ) as server:
+        try:
+            until(lambda: server.poll() or ask(f"http://127.0.0.1:{port}/")[0])
+            assert server.returncode is None
+            yield server, f"http://127.0.0.1:{port}/", http
+        except BaseException:
+            server.kill()  # During its startup, uvicorn ignores SIGTERM.
+            raise
+        server.terminate()
+
+
+def test_the_kill_of_the_coordinators_host_loses_no_accepted_order(
+    kafka, unique, postgres_place, tmp_path
+):
+    (tmp_path / "orders.py").write_text(WITH_SINK)
     directory = tmp_path / "data" / "coordinator"
     environ = {
         **os.environ,
@@ -129,17 +149,30 @@ def test_a_two_phase_sink_needs_no_separate_coordinator(kafka, unique, postgres_
         "BROKER": f"onceflow://{kafka.bootstrap}",
         "DSN": postgres_place.dsn(),
         "FAUST_DATADIR": str(directory.parent),
-        "ONCEFLOW_HTTP": f"127.0.0.1:{http}",
     }
-    command = [sys.executable, "-m", "uvicorn", "orders:api", "--port", str(port)]
-    with subprocess.Popen(command, cwd=tmp_path, env=environ) as server:
-        try:
-            until(lambda: server.poll() or ask(f"http://127.0.0.1:{port}/", {"cents": 7})[0] == 200)
-            assert server.returncode is None
-            until(lambda: postgres_place.sql("SELECT cents FROM orders") == [(7,)])
-            until(lambda: find_running_coordinator(directory))
+
+    def order(url, amounts):
+        for cents in amounts:
+            assert ask(url, {"cents": cents})[0] == 200
+
+    def list_rows():
+        return [cents for (cents,) in postgres_place.sql("SELECT cents FROM orders ORDER BY cents")]
+
+    with serve_orders(tmp_path, environ) as (first, first_url, _):
+        order(first_url, [0])
+        until(lambda: list_rows() == [0])
+        until(lambda: find_running_coordinator(directory))
+        address = find_running_coordinator(directory)
+        started_ns = (directory / "address").stat().st_mtime_ns
+        # The second process starts, although there is no partition for it.
+        with serve_orders(tmp_path, environ) as (second, second_url, http):
+            order(first_url, range(1, 20))
+            first.kill()
+            order(second_url, range(20, 25))
+            until(lambda: len(list_rows()) >= 25)
+            assert list_rows() == [*range(25)]
+            until(lambda: find_running_coordinator(directory) == address)
+            assert (directory / "address").stat().st_mtime_ns > started_ns
             until(lambda: count_waiting_reports(http) == 0)
-        finally:
-            server.terminate()
-    assert server.returncode in {0, -15}
+    assert second.returncode in {0, -15}
     assert find_running_coordinator(directory) is None

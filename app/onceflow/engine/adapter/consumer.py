@@ -449,9 +449,11 @@ class TableManager(FaustTableManager):
         runtime = get_runtime(self.app)
         if not runtime.inbox.is_running:
             return self.app.should_stop
-        waiter = asyncio.ensure_future(runtime.epochs.ready.wait())
-        stopping = asyncio.ensure_future(self.wait_for_stopped(waiter))
-        await stopping
+        events = [runtime.epochs.ready]
+        # A web server listens only after this call, and may have more processes than partitions.
+        if runtime.context.is_embedded or cast("Any", self.app)._web_server_service is not None:  # noqa: SLF001 - set by `app.web_server`
+            events.append(runtime.membership.joined_without_partitions)
+        await asyncio.ensure_future(self.wait_first(*(each.wait() for each in events)))
         if runtime.context.ended is not None:
             raise cast("BaseException", self.app.crash_reason)
         return self.should_stop

@@ -139,6 +139,7 @@ class GroupMembership:
         self.assigned: frozenset[Partition] = frozenset()
         self.incomplete: frozenset[Partition] = frozenset()
         self.is_member = self.has_new_counts = False
+        self.joined_without_partitions = asyncio.Event()
         self._suspensions = 0
         self.explain_assignment: Callable[[], Coroutine[None, None, bool]]
         self._last_number = 0
@@ -463,10 +464,12 @@ class GroupMembership:
         self.is_member, self._has_lost_session = True, False
         self._rejections = 0
         if assignment.partitions:
+            self.joined_without_partitions.clear()
             self.context.report_state(WorkerState.REBALANCING)
         else:
             # Without partitions no gate opens, which would do this.
             self.tasks.report_takeover_started(())
+            self.joined_without_partitions.set()
             self.context.report_state(WorkerState.RUNNING)
         added = assignment.added | (self.incomplete & assignment.partitions)
         self._assigned_s = env.monotonic()
