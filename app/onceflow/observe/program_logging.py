@@ -15,13 +15,24 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from logging.handlers import MemoryHandler, QueueHandler
 from typing import Any, Final, TextIO
 
 from onceflow.environment import env
 from onceflow.observe.log_fields import route_structlog_to_logging
-from onceflow.observe.logs import QUIET_LIBRARIES, LogLineFormatter, find_event
-from onceflow.observe.program_log_rules import apply_handler_rules, has_own_code
+from onceflow.observe.logs import QUIET_LIBRARIES, find_event
+from onceflow.observe.program_log_rules import (
+    LevelFilter,
+    LogRules,
+    apply_rules,
+    find_console_formatter,
+    find_masking_formatter,
+    find_queue_rules,
+    list_pending_filters,
+    run_filters,
+    watch_filters,
+)
 
 FLUSH_S: Final = 2.0
 """How long a failed worker waits for the program's handlers, as long as Sentry does at an exit."""
@@ -75,6 +86,7 @@ class _ConsoleOwner(logging.Filter):
             consoles = [*filter(_is_program_console, _list_handlers())]
             attached = [handler for logger in _list_loggers() for handler in logger.handlers]
             self._behind_queues = [each for each in consoles if each not in attached]
+            watch_filters(attached)
             for handler in consoles:
                 if _is_left_to_program not in handler.filters:
                     # As the first filter, so that the program's filters see each record once.
@@ -86,37 +98,47 @@ class _ConsoleOwner(logging.Filter):
         routes = [*self._iter_console_routes(record)]
         if not routes:
             return _apply_masks_of_other_handlers(record)
-        for level, handler in routes:
-            if record.levelno >= level or find_event(record) is not None:
-                filters = [each for each in handler.filters if each is not _is_left_to_program]
-                if shown := apply_handler_rules(record, filters, handler.formatter):
+        for route in routes:
+            if (
+                record.levelno >= max(each.level for each in route)
+                or find_event(record) is not None
+            ):
+                *queues, console = route
+                filters = [each for each in console.filters if each is not _is_left_to_program]
+                rules = [find_queue_rules(each, record) for each in queues]
+                rules.append(LogRules(filters, find_console_formatter(console)))
+                if shown := apply_rules(record, rules):
                     return shown
         return False
 
-    def _iter_console_routes(
-        self, record: logging.LogRecord
-    ) -> Iterator[tuple[int, logging.Handler]]:
-        """Yield each console handler that a record can reach, with the level that this takes."""
+    def _iter_console_routes(self, record: logging.LogRecord) -> Iterator[list[logging.Handler]]:
+        """Yield each console handler that a record can reach, after the queue that leads to it."""
         for handler in _iter_handlers(record):
             if _is_program_console(handler):
-                yield handler.level, handler
+                yield [handler]
             elif isinstance(handler, QueueHandler | MemoryHandler):
-                yield from ((max(handler.level, each.level), each) for each in self._behind_queues)
+                yield from ([handler, each] for each in self._behind_queues)
 
 
 def _apply_masks_of_other_handlers(record: logging.LogRecord) -> logging.LogRecord | bool:
     """Return the record as masked by a handler that prints for itself, such as to a file.
 
-    Such a handler has already run its filters. What it drops is still the worker's to print.
+    What such a handler drops is still the worker's to print.
     """
-    formatters = (each.formatter for each in _iter_handlers(record))
-    formatter = next(filter(_is_program_formatter, formatters), None)
-    if formatter is None and find_event(record) in (None, record.msg):
+    handlers = [each for each in _iter_handlers(record) if not _is_workers_handler(each)]
+    pending = (list_pending_filters(each, record) for each in handlers)
+    masks = [partial(_mask_without_dropping, filters) for filters in pending if filters]
+    formatter = next(filter(None, map(find_masking_formatter, handlers)), None)
+    if not masks and formatter is None and find_event(record) in (None, record.msg):
         return record
-    return apply_handler_rules(record, (), formatter) or False
+    return apply_rules(record, [LogRules(masks, formatter)]) or False
 
 
-class _RootLevelFilter(logging.Filter):
+def _mask_without_dropping(filters: list[Any], record: logging.LogRecord) -> logging.LogRecord:
+    return run_filters(filters, record) or record
+
+
+class _RootLevelFilter(LevelFilter):
     """Gives a handler the records that it would get if the root logger had ``level``.
 
     The root logger has the lower of the program's and the worker's level, ``shared_level``.
@@ -162,6 +184,7 @@ def install_worker_handler(
         own.filters.insert(0, _apply_masks_of_other_handlers)
     # The worker's handlers come last, so that they see what the filters of the others have masked.
     root.handlers[:] = [*others, *ours]
+    watch_filters(handler for logger in _list_loggers() for handler in logger.handlers)
     root.setLevel(shared_level)
     for name in QUIET_LIBRARIES:
         logging.getLogger(name).setLevel(logging.WARNING)
@@ -236,8 +259,8 @@ def _iter_handlers(record: logging.LogRecord) -> Iterator[logging.Handler]:
     return (handler for logger in _iter_loggers(record) for handler in logger.handlers)
 
 
-def _is_program_formatter(formatter: logging.Formatter | None) -> bool:
-    return has_own_code(formatter) and not isinstance(formatter, LogLineFormatter)
+def _is_workers_handler(handler: logging.Handler) -> bool:
+    return _is_console_owner(handler) or _apply_masks_of_other_handlers in handler.filters
 
 
 def _is_program_console(handler: logging.Handler) -> bool:

@@ -235,7 +235,8 @@ def mask_in_place(record):
 
 
 def mask_a_copy(record):
-    return logging.makeLogRecord(vars(record) | {"msg": record.msg.replace(CARD, "[card]")})
+    masked = record.getMessage().replace(CARD, "[card]")
+    return logging.makeLogRecord(vars(record) | {"msg": masked})
 
 
 def mask_the_message(record):
@@ -253,13 +254,18 @@ class MaskingFormatter(logging.Formatter):
     [
         *(("console", each) for each in (mask_in_place, mask_a_copy, MaskingFormatter())),
         *(("queue", each) for each in (mask_in_place, MaskingFormatter())),
-        *(("file", each) for each in (mask_the_message, MaskingFormatter())),
+        *(("file", each) for each in (mask_the_message, mask_a_copy, MaskingFormatter())),
+        *(("before queue", each) for each in (mask_the_message, mask_a_copy, MaskingFormatter())),
+        *(("file of fatal errors", each) for each in (mask_in_place, mask_a_copy)),
     ],
 )
 def test_what_a_handler_masks_is_masked_in_lines_and_events(shop, capsys, place, rule):
-    handler = logging.StreamHandler(io.StringIO() if place == "file" else None)
-    (handler.addFilter if callable(rule) else handler.setFormatter)(rule)
-    logging.root.addHandler(QueueHandler(Queue()) if place == "queue" else handler)
+    handler = logging.StreamHandler(io.StringIO() if "file" in place else None)
+    handler.setLevel("CRITICAL" if "fatal" in place else "NOTSET")
+    first = QueueHandler(Queue()) if "queue" in place else handler
+    masking = first if place == "before queue" else handler
+    (masking.addFilter if callable(rule) else masking.setFormatter)(rule)
+    logging.root.addHandler(first)
     start_worker()
     log = logs.EventLogger("onceflow.program_logging")
     shop.warning(f"declined {CARD}")
@@ -311,3 +317,85 @@ def test_a_filter_that_raises_withholds_the_contents(shop, capsys):
     [line] = read_lines(capsys)
     assert CARD not in str(line)
     assert "AttributeError" in line["message"]
+
+
+class MasksInFormat(logging.StreamHandler):
+    def format(self, record):
+        return super().format(record).replace(CARD, "[card]")
+
+
+class MasksInEmit(logging.StreamHandler):
+    def emit(self, record):
+        if record.msg != "dropped":
+            self.stream.write(f"{self.format(record)}\n".replace(CARD, "[card]"))
+
+
+class MasksInPrepare(QueueHandler):
+    def prepare(self, record):
+        return mask_a_copy(record)
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        MasksInFormat,
+        lambda: MasksInFormat(io.StringIO()),
+        MasksInEmit,
+        lambda: MasksInPrepare(Queue()),
+    ],
+)
+def test_what_the_class_of_a_handler_masks_is_masked(shop, capsys, create):
+    _behind_the_queue = logging.StreamHandler()
+    logging.root.addHandler(create())
+    start_worker()
+    shop.warning(f"declined {CARD}")
+    logs.EventLogger("onceflow.program_logging").error(LogEvent.RECORD_FAILED, offset=7)
+    own, event = read_lines(capsys)
+    assert (own["message"], event["offset"]) == ("declined [card]", 7)
+
+
+def test_a_line_that_the_class_of_a_handler_does_not_write_is_dropped(shop, capsys):
+    logging.root.addHandler(MasksInEmit())
+    start_worker()
+    shop.warning("dropped")
+    assert read_lines(capsys) == []
+
+
+@pytest.mark.parametrize("is_added_later", [False, True])
+def test_the_filters_of_a_queue_drop_lines(shop, capsys, is_added_later):
+    _behind_the_queue = logging.StreamHandler()
+    seen = []
+    if is_added_later:
+        start_worker()
+    shop.addHandler(queue := QueueHandler(Queue()))
+    queue.addFilter(lambda record: seen.append(record.msg) or record.msg != "dropped")
+    if not is_added_later:
+        start_worker()
+    shop.error("dropped")
+    shop.error("printed")
+    assert [line["message"] for line in read_lines(capsys)] == ["printed"]
+    assert seen.count("printed") == 1
+
+
+@pytest.mark.parametrize("is_queue", [False, True])
+def test_lines_below_the_programs_level_are_printed_with_its_masks(shop, capsys, is_queue):
+    _behind_the_queue = logging.StreamHandler()
+    handler = QueueHandler(Queue()) if is_queue else Pager()
+    handler.addFilter(mask_a_copy)
+    logging.root.addHandler(handler)
+    start_worker()
+    shop.info(CARD)
+    logs.EventLogger("onceflow.program_logging").info(LogEvent.WORKER_STARTED)
+    assert [line.get("message") for line in read_lines(capsys)] == ["[card]", None]
+    assert handler.queue.empty() if is_queue else handler.pages == []
+
+
+def test_the_filter_of_a_later_handler_sees_each_record_once(shop, capsys):
+    start_worker()
+    logging.root.addHandler(pager := Pager())
+    seen = []
+    pager.addFilter(lambda record: record.msg not in seen and not seen.append(record.msg))
+    for message in ("first", "first", "second"):
+        shop.error(message)
+    assert pager.pages == ["first", "second"]
+    assert len(read_lines(capsys)) == 3
