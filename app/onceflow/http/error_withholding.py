@@ -10,6 +10,8 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, cast
 
+from onceflow.observe.diagnostic_kinds import Severity
+from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.health import HealthReason, HealthVerdict
 from onceflow.observe.status_page_data import (
     CoordinatorNodeRow,
@@ -55,6 +57,7 @@ def withhold_from_document(
         reasons=tuple(replace(each, why=_cut(each.why, each.reason)) for each in document.reasons),
         dead_letters=_cut_last_errors(document.dead_letters),
         failing_agents=_cut_last_errors(document.failing_agents),
+        diagnostics=tuple(map(_withhold_from_diagnostic, document.diagnostics)),
         crew=crew and replace(crew, why=crew.why and WITHHELD),
         group=group and replace(group, members=tuple(map(_withhold_from_node, group.members))),
     )
@@ -77,3 +80,7 @@ def _cut_last_errors[Row: (DeadLetterCountRow, FailingAgentRow)](
 
 def _withhold_from_node(row: CoordinatorNodeRow) -> CoordinatorNodeRow:
     return replace(row, why=row.why and WITHHELD)
+
+
+def _withhold_from_diagnostic(found: Diagnostic) -> Diagnostic:
+    return replace(found, message=WITHHELD) if found.severity == Severity.ERROR else found

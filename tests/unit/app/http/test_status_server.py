@@ -21,6 +21,7 @@ from onceflow.http import server as server_module
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.limits import HTTP_CONNECTIONS_MAX, HTTP_LINE_BYTES_MAX
+from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metric_definitions import DEAD_LETTERS
 from onceflow.observe.metrics import WorkerMetrics
@@ -310,3 +311,20 @@ def test_only_a_request_with_the_token_gets_the_text_of_errors(
             body = get(server.port, path, {"Authorization": f"Bearer {token}"})[2]
             assert ("card-4111" in body) == bool(token)
             assert "ValueError" in body or path.startswith("/health")
+
+
+@pytest.mark.parametrize("path", ["/", "/status.json"])
+def test_a_diagnostic_that_is_an_error_has_its_text_only_for_the_token(
+    health: WorkerHealth, path: str
+) -> None:
+    sources = served(health)
+    sources.board.get_diagnostics = lambda: (
+        Diagnostic("ambiguous_time", "births", None, "it has 1984-02-29T04:11", "pass time_zone="),
+        Diagnostic("web_loopback_only", "", None, "views listen on loopback", "set web_bind"),
+    )
+    with HttpServer(ANY_PORT, sources, HttpSecurity("0123456789abcdef")) as server:
+        assert "1984" in get(server.port, path, {"Authorization": "Bearer 0123456789abcdef"})[2]
+    with HttpServer(ANY_PORT, sources) as server:
+        body = get(server.port, path)[2]
+    assert "1984" not in body
+    assert all(each in body for each in ("births", "pass time_zone=", "views listen on loopback"))
