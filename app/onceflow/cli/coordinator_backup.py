@@ -19,7 +19,7 @@ from onceflow.cli.coordinator_options import CoordinatorConnectionOptions, trans
 from onceflow.cli.coordinator_requests import run_with_coordinator_client, stream_node_responses
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
-from onceflow.state.data_files import open_private_file
+from onceflow.state.data_files import describe_access_remedy, open_private_file
 from onceflow_consensus.client import GroupClient
 from onceflow_consensus.errors import ConsensusError, GroupUnreachable
 from onceflow_consensus.kv import Get, encode_query
@@ -140,6 +140,8 @@ def restore_backup(options: ServerOptions, file: Path) -> int:
         header, pieces = open_state_file(file)
         state.restore(pieces)
     except ConsensusError as error:
+        if remedy := describe_access_remedy(error.__cause__):
+            raise ConfigError(f"The backup {file} cannot be read.{remedy}") from error
         raise DataAtRisk(
             f"The backup {file} cannot be used: {error} Nothing was restored. Use another backup."
         ) from error

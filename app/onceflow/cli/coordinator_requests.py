@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 
 from onceflow.cli.coordinator_options import CoordinatorConnectionOptions, translate_cluster_errors
+from onceflow.coordinator.connection_options import TOKEN_REMEDY
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import FrameRefused, GroupUnreachable, RequestRefused
@@ -24,7 +25,7 @@ The timeout is longer than a leader election takes.
 """
 
 _ADVICE = {
-    codec.RefusalReason.NOT_AUTHENTICATED.name: "Pass the cluster's token with --token-file.",
+    codec.RefusalReason.NOT_AUTHENTICATED.name: TOKEN_REMEDY,
     codec.RefusalReason.WRONG_CLUSTER.name: "Check --endpoints and --cluster.",
     codec.RefusalReason.WRONG_VERSION.name: "Use the same onceflow version as the nodes.",
 }

@@ -33,6 +33,11 @@ TLS_FILES = ("tls.crt", "tls.key", "ca.crt")
 Kubernetes and cert-manager use these names in a TLS directory.
 """
 
+TOKEN_REMEDY = (
+    "Pass the coordinator's token with --token-file, or set coordinator_token_file. That of an "  # noqa: S105 - no token
+    "embedded coordinator is in DATADIR/coordinator/token."
+)
+
 
 def options_from_settings(settings: Settings, timeout_s: float) -> ClientOptions | None:
     """Return the connection options from the settings; None if no coordinator is configured."""
@@ -117,7 +122,8 @@ def translate_cluster_errors() -> Generator[None]:
     except errors.GroupUnreachable as error:
         raise Unreachable(str(error)) from error
     except errors.RequestRefused as error:
-        raise ConfigError(str(error)) from error
+        lacks_token = error.reason == "NOT_AUTHENTICATED"
+        raise ConfigError(f"{error}. {TOKEN_REMEDY}" if lacks_token else str(error)) from error
     except errors.ConsensusError as error:
         raise OnceflowError(str(error)) from error
     except errors.InvariantViolation as error:

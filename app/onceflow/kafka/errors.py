@@ -404,10 +404,14 @@ _UNTRUSTED_BROKER_REMEDY = (
     "To trust the brokers, set ssl.ca.location to their CA, and use host names from their "
     "certificates. To connect without verification, set enable.ssl.certificate.verification=false"
 )
+_PLAINTEXT_BROKER_REMEDY = (
+    "Options for TLS or SASL imply TLS. For brokers without TLS, set security.protocol to "
+    "SASL_PLAINTEXT if they need a login, and otherwise to PLAINTEXT"
+)
 _UNREACHABLE_BROKER_REMEDY = (
     "Check that the brokers are running, that their bootstrap and advertised addresses are "
-    "reachable from this host, and that security.protocol matches their listener (options for TLS "
-    "or SASL imply TLS, unless it is PLAINTEXT or SASL_PLAINTEXT)"
+    "reachable from this host, and that security.protocol matches their listener. "
+    f"{_PLAINTEXT_BROKER_REMEDY}"
 )
 
 _CERTIFICATE_REFUSED = re.compile("alert (certificate required|bad certificate)")
@@ -428,7 +432,14 @@ _LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "[::1]"})
 _REFUSAL_S = 2.0
 
 
-def get_local_broker_hint(bootstrap_servers: str) -> str:
+def get_connection_hint(bootstrap_servers: str, security_protocol: str) -> str:
+    """Return a hint for brokers that have never responded, or ""."""
+    if "SSL" not in security_protocol.upper():
+        return _get_local_broker_hint(bootstrap_servers)
+    return f" It connects with TLS. {_PLAINTEXT_BROKER_REMEDY}. {_UNTRUSTED_BROKER_REMEDY}."
+
+
+def _get_local_broker_hint(bootstrap_servers: str) -> str:
     """Return a hint on starting a local broker if all addresses are local; otherwise ""."""
     servers = [each.rpartition(":") for each in bootstrap_servers.split(",")]
     if not all(host in _LOCAL_HOSTS for host, _, _ in servers):
@@ -443,7 +454,7 @@ def get_local_broker_hint(bootstrap_servers: str) -> str:
 
 def check_local_broker_listens(bootstrap_servers: str) -> None:
     """Fail fast if all bootstrap servers are local and refuse connections."""
-    advice = get_local_broker_hint(bootstrap_servers)
+    advice = _get_local_broker_hint(bootstrap_servers)
     if not advice:
         return
     for server in bootstrap_servers.split(","):

@@ -181,7 +181,7 @@ class DiagnosticReporter:
         for selector in self._get_settings().ignore_diagnostics:
             if (name := selector.partition(":")[0]) not in set(DiagnosticKind):
                 similar = get_close_matches(name, [*DiagnosticKind], n=1)
-                hint = f"Did you mean {similar[0]}?" if similar else "Remove it."
+                hint = f"Did you mean {similar[0]}? If not, remove it." if similar else "Remove it."
                 warnings.warn(
                     f"onceflow has no diagnostic {name!r}, so that entry of ignore_diagnostics has "
                     f"no effect. {hint} See 'onceflow docs reference/diagnostics'.",

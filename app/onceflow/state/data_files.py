@@ -12,6 +12,16 @@ from onceflow.environment import env, token_hex
 from onceflow.errors import StorageFailed
 
 
+def describe_access_remedy(error: BaseException | None) -> str:
+    """Return a sentence for the end of a message if a private file was not accessible, or ""."""
+    if not isinstance(error, PermissionError):
+        return ""
+    return (
+        " State, savepoints and saved results are private to the user who wrote them. Run the "
+        "command as that user, or share a savepoint or file with chmod or chown."
+    )
+
+
 @contextmanager
 def translate_os_errors(path: Path) -> Generator[None]:
     """Convert an `OSError` of the ``with`` block to a `StorageFailed` that names ``path``."""
@@ -21,7 +31,7 @@ def translate_os_errors(path: Path) -> Generator[None]:
         raise StorageFailed(
             f"{path} cannot be used: {error}. No data is lost, because the state is in Kafka. "
             "Check that the data directory exists, belongs to this user and has free space, then "
-            "start the worker again."
+            f"start the worker again.{describe_access_remedy(error)}"
         ) from error
 
 

@@ -96,10 +96,10 @@ def run_embedded_coordinator(
 def find_running_coordinator(directory: Path) -> str | None:
     """Return the address of the coordinator that is running in ``directory``, or None."""
     try:
-        address = (directory / ADDRESS_FILE).read_text("utf-8").strip()
-    except FileNotFoundError, UnicodeDecodeError:
+        address = (read_file(directory / ADDRESS_FILE) or b"").decode().strip()
+    except UnicodeDecodeError:
         return None
-    if not address:  # the coordinator is still writing the file
+    if not address:  # none has started, or it is still writing the file
         return None
     try:
         with socket.create_connection((HOST, int(address.rpartition(":")[2])), timeout=1.0):

@@ -45,7 +45,7 @@ from onceflow.kafka.committed_offsets import (
     OffsetsPending,
 )
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
-from onceflow.kafka.errors import get_local_broker_hint
+from onceflow.kafka.errors import get_connection_hint
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.record_size import RecordSizeLimit
 from onceflow.limits import (
@@ -310,10 +310,8 @@ class KafkaClients(AdminClientProvider):
 
     def _warn_unreachable(self) -> None:
         servers = self.config.bootstrap_servers
-        waits = (
-            f"Kafka is not reachable at {servers} yet; the worker keeps "
-            f"trying.{get_local_broker_hint(servers)}"
-        )
+        hint = get_connection_hint(servers, self.config.options.get("security.protocol", ""))
+        waits = f"Kafka is not reachable at {servers} yet; the worker keeps trying.{hint}"
         log.warning(LogEvent.KAFKA_UNREACHABLE, error=waits)
 
     async def _create_producer(self, number: int) -> TxnProducerProtocol:

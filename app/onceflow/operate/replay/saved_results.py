@@ -20,7 +20,7 @@ from onceflow.operate.records.in_memory_app_runner import DecodedDeadLetter, Dec
 from onceflow.operate.replay.runner import ReplayedInputRecord
 from onceflow.operate.replay.state_comparison import ChangedEntry
 from onceflow.serialization.json_parsing import encode_plain_json
-from onceflow.state.data_files import open_private_file
+from onceflow.state.data_files import describe_access_remedy, open_private_file
 
 
 class SavedReplayHeader(NamedTuple):
@@ -78,7 +78,7 @@ def read_saved_header(path: Path) -> SavedReplayHeader:
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(
             f"Cannot read {path} as a file written by 'onceflow replay --save': {error}. Nothing "
-            "was done."
+            f"was done.{describe_access_remedy(error)}"
         ) from error
 
 

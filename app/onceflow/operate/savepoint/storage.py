@@ -11,7 +11,7 @@ from typing import Any
 
 from onceflow.columns.lazy_pyarrow import fs, pa
 from onceflow.errors import ConfigError, StorageFailed, Unreachable
-from onceflow.state.data_files import open_private_file
+from onceflow.state.data_files import describe_access_remedy, open_private_file
 
 
 def format_location(location: str) -> str:
@@ -44,9 +44,10 @@ class SavepointStorage:
         except OSError as error:
             kind = StorageFailed if self._is_local else Unreachable
             advice = "the free space" if self._is_local else "the endpoint"
+            remedy = describe_access_remedy(error) if self._is_local else ""
             raise kind(
                 f"Cannot {verb} {self.label.rstrip('/')}/{path}: {error}. Check the path, the "
-                f"permissions and {advice}, and run the command again."
+                f"permissions and {advice}, and run the command again.{remedy}"
             ) from error
 
     def find_size_bytes(self, path: str) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 from onceflow.engine.context.worker_context import offset_backup_topic_name, replay_checkpoint_topic
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
-from onceflow.errors import OnceflowError
+from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.cli_transaction_writer import choose_bulk_batch_bytes
@@ -25,6 +26,7 @@ from onceflow.operate.lag import (
 from onceflow.operate.stopped_app.conditions import StoppedApp
 from onceflow.operate.stopped_app.requirements import Condition, Ignore, Requirements
 from onceflow.operate.stopped_app.state import ChangelogInfo, OffsetBounds, StoppedAppState
+from onceflow.state.data_files import describe_access_remedy
 
 
 async def inspect_stopped_app(
@@ -175,7 +177,21 @@ def find_store_directories(app: Any) -> list[Path]:
         inner = own.relative_to(datadir)
         # A supervisor gives each of its workers the folder worker-<number>.
         candidates += [each / inner / "onceflow" for each in sorted(datadir.glob("worker-*"))]
-    return [each for each in candidates if each.is_dir()]
+    return [*filter(_is_readable_directory, candidates)]
+
+
+def _is_readable_directory(path: Path) -> bool:
+    """Raise `ConfigError` for another user's directory, in which ``is_dir`` would find no store."""
+    try:
+        os.scandir(path).close()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    except PermissionError as error:
+        raise ConfigError(
+            f"The state stores in {path} cannot be read: {error.strerror}."
+            f"{describe_access_remedy(error)}"
+        ) from error
+    return True
 
 
 async def has_unfinished_command(app: Any) -> bool:

@@ -197,3 +197,11 @@ def test_a_node_beyond_loopback_needs_tls_and_a_token(tmp_path, listen, given, l
     else:
         with pytest.raises(ConfigError, match=f"Add {lacking}\\. .*--exposure allow"):
             options.check_exposure(addresses)
+
+
+def test_a_missing_token_is_reported_with_its_place():
+    with (
+        pytest.raises(ConfigError, match=r"--token-file.*DATADIR/coordinator/token"),
+        translate_cluster_errors(),
+    ):
+        raise errors.RequestRefused("the token is missing or wrong", "NOT_AUTHENTICATED")

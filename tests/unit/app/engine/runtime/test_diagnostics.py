@@ -184,7 +184,7 @@ async def test_advice_fails_no_test_and_stops_no_strict_worker(tmp_path, caplog,
 
 async def test_an_unknown_name_to_ignore_only_causes_a_warning(tmp_path):
     app = create(tmp_path, COUNTS, "pass", ignore_diagnostics="table_key_spilt")
-    with pytest.warns(UserWarning, match="Did you mean table_key_split"):
+    with pytest.warns(UserWarning, match=r"Did you mean table_key_split\? If not, remove it"):
         async with TopologyDriver(app, tmp_path):
             pass
 
