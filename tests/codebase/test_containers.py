@@ -21,7 +21,7 @@ from typer.main import get_command
 
 from codebase.sources import ROOT, expect_none, production
 from onceflow import cli
-from onceflow.cli.coordinator_options import parse_member
+from onceflow.cli.coordinator_options import CoordinatorNodeOptions, parse_member
 from onceflow.localkafka.cluster_config import BrokerNode, format_server_properties
 from onceflow.settings import BROKER_VARIABLE, Settings
 
@@ -414,6 +414,21 @@ def test_pods_are_started_with_what_the_code_reads():
         assert not pod["enableServiceLinks"]
     bound_s = 2 * Settings.load({}, {}).record_timeout_s
     assert pods()["worker"]["terminationGracePeriodSeconds"] > bound_s
+
+
+def test_coordinator_nodes_have_what_they_need_to_listen_beyond_loopback():
+    [container] = pods()["member"]["containers"]
+    members = [each for each in ours().values() if each["command"][0] == "meta"]
+    for service in (service_of(container), *members):
+        params = parsed(service)[1]
+        names = ("directory", "peer_tls", "client_tls", "token_file", "exposure")
+        options = CoordinatorNodeOptions(**{name: params[name] for name in names})
+        for _, addresses in map(parse_member, params["member"]):
+            options.check_exposure(addresses)
+    mounts = {each["mountPath"] for each in container["volumeMounts"]}
+    params = parsed(service_of(container))[1]
+    folders = params["peer_tls"], params["client_tls"], Path(params["token_file"]).parent
+    assert {*map(str, folders)} <= mounts
 
 
 def test_pods_keep_replicas_on_other_nodes():

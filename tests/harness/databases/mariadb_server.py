@@ -18,6 +18,7 @@ class MariadbServer:
 
     def __init__(self) -> None:
         self.process = ServerProcess("mariadb", "mysql", "nobody")
+        self.options: list[str] = []
         self._data = str(self.process.folder / "data")
         self.process.run(
             *(require_program("mariadb-install-db"), "--no-defaults", f"--datadir={self._data}"),
@@ -36,6 +37,7 @@ class MariadbServer:
             f"--pid-file={self.process.folder / 'pid'}",
             *("--innodb-buffer-pool-size=32M", "--innodb-log-file-size=16M"),
             *("--innodb-flush-log-at-trx-commit=1", "--performance-schema=OFF"),
+            *self.options,
         ]
         self.process.start(command, self._answers)
         return self

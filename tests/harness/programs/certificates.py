@@ -15,6 +15,18 @@ def _openssl(*arguments: str | Path) -> None:
     subprocess.run(["openssl", *arguments], check=True, capture_output=True, timeout=60)
 
 
+def create_self_signed(directory: Path, host: str) -> tuple[Path, Path]:
+    """Return the files of a new certificate for a host name, and of its key."""
+    certificate = directory / f"{host}.pem"
+    key = directory / f"{host}.key"
+    _openssl(
+        "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
+        "-days", "2", "-subj", f"/CN={host}", "-addext", f"subjectAltName=DNS:{host}",
+        "-keyout", key, "-out", certificate,
+    )  # fmt: skip
+    return certificate, key
+
+
 class CertificateAuthority:
     """A CA that stores its own certificate and those that it signs in ``directory``."""
 
