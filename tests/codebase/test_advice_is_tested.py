@@ -34,6 +34,7 @@ ON_REAL_BROKERS = {
 
 WITHOUT_EXIT_CODE_4 = (
     "cli",
+    "coordinator.connection_options",
     "coordinator.transaction_log_client.build_in_doubt_row",
     "decisions.deployment.plan",
     "demo",
@@ -84,6 +85,7 @@ WITHOUT_EXIT_CODE_4 = (
     "operate.upgrade.finish._explain_nothing_to_remove",
     "operate.upgrade.status.describe_window_overlap",
     "operate.upgrade.version_state_reader.check_can_take_over",
+    "state.data_files.describe_access_remedy",
     "supervisor",
 )
 """The packages, modules and functions whose advice is part of other output."""
