@@ -104,6 +104,13 @@ class DiagnosticKind(StrEnum):
     """The application has web views and no ``web_bind``, so they are served on loopback only.
     Neither clients nor workers on other hosts, or in other containers, can reach them."""
 
+    SEND_LOOP_WAITS = _row(
+        "send_loop_waits",
+        Severity.ADVICE,
+        "Use ``send_batch()``, or move the loop into an ``@app.task``, where sends do not wait.",
+    )
+    """A ``task`` that may be a request handler sends in a loop, and waits for each commit."""
+
     ORDER_NOT_KEPT = _row(
         "order_not_kept",
         Severity.ERROR,

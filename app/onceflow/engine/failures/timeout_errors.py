@@ -27,7 +27,8 @@ def build_timeout_error(timeout_s: float) -> Exception:
         'a concurrency= above 1 with in_order="key" and nothing that causes concurrency_ignored; '
         "see 'onceflow docs tutorial-models'. Otherwise increase the setting. An agent must "
         "not wait for later records of another stream or for the results of its own sends, "
-        "because they arrive only after the current record has finished."
+        "because they arrive only after the current record has finished. If it waits for a "
+        "separate task or thread that sends, use @app.task or asyncio.to_thread() for that."
     )
 
 

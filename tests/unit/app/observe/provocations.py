@@ -229,6 +229,7 @@ ELSEWHERE = {
         "added_table_missing": "simulation/test_redeployments.py",
         "pattern_records_lost": "integration/test_topic_patterns.py",
         "web_loopback_only": "unit/app/engine/adapter/test_web_server.py",
+        "send_loop_waits": "unit/app/engine/output/test_commit_wait.py",
         "history_skipped": "simulation/test_topic_advice.py",
     },
 }

@@ -25,6 +25,7 @@ from starlette.routing import Route
 
 import onceflow
 from onceflow.engine.output.background_work import is_background_task
+from onceflow.engine.output.commit_wait import LOOP_WAITS
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
@@ -327,6 +328,24 @@ async def test_a_commit_and_an_agents_thread_do_not_wait_for_each_other(tmp_path
             # The same thread waits when it works for other code.
             job = app.loop.run_in_executor(executor, asyncio.run, orders.send(value=8))
             assert (await driver.until(job)).done()
+
+
+@pytest.mark.parametrize("count", [LOOP_WAITS - 1, LOOP_WAITS])
+async def test_a_loop_that_waits_for_each_commit_is_reported(tmp_path, count):
+    app, orders = create_shop()
+
+    async def handle():
+        for number in range(count):
+            await orders.send(value=number)
+
+    async with (
+        TopologyDriver(app, tmp_path) as driver,
+        open_client(serve_faust, app, handle) as request,
+    ):
+        let_views_wait(app)
+        await driver.until(asyncio.create_task(request()))
+        actions = [str(each) for each in driver.advice if each.name == "send_loop_waits"]
+    assert ["@app.task" in each for each in actions] == [True] * (count == LOOP_WAITS)
 
 
 async def is_background():
