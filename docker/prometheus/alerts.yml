@@ -278,7 +278,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: partitions are paused because a sink is not accepting rows"
+          summary: "{{ $labels.instance }}: partitions are paused because a sink or topic is not accepting their records"
           runbook_url: app/docs/alerts.md#onceflowpartitionsheldback
 
       # A database that keeps up lags by about one transaction, so one minute means that it is

@@ -682,7 +682,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: partitions are paused because a sink is not accepting rows"
+              summary: "a:1: partitions are paused because a sink or topic is not accepting their records"
               runbook_url: "app/docs/alerts.md#onceflowpartitionsheldback"
   - name: "OnceflowPartitionsHeldBack is silent: for a moment"
     interval: 1m

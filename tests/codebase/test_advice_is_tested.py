@@ -50,7 +50,6 @@ WITHOUT_EXIT_CODE_4 = (
     "engine.runtime.status_collector",
     "engine.runtime.stop_at_end_of_input",
     "engine.stores.partition_check._reject",
-    "engine.stores.store_manager._format_alter_command",
     "engine.upgrade.table_rebuild_checks",
     "http",
     "kafka.broker_features",

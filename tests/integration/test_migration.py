@@ -162,8 +162,7 @@ def test_an_application_moves_to_onceflow_with_its_state_and_back(program):
     assert before
     ours = step(program, model, expected, "onceflow", STORE="rocksdb://")
     assert files_of(stock) == before
-    assert "changelog_config" in ours.log(), "no warning about changelogs made by stock Faust"
-    assert "cleanup.policy=compact" in ours.log()
+    assert "topic_corrected" in ours.log(), "stock Faust's windowed changelog has a retention"
     leave_an_aborted_transaction(program)
     told = hand_back(program)
     assert "plain-changelog[0]: 1 record added" in told

@@ -43,12 +43,15 @@ def test_large_rejected_rows_are_dead_lettered_and_replayed(kafka, unique, tmp_p
         def select(query):
             return [value for (value,) in database.execute(query)]
 
-        last = "SELECT 1 FROM onceflow_refused WHERE is_told AND length(message) < 1000"
-        until(lambda: select(last), worker.tail)
+        told = "SELECT count(*) FROM onceflow_refused WHERE is_told"
+        until(lambda: select(told) == [len(SIZES)], worker.tail)
         letters = committed_values(app.bootstrap, f"{app.app_id}-dead-letter")
-        assert [each is not None for each in letters] == [True, False, True]
+        assert [each is not None for each in letters] == [True] * len(SIZES)
 
         database.execute("DROP TRIGGER closed")
         code, _, err = app.run("dlq", "replay", "APP", "--all", "--execute")
         assert code == 0, err
-        until(lambda: select("SELECT length(content) FROM files") == SIZES, worker.tail)
+        until(
+            lambda: select("SELECT length(content) FROM files ORDER BY 1") == sorted(SIZES),
+            worker.tail,
+        )

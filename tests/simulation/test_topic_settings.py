@@ -17,6 +17,25 @@ EXPECTED = {
     "outbox compacted allowed": REFUSED,
     "repartition expiring allowed": KEPT,
     "repartition expiring denied": REFUSED,
+    "changelog expiring allowed": "compact 604800000 -1",
+    "changelog faust running": "compact 3600000 -1",
+    "changelog faust denied": REFUSED,
+    "set-changelog bounded allowed": KEPT,
+    "set-changelog expiring denied": REFUSED,
+    "set-changelog compacted allowed": REFUSED,
+    "backup expiring allowed": "compact 604800000 -1",
+    "backup faust running": "compact 3600000 -1",
+    "truncated": "exit 4",
+    "receipts allowed": "compact",
+    "receipts denied": "exit 2",
+    # Errors that pass are no refusal.
+    "dead-letter expiring allowed UNKNOWN_TOPIC_OR_PART": KEPT,
+    "dead-letter expiring running TOPIC_AUTHORIZATION_FAILED": KEPT,
+    "outbox expiring running INVALID_REQUEST": KEPT,
+    "outbox expiring allowed POLICY_VIOLATION": REFUSED,
+    # These requests are denied for the late topic.
+    "dead-letter expiring running describe_topics": KEPT,
+    "dead-letter expiring running describe_configs": KEPT,
 }
 
 
@@ -26,11 +45,17 @@ def test_workers_correct_the_retention_of_their_topics_or_refuse_to_run():
 
 def test_a_large_record_is_committed_only_with_its_whole_dead_letter():
     expected = {
-        "999000 fixed": "kept",
-        "999900 fixed": "kept",
-        "1048300 new": "kept",
-        "3000000 new": "kept",
-        "3000000 alterable": "kept",
-        "3000000 fixed": REFUSED,
+        "record 999000 fixed": "kept",
+        "record 999900 fixed": "kept",
+        "record 1048300 new": "kept",
+        "record 3000000 new": "kept",
+        "record 3000000 alterable": "kept",
+        "record 3000000 fixed": "waited",
+        "record 3000000 fixed retry": "waited",
+        "record 3000000 hidden": "waited",
+        "backfill": "waited",
+        "raised_by_another": "kept",
+        "row 999600 fixed": "kept",
+        "row 999600 small": "waited",
     }
     assert dict(run_in_subprocesses("simulation.large_dead_letters:play", expected)) == expected

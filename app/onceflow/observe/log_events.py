@@ -362,10 +362,12 @@ class LogEvent(StrEnum):
     Action: None, if all workers have the same database or are getting it."""
 
     CHANGELOG_CONFIG = "changelog_config"
-    """warning: The retention or cleanup policy of a changelog topic deletes records that its table
-    still needs, so the next restore would lose state.
+    """warning: The retention of a changelog topic deletes records that its table still needs, and
+    the worker leaves it alone: the program declares it, a global table names the topic itself, or
+    the topic has lost state that no worker has recorded yet.
 
-    Action: Change the configuration of the topic as ``action`` says."""
+    Action: Remove the declared retention, or let the topic's owner set ``cleanup.policy=compact``.
+    If state is lost, follow the worker's error."""
 
     CHANGELOG_TRUNCATED = "changelog_truncated"
     """warning: The oldest records of a changelog were deleted. The worker continues, because its
@@ -390,6 +392,13 @@ class LogEvent(StrEnum):
     TOPIC_CORRECTED = "topic_corrected"
     """info: The worker gave ``topic``, which belongs to the application, the ``settings`` that it
     needs to keep its records. Kafka may have deleted records under the earlier settings."""
+
+    DEAD_LETTER_TOO_LARGE = "dead_letter_too_large"
+    """error: The dead letter of the record at ``topic``, ``partition`` and ``offset`` does not fit
+    into the dead-letter topic, and the worker could not raise the limit. That partition waits; for
+    a row of an outbox sink, only the dead letter waits. No data is lost.
+
+    Action: Run the command in ``action``. Workers need no restart, unless ``error`` says so."""
 
     TOPIC_NOT_CORRECTED = "topic_not_corrected"
     """warning: One replica of ``topic`` can acknowledge a write alone, and the worker may not

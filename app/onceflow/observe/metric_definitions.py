@@ -395,7 +395,8 @@ BRANCH_OLDEST_AGE = define_metric(
 )
 PARTITIONS_HELD_BACK = define_metric(
     "onceflow_partitions_held_back",
-    "Input partitions that are paused because a two-phase-commit sink does not accept their rows.",
+    "Input partitions that are paused because a two-phase-commit sink does not accept their rows, "
+    "or because a record waits for the late or dead-letter topic.",
 )
 BRANCH_PREPARE_DURATION = define_metric(
     "onceflow_branch_prepare_seconds{participant}",

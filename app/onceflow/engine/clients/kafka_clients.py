@@ -199,6 +199,12 @@ class KafkaClients(AdminClientProvider):
             self._record_bytes = size_bytes
             self._raised_options = {"message.max.bytes": str(size_bytes)}
 
+    @property
+    def has_limited_producer(self) -> bool:
+        """Whether the current transaction's producer predates the last `allow_record_size`."""
+        producer = unwrap_producer(self.transaction)
+        return self._record_bytes_of.get(producer, self._record_bytes) < self._record_bytes
+
     def _has_oversized_batches(self, producer: object) -> bool:
         return self._batch_bytes_of.get(producer, 0) > self.batch_bytes
 
@@ -413,8 +419,7 @@ class KafkaClients(AdminClientProvider):
         """
         await self.wait_for_producers()
         producer = unwrap_producer(self.transaction)
-        is_limited = self._record_bytes_of.get(producer, self._record_bytes) < self._record_bytes
-        if is_limited or self._has_oversized_batches(producer):
+        if self.has_limited_producer or self._has_oversized_batches(producer):
             await self.replace_producer()
         self.transaction.begin()
 

@@ -37,10 +37,12 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.clients.rescale_state_storage import RESCALE_PARTITION, read_rescale_record
+from onceflow.engine.clients.topic_correction import COMPACT_ONLY, try_set_topic_config
 from onceflow.engine.clients.topic_creation import (
     TopicCreationPlan,
     TopicCreator,
     can_retention_delete_live_keys,
+    format_alter_command,
 )
 from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
@@ -238,8 +240,11 @@ class OffsetBackup:
         except ConfigError as error:
             return str(error)
         configs = await self._clients.features.fetch_topic_configs([self.topic])
-        if can_retention_delete_live_keys(configs.get(self.topic, {})):
-            return "the topic deletes records by age or size: set its cleanup.policy to compact"
+        if can_retention_delete_live_keys(configs.get(self.topic, {})) and (
+            error := await try_set_topic_config(self._clients, self.topic, COMPACT_ONLY)
+        ):
+            command = format_alter_command(self.topic, COMPACT_ONLY)
+            return f"the topic deletes records by age or size ({error}). Run: {command}"
         return None
 
     async def read_rescale_state(self) -> RescaleState | None:

@@ -24,12 +24,13 @@ from onceflow.decisions.commit.offset_tracking import TransactionPurpose
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.engine.commit.capacity_advice import CapacityAdvisor
 from onceflow.engine.commit.group_membership import enforce_revocation_timeouts
-from onceflow.engine.commit.late_topic_wait import LateTopicWait
 from onceflow.engine.commit.record_gathering import RecordGatherer
+from onceflow.engine.commit.topic_wait import TopicWait
 from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.event_time.late_records import LateTopicMissing
 from onceflow.engine.execution.gate import set_attempt_id
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
+from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.poison_pill_search import BACKOFF_FACTOR
 from onceflow.engine.punctuation.window_closing import get_wall_clock_timers
@@ -125,9 +126,7 @@ class EpochDriver:
         self.machine = CommitStateMachine(
             self.context.incarnation, self.two_phase.participants.names
         )
-        self._late_topics = LateTopicWait(
-            self.sender.topic_creator, self.two_phase.callback_rows.pauser
-        )
+        self._topic_wait = TopicWait(self.sender.topic_creator, self.two_phase.callback_rows.pauser)
         self.inbox.start(self.machine)
         self.ready = asyncio.Event()
         self.opened_s = self.closed_s = env.monotonic()
@@ -501,9 +500,9 @@ class EpochDriver:
         commit_epoch, txn_errors = self.machine.commit_epoch, self.txn_errors
         if isinstance(error, InvariantViolation):
             self.context.fail(error)
-        elif isinstance(error, LateTopicMissing):
+        elif isinstance(error, (LateTopicMissing, DeadLetterTooLarge)):
             self.context.transient_errors.record(error)
-            self._late_topics.pause(error)
+            self._topic_wait.pause(error)
             self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailureKind.ABORTABLE))
         elif isinstance(error, (ProducerFull, StaleAttempt)):
             log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(error))

@@ -97,6 +97,13 @@ class CallbackPauser(EpochListener):
         """Return the callbacks and inputs of a task that pause for the rows of one table."""
         return self.build_table_pause(task, self._map_rows_topics()[rows_topic])
 
+    def build_input_pause(self, partition: Partition) -> Pause:
+        """Return a partition, with the callbacks that produce its records if it holds rows."""
+        if partition.topic not in self._map_rows_topics():
+            return frozenset({partition})
+        task = TaskId(self.context.topology.partition_counts[partition.topic], partition.number)
+        return self.build_pause(task, partition.topic)
+
     def build_table_pause(self, task: TaskId, name: str) -> Pause:
         """Return the callbacks and inputs of a task that pause with the callback of a table."""
         agents: dict[str, Any] = dict(self.context.app.agents)

@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_delivery_state import OutboxState
+from onceflow.engine.failures.dead_letter_room import (
+    ROOM_RETRY_S,
+    DeadLetterContents,
+    DeadLetterRoom,
+)
 from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
 from onceflow.errors import (
     OutsideRecord,
+    SerializationError,
 )
 from onceflow.ids import Partition, is_same_topic
 from onceflow.limits import (
@@ -22,7 +28,7 @@ from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
 from onceflow.public_names import repr_error
 from onceflow.sinks.outbox import RefusedMessage
-from onceflow.sinks.sql_outbox import SqlOutbox, outbox_message_to_json
+from onceflow.sinks.sql_outbox import outbox_message_to_json
 from onceflow.text_sanitizing import encode_utf8
 
 if TYPE_CHECKING:
@@ -42,7 +48,8 @@ class OutboxDeadLetterSender:
     second copy is sent after a crash before step 3, or if the database loses the mark.
 
     The copy has the original key and value. To retry the message, send the copy to the topic
-    and partition that its headers specify.
+    and partition that its headers specify. A copy that is too large waits for room, and
+    the others pass it.
     """
 
     def __init__(
@@ -50,12 +57,15 @@ class OutboxDeadLetterSender:
         context: WorkerContext,
         sender: OutputRecordSender,
         outbox: OutboxState,
+        room: DeadLetterRoom,
         can_send: Callable[[], bool] = lambda: True,
     ) -> None:
         self._can_send = can_send
         self.context = context
         self.sender = sender
         self.outbox = outbox
+        self._room = room
+        self._awaiting_room: set[tuple[str, int, int]] = set()
         self._needs_rescan = False
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
         """The dead-letter records that were sent, but whose commit is not yet confirmed.
@@ -92,7 +102,8 @@ class OutboxDeadLetterSender:
         # Query only our partitions: the result has a size limit, and other partitions could fill
         # it.
         found = await outbox.call_sink(outbox.sink.untold, outbox.partition_numbers)
-        unsent = [each for each in found if each.place not in self._sent]
+        busy = self._sent.keys() | self._awaiting_room
+        unsent = [each for each in found if each.place not in busy]
         copied = [each for each in unsent if self._has_committed_copy(each)]
         if copied:
             await outbox.call_sink(outbox.sink.told, copied)
@@ -101,14 +112,12 @@ class OutboxDeadLetterSender:
             return
         try:
             for message in waiting[:capacity]:
-                self._sent[message.place] = (
-                    message,
-                    asyncio.ensure_future(self._send_dead_letter(message)),
-                )
+                self._send_dead_letter(message)
         except OutsideRecord:
             # Too many sends wait for a commit; these can wait longer.
             return
-        if len(found) < OUTBOX_UNTOLD_MAX and len(waiting) <= capacity:
+        is_complete = len(found) < OUTBOX_UNTOLD_MAX and len(waiting) <= capacity
+        if is_complete or not (self._sent or copied):
             self._needs_rescan = False
 
     def withdraw_aborted_copies(self) -> None:
@@ -152,6 +161,7 @@ class OutboxDeadLetterSender:
             if error is None and not future.cancelled():
                 committed.append(message)
                 continue
+            self._rescan_later()
             log.error(
                 LogEvent.OUTBOX_REFUSED,
                 sink=self.outbox.sink.name,
@@ -161,14 +171,24 @@ class OutboxDeadLetterSender:
                 error=repr_error(error),
                 meaning="the rejected row is stored in the table onceflow_refused of the target "
                 "database; its copy may not have reached the dead-letter queue, and will be sent "
-                "again at the next check of this sink",
+                "again",
             )
         if committed:
             await self.outbox.call_sink(self.outbox.sink.told, committed)
         for place in done:
             del self._sent[place]
 
-    def _send_dead_letter(self, message: RefusedMessage) -> Any:
+    def _rescan_later(self) -> None:
+        asyncio.get_running_loop().call_later(ROOM_RETRY_S, self.request_rescan)
+
+    async def _make_room(self, message: RefusedMessage, letter: DeadLetterContents) -> None:
+        partition = Partition(self.outbox.topic, message.number)
+        await self._room.make_room(partition, message.offset, letter)
+        self._awaiting_room.remove(message.place)
+        self.request_rescan()
+
+    def _send_dead_letter(self, message: RefusedMessage) -> None:
+        """Send a message's copy, unless it is too large. A later scan then finds it again."""
         outbox = self.outbox
         partition = Partition(outbox.topic, message.number)
         error = redact_text(message.error)
@@ -181,7 +201,14 @@ class OutboxDeadLetterSender:
         whole = [*headers, (ROWS, encode_utf8(rows, slice(DEAD_LETTER_HEADER_BYTES_MAX)))]
         if describe_excess(key, value, whole):
             whole[-1] = ROWS, b""  # The header marks a letter that has the message.
-            # Other sinks may delete the message once it counts as copied.
-            if isinstance(outbox.sink, SqlOutbox) and describe_excess(key, value, whole):
-                return self.sender.send(topic, key, None, headers=headers)
-        return self.sender.send(topic, key, value, headers=whole)
+            if describe_excess(key, value, whole):
+                if message.place not in self._awaiting_room:
+                    self._awaiting_room.add(message.place)
+                    self._room.inbox.spawn(self._make_room(message, (key, value, whole)))
+                return
+        try:
+            sent: Any = self.sender.send(topic, key, value, headers=whole)
+        except SerializationError:  # This transaction's producer still has the lower limit.
+            self._rescan_later()
+        else:
+            self._sent[message.place] = message, asyncio.ensure_future(sent)

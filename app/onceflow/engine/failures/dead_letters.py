@@ -32,7 +32,7 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     SuspectedFailureRecords,
 )
-from onceflow.engine.failures.dead_letter_room import DeadLetterRoom
+from onceflow.engine.failures.dead_letter_room import REJECTIONS_MAX, DeadLetterRoom
 from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS, find_closed_read
 from onceflow.engine.failures.fingerprints import hash_content
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
@@ -595,13 +595,15 @@ class DeadLetterWriter(EpochListener):
         ):
             stack = STACK, b""  # Readers take a dead letter without it for one without contents.
         headers.append(stack)
-        origin = f"{run.topic}[{number}] offset {offset}"
-        if not self._room.try_fit(origin, (key, value, headers), rejections):
+        letter = key, value, headers
+        if not self._room.try_fit(run.partition, run.offsets[index], letter, rejections):
+            if rejections > REJECTIONS_MAX:  # The letter gets one more try after its wait.
+                self.rejected_sends.dead_letter_rejections[culprit.culprits] = REJECTIONS_MAX
             return False
         delivered = self.rejected_sends.build_dead_letter_callback(topic, culprit)
         try:
             return self.sender.produce(transaction, topic, value, key, headers, delivered)
         except SerializationError:  # This transaction's producer still has the lower limit.
             self.rejected_sends.dead_letter_rejections[culprit.culprits] += 1
-            self._room.abort(origin)
+            self._room.abort()
             return False

@@ -29,6 +29,7 @@ from onceflow.decisions.stall_detection import (
 )
 from onceflow.engine.event_time.late_records import LateTopicMissing
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
+from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
 from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.errors import OnceflowError, StandsStill, Unreachable
 from onceflow.ids import Offset, Partition
@@ -55,6 +56,9 @@ log = EventLogger(__name__)
 
 _GROUP = "the worker has been waiting for a partition assignment from the consumer group"
 _SENDS = "records sent from outside an agent have been waiting to be committed"
+
+_TOPIC_WAITS = LateTopicMissing, DeadLetterTooLarge
+"""The errors of records that wait for an operator to create or change a topic."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -142,7 +146,7 @@ class WorkerStallMonitor:
         error = self.context.transient_errors.get_recent_error()
         reason = (
             WaitCause.EXTERNAL
-            if isinstance(error, (Unreachable, OffsetsPending))
+            if isinstance(error, (Unreachable, OffsetsPending, *_TOPIC_WAITS))
             else WaitCause.UNKNOWN
         )
         waiting: dict[Partition | str, WaitingItemStatus] = {}
@@ -233,7 +237,7 @@ class WorkerStallMonitor:
             what = f"{what.topic}[{what.number}] {place}"
         cause = self._describe_last_error()
         held = self.get_epochs().paused.partitions
-        lacks_topic = isinstance(self.context.transient_errors.get_recent_error(), LateTopicMissing)
+        lacks_topic = isinstance(self.context.transient_errors.get_recent_error(), _TOPIC_WAITS)
         if isinstance(stall.item, Partition) and stall.item in held and not lacks_topic:
             cause = "a sink is not accepting its rows"
         return f"{what} for {stall.stalled_s:.0f} s; {cause}"

@@ -15,10 +15,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.engine.clients.topic_correction import plan_changelog_correction
 from onceflow.engine.clients.topic_durability import TopicDurabilityGuard
 from onceflow.engine.context.concurrent_requests import run_concurrently
 from onceflow.engine.context.worker_context import WorkerContext
-from onceflow.engine.stores.store_manager import validate_changelog_configs
+from onceflow.engine.runtime.changelog_retention import ChangelogRetentionGuard
 from onceflow.engine.stores.topic_id_check import TopicIdGuard, advise_for_empty_topics
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
@@ -80,8 +81,8 @@ class TopicChangeWatcher:
         self._outboxes: frozenset[str] = frozenset()
         self._backup_topic_id = ""
         self.offset_backup.check_topic_id = self._recheck_offset_backup_id
-        self._configs: _Configs = {}
         self._durability = TopicDurabilityGuard(self.context, self.clients, self.topic_creator)
+        self._retention = ChangelogRetentionGuard(self._durability, self.stores, self.offset_backup)
         self._checked_s = 0.0
         self._running_check: asyncio.Task[None] | None = None
 
@@ -104,6 +105,7 @@ class TopicChangeWatcher:
         own |= {self.offset_backup.topic} if self.offset_backup.is_enabled else set()
         await self._durability.check_replication(self._read | self._matched.keys(), own)
         await self._durability.keep_queues()
+        self._durability.has_started = True
 
     @property
     def _repartition_topics(self) -> set[str]:
@@ -232,18 +234,19 @@ class TopicChangeWatcher:
         self._backup_topic_id = topic.topic_id
 
     async def _check_topic_configs(self) -> None:
-        """Validate the configs of the internal topics, if they have changed."""
+        """Correct and validate the configs of the internal topics."""
         in_transit = self._outboxes | self._repartition_topics
-        names = self._changelogs | in_transit
-        configs = await self.clients.features.fetch_topic_configs(names)
+        backup = {self.offset_backup.topic} if self.offset_backup.is_enabled else set[str]()
+        configs = await self._durability.fetch_configs(self._changelogs | in_transit | backup)
         self.on_changelog_configs({n: configs[n] for n in self._changelogs & configs.keys()})
-        if not configs or configs == self._configs:
-            return
-        servers = self.clients.config.bootstrap_servers
-        validate_changelog_configs(self.state_registry.list_state_sources(), configs, servers)
-        for name in sorted(in_transit):
+        for source in self.state_registry.list_state_sources():
+            if config := configs.get(source.changelog_topic_name):
+                await self._retention.keep_state(source, config)
+        for name in backup & configs.keys():
+            wanted = plan_changelog_correction(configs[name], {}, is_log_of_operations=False)
+            await self._durability.correct(name, configs[name], wanted)
+        for name in sorted(in_transit & configs.keys()):
             await self._durability.keep_unprocessed_records(name, configs[name])
-        self._configs = configs
 
     def schedule_check_if_due(self, now_s: float) -> None:
         """Start a background check if one is due; called about once a second."""

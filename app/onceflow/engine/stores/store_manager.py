@@ -32,17 +32,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.changelog_inspection import DELETE_RETENTION_MS, ChangelogInspector
-from onceflow.engine.clients.topic_creation import (
-    TopicCreator,
-    can_retention_delete_live_keys,
-    has_finite_retention,
-)
+from onceflow.engine.clients.topic_creation import TopicCreator
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import WorkerContext, wall_ms
 from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env
-from onceflow.errors import OnceflowError, TopologyError
+from onceflow.errors import OnceflowError
 from onceflow.ids import Incarnation, TaskId
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
@@ -112,12 +108,7 @@ class StoreManager:
         return StaticMemberId(self.directory, self._context.app.conf.id)
 
     async def fetch_cluster_and_topic_ids(self) -> StoreIdentity:
-        """Return the ids of the cluster and changelog topics, fetching them only once.
-
-        Raises:
-            TopologyError: a changelog is configured to lose state; see
-                `validate_changelog_configs`.
-        """
+        """Return the ids of the cluster and changelog topics, fetching them only once."""
         if self._identity is not None:
             return self._identity
         sources = self._sources()
@@ -126,9 +117,7 @@ class StoreManager:
         topics = await admin.describe_topics(set(names.values()))
         configs = await self._clients.features.fetch_topic_configs(topics)
         self._topic_creator.cache_topic_limits(configs)
-        self._delete_retention_ms = validate_changelog_configs(
-            sources, configs, self._clients.config.bootstrap_servers
-        )
+        self._delete_retention_ms = find_delete_retention_ms(sources, configs)
         # Tables with the same partition count share their stores.
         counts = [topic.partition_count for topic in topics.values()]
         self._stores_max = sum(set(counts))
@@ -274,75 +263,18 @@ def get_store_manager(app: AppT) -> StoreManager:
     return get_component_registry(app)[StoreManager]
 
 
-_SET_LAYOUTS = frozenset({StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS})
+SET_LAYOUTS = frozenset({StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS})
 
 
-def validate_changelog_configs(
-    sources: Iterable[StateSource], configs: Mapping[str, Mapping[str, str]], bootstrap: str
+def find_delete_retention_ms(
+    sources: Iterable[StateSource], configs: Mapping[str, Mapping[str, str]]
 ) -> int:
-    """Validate all changelog configs, and return the shortest ``delete.retention.ms``.
-
-    Warnings and errors suggest a command that fixes the config. ``bootstrap`` is the broker address
-    to show in that command.
-
-    Raises:
-        TopologyError: a set table's changelog is compacted. A restore could then lose set members,
-            or bring back removed members.
-    """
-    retentions_ms: list[int] = []
-    for source in sources:
-        topic = source.changelog_topic_name
-        config = configs.get(topic, {})
-        policies = set(config.get("cleanup.policy", "compact").split(","))
-        if source.layout in _SET_LAYOUTS:
-            _check_set_changelog(source.name, topic, policies, config, bootstrap)
-            continue
-        retentions_ms.append(int(config.get("delete.retention.ms", DELETE_RETENTION_MS)))
-        if can_retention_delete_live_keys(config):
-            log.warning(
-                LogEvent.CHANGELOG_CONFIG,
-                table=source.name,
-                topic=topic,
-                cleanup_policy=",".join(sorted(policies)),
-                retention_ms=config.get("retention.ms"),
-                meaning="retention deletes entries that were not updated recently from the "
-                "changelog, although the table still has them; the next restore would lose them",
-                action=_format_alter_command(bootstrap, topic, "cleanup.policy=compact"),
-            )
+    """Return the shortest ``delete.retention.ms`` of the changelogs that have tombstones."""
+    found = (
+        configs.get(e.changelog_topic_name, {}) for e in sources if e.layout not in SET_LAYOUTS
+    )
+    retentions_ms = (int(each.get("delete.retention.ms", DELETE_RETENTION_MS)) for each in found)
     return min(retentions_ms, default=DELETE_RETENTION_MS)
-
-
-def _check_set_changelog(
-    table: str, topic: str, policies: set[str], config: Mapping[str, str], bootstrap: str
-) -> None:
-    keep = _format_alter_command(
-        bootstrap, topic, "cleanup.policy=delete,retention.ms=-1,retention.bytes=-1"
-    )
-    if "compact" in policies:
-        raise TopologyError(
-            f"The changelog {topic} of the set table {table} is compacted, but a set table needs "
-            "every operation in its changelog. Compaction has removed set members or will do so, "
-            f"and workers will not run with this setting. Change it with '{keep}'. If the topic "
-            "has been compacted for a long time, also rebuild the sets from their input."
-        )
-    if has_finite_retention(config):
-        log.warning(
-            LogEvent.CHANGELOG_CONFIG,
-            table=table,
-            topic=topic,
-            retention_ms=config.get("retention.ms"),
-            retention_bytes=config.get("retention.bytes"),
-            meaning="retention deletes old operations from the changelog, so the set members that "
-            "they added would be missing after the next restore",
-            action=keep,
-        )
-
-
-def _format_alter_command(bootstrap: str, topic: str, config: str) -> str:
-    return (
-        f"kafka-configs.sh --bootstrap-server {bootstrap} --alter --entity-type topics "
-        f"--entity-name {topic} --add-config {config}"
-    )
 
 
 _TEMP_PREFIX = "."

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from onceflow.decisions.order.sort_state import LAST_KEY, SortState
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
+from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
 from onceflow.engine.intake.schema_prefetch import fetch_missing_schemas
 from onceflow.engine.ordering.sort_buffer import Row, SortBuffer, get_offset, to_rows, to_run
 from onceflow.engine.tasks.table_passes import FirstValuesPass, MissedRecordsPass, TablePass
@@ -92,6 +93,8 @@ class TableBackfill(EpochListener):
         self._passes: dict[Partition, TablePass] = {}
         self._reading: asyncio.Task[None] | None = None
         self._step_records = STEP_RECORDS_MAX
+        self._awaiting_room: set[Partition] = set()
+        """The partitions whose passes pause, because a dead letter is too large."""
 
     # -- beginning and end --
 
@@ -184,20 +187,25 @@ class TableBackfill(EpochListener):
             if partition not in self._passes:
                 self._begin_first_values(partition)
         self._finish_committed_passes()
-        self._write_step()
-        passes = [*self._passes.values()]
+        held = {partition for partition, each in self._passes.items() if each.at.is_held_by_sink}
+        self._awaiting_room &= held
+        passes = [e for p, e in self._passes.items() if p not in self._awaiting_room]
+        self._write_step(passes)
         is_idle = self._reading is None or self._reading.done()
         if is_idle and not any(e.ready for e in passes) and not all(e.is_read for e in passes):
             self._reading = self.inbox.spawn(self._read_step(passes))
 
-    def _write_step(self) -> None:
+    def _write_step(self, passes: list[TablePass]) -> None:
         records_left = self._step_records
-        for partition, each in self._passes.items():
+        for each in passes:
             while each.ready and records_left > 0:
                 records_left -= len(each.ready[0])
                 each.write(each.ready.popleft())
             if each.is_read and not each.ready:
-                self._inputs.backfilling.pop(partition, None)
+                self._inputs.backfilling.pop(each.at.partition, None)
+        cause = self.unreadable.dead_letters.sender.gate.rejected
+        if isinstance(cause, DeadLetterTooLarge):
+            self._awaiting_room.add(cause.partition)
 
     def on_commit(self, ended: EpochEnded) -> None:
         del ended

@@ -19,12 +19,14 @@ from typing import NamedTuple
 
 from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.clients.standby_topic import standby_topic_name
+from onceflow.engine.clients.topic_correction import COMPACT_ONLY, plan_changelog_correction
 from onceflow.engine.clients.topic_creation import (
-    OUTBOX_CONFIG,
     RETAIN_FOREVER,
+    can_retention_delete_live_keys,
     format_alter_command,
     format_create_command,
 )
+from onceflow.engine.context.worker_context import late_topic_name
 from onceflow.engine.runtime.topology_description import (
     RETAINED_ROLES,
     TableNode,
@@ -40,7 +42,6 @@ from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.kafka.cluster_inspection import (
     ClusterInspectionResult,
     TopicInspectionResult,
-    TransactionProbeResult,
 )
 from onceflow.kafka.group_membership import TOO_OLD, TOO_OLD_ACTION, supports_consumer_protocol
 from onceflow.kafka.replication import REPLICATION_REMEDY, build_in_sync_config
@@ -157,17 +158,6 @@ _MIN_API_VERSIONS = {_TXN_OFFSET_COMMIT: 3, _OFFSET_FETCH: 7}
 """The minimum API version that the brokers must support, by request type."""
 
 _DAY_MS = 86_400_000
-_SKEW_WARNING_S = 2.0
-"""``onceflow check`` warns if the local clock and a broker's differ by more than this.
-
-A larger difference makes record ages and log timestamps misleading.
-"""
-_SKEW_FAILURE_S = 1_800.0
-"""The maximum clock skew that ``onceflow check`` accepts between this host and a broker.
-
-By default, Kafka accepts timestamps up to one hour in the future. This limit is half of
-that.
-"""
 
 INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)
 """Kafka's internal topics for transaction state and committed offsets."""
@@ -376,48 +366,6 @@ def _format_partitions(numbers: tuple[int, ...]) -> str:
     return ("partition " if len(numbers) == 1 else "partitions ") + ", ".join(map(str, numbers))
 
 
-def report_test_transaction(outcome: TransactionProbeResult, id_prefix: str) -> Iterator[Finding]:
-    """Yield a finding that says whether the test transaction of ``onceflow check`` worked.
-
-    ``id_prefix`` is the prefix of the transactional ids, for the advice on ACLs.
-    """
-    report = CheckFindingFactory("transactions")
-    if outcome.error is not None and outcome.failed_at is not None:
-        message = (
-            f"the test transaction failed at the {outcome.failed_at.value} step: {outcome.error}"
-        )
-        yield report.failure(
-            message,
-            f"Grant WRITE and DESCRIBE on the transactional ids with the prefix {id_prefix!r}, and "
-            "check that the brokers that host __transaction_state are running.",
-        )
-        return
-    took = ", ".join(f"{step.value} {s * 1000:.0f} ms" for step, s in outcome.took_s.items())
-    yield report.ok(f"test succeeded: {took}")
-
-
-def check_clock_skew(outcome: TransactionProbeResult) -> Finding:
-    """Check the clock skew between this machine and a broker."""
-    report = CheckFindingFactory("clock")
-    if outcome.skew_s is None:
-        return report.skipped("no test record with a broker timestamp was written")
-    skew_s, uncertainty_s = abs(outcome.skew_s), outcome.skew_error_s
-    ahead = "ahead of" if outcome.skew_s > 0 else "behind"
-    message = (
-        f"the broker's clock is {skew_s:.2f} s {ahead} this machine's (+/- {uncertainty_s:.2f} s)"
-    )
-    if skew_s - uncertainty_s <= _SKEW_WARNING_S:
-        return report.ok(message)
-    action = "Synchronize all machines with the same NTP servers."
-    if skew_s - uncertainty_s <= _SKEW_FAILURE_S:
-        return report.warning(f"{message}: record ages and log timestamps are misleading", action)
-    return report.failure(
-        f"{message}: brokers reject records with future timestamps, and windows close at the wrong "
-        "time",
-        action,
-    )
-
-
 def report_kafka_unreachable(error: Exception) -> Finding:
     """Return the finding that reports an unreachable Kafka cluster."""
     return CheckFindingFactory("kafka").failure(
@@ -477,8 +425,10 @@ def check_app_kafka_resources(facts: AppKafkaState) -> Iterator[Finding]:
     """Check topics, co-partitioning, changelogs, retention, ACLs and the consumer group."""
     for topic in facts.topology.topics:
         yield from _check_app_topic_layout(facts, topic)
-        if topic.roles[0] in RETAINED_ROLES:
+        if topic.roles[0] in RETAINED_ROLES or _is_queue(facts, topic):
             yield from _check_internal_topic_config(facts, topic)
+        elif topic.roles[0] in {TopicRole.POSITIONS, TopicRole.REPLAYED}:
+            yield from _check_bookkeeping_retention(facts, topic.name)
     for table in facts.topology.tables:
         yield _check_copartitioning(facts, table)
         yield _check_changelog_cleanup(facts, table)
@@ -558,16 +508,43 @@ def _check_internal_topic_config(facts: AppKafkaState, topic: TopicNode) -> Iter
     actual = ", ".join(f"{name}={config[name]}" for name in wrong)
     effects = "; ".join(dict.fromkeys(_MISCONFIGURATION_EFFECTS[name] for name in wrong))
     report = CheckFindingFactory("topic-settings", topic.name)
-    found = facts.topics.get(topic.name)
-    may_alter = found is not None and "ALTER_CONFIGS" in (found.operations or ())
-    is_queue = topic.roles[0] in {TopicRole.DEAD_LETTER, TopicRole.LATE}
-    correctable = RETAIN_FOREVER.keys() if is_queue else {"retention.ms", "retention.bytes"}
-    if may_alter and wrong.keys() <= correctable:
-        yield report.ok(f"the topic has {actual}, which a worker will correct")
+    limits = {"retention.ms", "retention.bytes"}
+    if wrong.keys() <= (RETAIN_FOREVER.keys() if _is_queue(facts, topic) else limits):
+        yield _report_correction(facts, report, topic.name, wrong, effects)
     else:
         yield report.failure(
             f"the topic has {actual}: {effects}", format_alter_command(topic.name, wrong)
         )
+
+
+def _is_queue(facts: AppKafkaState, topic: TopicNode) -> bool:
+    """Return whether this is the dead-letter or default late topic, which a program may read."""
+    is_queue = not {TopicRole.DEAD_LETTER, TopicRole.LATE}.isdisjoint(topic.roles)
+    return is_queue or topic.name == late_topic_name(facts.topology.app)
+
+
+def _check_bookkeeping_retention(facts: AppKafkaState, name: str) -> Iterator[Finding]:
+    config = facts.configs.get(name) or {}
+    if wanted := plan_changelog_correction(config, {}, is_log_of_operations=False):
+        report = CheckFindingFactory("topic-settings", name)
+        effect = _MISCONFIGURATION_EFFECTS["retention.ms"]
+        yield _report_correction(facts, report, name, wanted, effect)
+
+
+def _report_correction(
+    facts: AppKafkaState,
+    report: CheckFindingFactory,
+    name: str,
+    wanted: Mapping[str, str],
+    effect: str,
+) -> Finding:
+    """Report settings that onceflow corrects itself, provided that it has the ACL."""
+    config = facts.configs.get(name) or {}
+    actual = ", ".join(f"{each}={config[each]}" for each in wanted)
+    found = facts.topics.get(name)
+    if found is not None and "ALTER_CONFIGS" in (found.operations or ()):
+        return report.ok(f"the topic has {actual}, which onceflow will correct")
+    return report.failure(f"the topic has {actual}: {effect}", format_alter_command(name, wanted))
 
 
 def _check_missing_topic(facts: AppKafkaState, topic: TopicNode) -> Finding:
@@ -636,22 +613,14 @@ def _check_changelog_cleanup(facts: AppKafkaState, table: TableNode) -> Finding:
             "not authorized to describe the topic's configuration, or unsupported"
         )
     policies = set(config.get("cleanup.policy", "delete").split(","))
-    has_retention = {config.get("retention.ms", "-1"), config.get("retention.bytes", "-1")} != {
-        "-1"
-    }
-    wanted = OUTBOX_CONFIG if table.is_log_of_operations else {"cleanup.policy": "compact"}
     if table.is_log_of_operations and "compact" in policies:
         return report.failure(
             "the topic is compacted, but a set table needs every operation in its changelog: "
             "after a restore, members can be missing or reappear",
-            format_alter_command(name, wanted),
+            format_alter_command(name, RETAIN_FOREVER),
         )
-    if "delete" in policies and has_retention:
-        return report.warning(
-            "retention deletes entries, by age or size, that the table still contains: the next "
-            "restore would lose them",
-            format_alter_command(name, wanted),
-        )
+    if can_retention_delete_live_keys(config):
+        return _report_changelog_retention(facts, table, config)
     retention_ms = int(config.get("delete.retention.ms", _DAY_MS))
     if "compact" in policies and retention_ms < _TOMBSTONE_RETENTION_MIN_MS:
         return report.warning(
@@ -660,6 +629,24 @@ def _check_changelog_cleanup(facts: AppKafkaState, table: TableNode) -> Finding:
             f"Raise delete.retention.ms to one day ({_DAY_MS}).",
         )
     return report.ok(f"cleanup.policy {','.join(sorted(policies))}")
+
+
+def _report_changelog_retention(
+    facts: AppKafkaState, table: TableNode, config: Mapping[str, str]
+) -> Finding:
+    name = table.changelog
+    is_log = table.is_log_of_operations
+    report = CheckFindingFactory("changelog", name)
+    effect = "retention deletes entries, by age or size, that the next restore would need"
+    declared = next(each.config for each in facts.topology.topics if each.name == name)
+    wanted = plan_changelog_correction(config, declared, is_log_of_operations=is_log)
+    if wanted and ("Global" not in table.kind or "cleanup.policy" in declared):
+        return _report_correction(facts, report, name, wanted, effect)
+    return report.warning(
+        f"{effect}, and workers leave this topic's settings alone",
+        "Remove any retention that the program declares, and run: "
+        + format_alter_command(name, RETAIN_FOREVER if is_log else COMPACT_ONLY),
+    )
 
 
 def _check_windowed_input_topics(facts: AppKafkaState, table: TableNode) -> Iterator[Finding]:

@@ -75,6 +75,7 @@ from onceflow.operate.check.schema_compatibility import check_schema_compatibili
 from onceflow.operate.check.size_limits import check_size_limits
 from onceflow.operate.check.standby_replicas import check_standby_replicas
 from onceflow.operate.check.stored_keys import check_stored_keys
+from onceflow.operate.check.transaction_probe import check_clock_skew, report_test_transaction
 from onceflow.operate.check.worker_count import check_worker_count
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
 from onceflow.operate.progress_reporting import pluralize
@@ -517,10 +518,10 @@ class _PreflightCheckRunner:
         self.traces.append(
             f"transactional id {prefix}.{name}: expires after transactional.id.expiration.ms"
         )
-        self.findings += rules.report_test_transaction(outcome, f"{prefix}.")
+        self.findings += report_test_transaction(outcome, f"{prefix}.")
         # A timestamp set by the producer says nothing about the broker's clock.
         compared = outcome if has_broker_time else replace(outcome, skew_s=None)
-        self.findings.append(rules.check_clock_skew(compared))
+        self.findings.append(check_clock_skew(compared))
 
     async def _create_probe_topic(
         self, admin: KafkaAdmin, cluster: ClusterInspectionResult, name: str

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from enum import StrEnum
 from itertools import accumulate
@@ -30,7 +30,12 @@ from onceflow.decisions.order.sort_state import SORT_HEADER
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.adapter.faust_settings import resolve_replication_factor
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.topic_creation import max_safe_record_age_ms
+from onceflow.engine.clients.topic_correction import COMPACT_ONLY
+from onceflow.engine.clients.topic_creation import (
+    can_retention_delete_live_keys,
+    format_alter_command,
+    max_safe_record_age_ms,
+)
 from onceflow.engine.execution.output_timestamp_policy import (
     EventTimeHeader,
     prepare_resend_time,
@@ -40,7 +45,7 @@ from onceflow.engine.failures.dead_letters import READERS, add_readers_header
 from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.errors import ConfigError, DataAtRisk, TopologyError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.admin import KafkaAdmin, set_topic_configs
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
@@ -238,6 +243,8 @@ async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueu
     Return ``dlq``, or a copy of it that is updated to say that the topic exists.
     """
     if dlq.has_notes:
+        with closing(KafkaAdmin(dlq.config)) as admin:
+            await _keep_receipts(admin, dlq.replayed_topic)
         return dlq
     if not app.conf.topic_allow_declare:
         raise TopologyError(
@@ -248,9 +255,25 @@ async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueu
     with closing(KafkaAdmin(dlq.config)) as admin:
         queues = (await admin.describe_topics([dlq.topic])).values()
         replicas = max([resolve_replication_factor(app), *(e.replication_factor for e in queues)])
-        config = {"cleanup.policy": "compact", **build_in_sync_config(replicas)}
+        config = {**COMPACT_ONLY, **build_in_sync_config(replicas)}
         await admin.create_topic(dlq.replayed_topic, 1, replication_factor=replicas, config=config)
     return replace(dlq, has_notes=True)
+
+
+async def _keep_receipts(admin: KafkaAdmin, topic: str) -> None:
+    """Turn off the retention of the topic, after which a dead letter could be replayed twice."""
+    config: dict[str, str] = {}
+    with suppress(ConfigError):  # Commands also run without the DescribeConfigs ACL.
+        config = (await admin.fetch_topic_configs([topic]))[topic]
+    if can_retention_delete_live_keys(config):
+        try:
+            await set_topic_configs(admin, {topic: COMPACT_ONLY})
+        except ConfigError as error:
+            raise ConfigError(
+                f"The topic {topic} deletes records by age or size, so dead-letter records could "
+                f"be replayed twice, and this command may not change that ({error}). Nothing was "
+                f"sent. Run: {format_alter_command(topic, COMPACT_ONLY)}"
+            ) from error
 
 
 def redrive_dead_letters(

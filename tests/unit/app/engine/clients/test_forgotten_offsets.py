@@ -226,17 +226,13 @@ async def test_backed_up_offsets_of_a_recreated_topic_are_ignored(tmp_path):
     assert world.seen() == ["a", "b", "a", "b"]
 
 
-@pytest.mark.parametrize(
-    ("config", "is_writable"),
-    [({}, False), ({"cleanup.policy": "delete", "retention.ms": "1"}, True)],
-)
 async def test_the_application_runs_with_a_warning_if_the_backup_topic_is_unusable(
-    tmp_path, caplog, config, is_writable
+    tmp_path, caplog
 ):
     world = World(tmp_path, "none")
     driver = world.start()
-    topic = world.log.create(POSITIONS, 1, config)
-    world.log._topics[POSITIONS] = replace(topic, is_writable=is_writable)
+    topic = world.log.create(POSITIONS, 1, {})
+    world.log._topics[POSITIONS] = replace(topic, is_writable=False)
     async with driver:
         await feed(driver, b"a")
     assert (world.seen(), world.log.records(POSITIONS)) == (["a"], [])

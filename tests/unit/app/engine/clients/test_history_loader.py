@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 from uuid import UUID
 
@@ -159,7 +159,7 @@ async def test_offsets_without_metadata_show_whether_onceflow_has_run(
 
 
 async def test_without_an_offset_backup_every_start_converts_keys(shop):
-    shop.log.create(BACKUP, 1, {"cleanup.policy": "delete", "retention.ms": "1000"})
+    shop.log._topics[BACKUP] = replace(shop.log.create(BACKUP, 1, {}), is_writable=False)
     assert await shop.run() == await shop.run() == CONVERTED._replace(may_have_quoted_topics=True)
 
 

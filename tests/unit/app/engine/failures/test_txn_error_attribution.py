@@ -208,15 +208,6 @@ async def test_a_dead_letter_waits_for_the_next_epoch_if_this_transaction_is_bro
         assert get_runtime(app).intake.poll.flight.records == 0
 
 
-async def test_a_topic_that_accepts_no_dead_letter_stops_the_worker(tmp_path):
-    app = shop(on_error="dead_letter")
-    async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, is_rejected=is_large_or_dead_letter)
-        await driver.feed("in", "large")
-        with pytest.raises(WorkerFailed, match="the brokers reject it"):
-            await driver.settle()
-
-
 async def test_a_missing_acl_stops_the_worker_and_is_reported(tmp_path, monkeypatch):
     app = shop()
 

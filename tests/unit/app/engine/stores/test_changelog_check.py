@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from harness.driver.table_driver import make_app
-from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS, validate_changelog_configs
+from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS, find_delete_retention_ms
 
 WEEK_MS = 7 * DELETE_RETENTION_MS
 
@@ -27,4 +27,4 @@ def test_the_changelog_with_the_shortest_tombstone_retention_decides(kept_ms, sh
         for table in tables
         if table.name in kept_ms
     }
-    assert validate_changelog_configs(tables, configs, "kafka:9092") == shortest_ms
+    assert find_delete_retention_ms(tables, configs) == shortest_ms

@@ -53,7 +53,6 @@ from onceflow.operate.check.rules import (
     check_api_versions,
     check_app_kafka_resources,
     check_broker_settings,
-    check_clock_skew,
     check_group_protocol,
     check_poll_interval,
     check_replication,
@@ -61,7 +60,6 @@ from onceflow.operate.check.rules import (
     compute_overall_result,
     report_kafka_unreachable,
     report_reachable_brokers,
-    report_test_transaction,
 )
 from onceflow.operate.check.runner import (
     check_data_directory_disk,
@@ -72,6 +70,7 @@ from onceflow.operate.check.runner import (
     merge_duplicate_findings,
     report_skipped_sinks,
 )
+from onceflow.operate.check.transaction_probe import check_clock_skew, report_test_transaction
 from onceflow.operate.topology_export import list_required_resources
 from onceflow.settings import Settings
 from onceflow.testing.memory_clients import MemoryReader
@@ -214,11 +213,11 @@ def test_following_the_partition_advice_is_sufficient():
     ("of_operations", "config", "level"),
     [
         (False, COMPACT, FindingLevel.OK),
-        (False, DAYS_7, FindingLevel.WARNING),
-        (False, {"cleanup.policy": "compact,delete", "retention.bytes": "9"}, FindingLevel.WARNING),
+        (False, DAYS_7, FindingLevel.FAILURE),
+        (False, {"cleanup.policy": "compact,delete", "retention.bytes": "9"}, FindingLevel.FAILURE),
         (False, COMPACT | {"delete.retention.ms": "60000"}, FindingLevel.WARNING),
         (True, COMPACT, FindingLevel.FAILURE),
-        (True, DAYS_7, FindingLevel.WARNING),
+        (True, DAYS_7, FindingLevel.FAILURE),
         (True, {"cleanup.policy": "delete", "retention.ms": "-1"}, FindingLevel.OK),
         (False, None, FindingLevel.SKIPPED),
     ],

@@ -1,13 +1,15 @@
-"""Pauses the input of a late record whose late topic is missing, until the topic exists."""
+"""Pauses the input of a record whose late topic is missing, or whose dead letter is too large."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
+from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
 from onceflow.errors import Unreachable
 from onceflow.ids import TaskId
 from onceflow.observe.log_events import LogEvent
@@ -28,8 +30,8 @@ _PAUSE_S: Final = 60.0
 
 
 @dataclass(eq=False)
-class LateTopicWait:
-    """Lets the rest of the application commit while late records wait for their topics."""
+class TopicWait:
+    """Lets the rest of the application commit while some records wait for their topics."""
 
     topic_creator: TopicCreator
     pauser: CallbackPauser
@@ -37,13 +39,22 @@ class LateTopicWait:
     def __post_init__(self) -> None:
         self._resumers: dict[str, list[Callable[[], None]]] = {}
         """The functions that end the pauses, by the topic that they wait for."""
-        self._handled: LateTopicMissing | None = None
+        self._handled: LateTopicMissing | DeadLetterTooLarge | None = None
 
-    def pause(self, missing: LateTopicMissing) -> None:
-        """Pause the source of a late record. The caller must abort the transaction."""
-        if missing is self._handled:
+    def pause(self, cause: LateTopicMissing | DeadLetterTooLarge) -> None:
+        """Pause the source of a record. The caller must abort the transaction."""
+        if cause is self._handled:
             return
-        self._handled, batch, pauser = missing, missing.batch, self.pauser
+        self._handled = cause
+        pauser = self.pauser
+        if isinstance(cause, DeadLetterTooLarge):
+            resume = pauser.paused.pause_for(pauser.build_input_pause(cause.partition), _PAUSE_S)
+            pauser.inbox.spawn(_resume_when_letter_fits(cause, resume))
+        else:
+            self._pause_for_late_topic(cause)
+
+    def _pause_for_late_topic(self, missing: LateTopicMissing) -> None:
+        batch, pauser = missing.batch, self.pauser
         if isinstance(batch, CallbackBatch):
             task = TaskId(batch.table.partition_count, batch.number)
             pause = pauser.build_table_pause(task, batch.table.name)
@@ -70,3 +81,10 @@ class LateTopicWait:
             await asyncio.sleep(_LOOKUP_INTERVAL_S)
         for resume in self._resumers.pop(topic):
             resume()
+
+
+async def _resume_when_letter_fits(cause: DeadLetterTooLarge, resume: Callable[[], None]) -> None:
+    with suppress(TimeoutError):  # The pause has ended. Another worker may own the record by now.
+        async with asyncio.timeout(_PAUSE_S):
+            await cause.wait()
+    resume()
