@@ -116,8 +116,7 @@ def play(style):
             simulation.kafka.append("in", b"%d" % n, b"%d" % n, partition=0)
         simulation.add_worker(partial(create_app, style, call)).start()
         simulation.wait_until(lambda: refused, 60)
-        # After an abort, the repeated calls for earlier records succeed, which is evidence.
-        simulation.sleep(60 if style == "plain after a write" else OUTAGE_S)
+        simulation.sleep(OUTAGE_S)
         during, is_down = sorted(committed["out"]), False
         simulation.sleep(15)
         return {

@@ -4,37 +4,26 @@ A refused connection, a timeout or a 429 may mean an outage, or a record that ca
 The agent's other calls are the evidence. They are weighed in the order in which they began, so that
 neither slow successes from before an outage nor quick failures distort it.
 
-A record is *at fault* if either of two rules holds:
+A success says something about a failure only if it has passed all of the failure's *call sites*,
+the places in the application at which the error arose. Other records may not use the service.
 
-- **Others succeed.** A failure is a *strike* if the first attempts just before and after it
-  succeeded. If a service fails at random, a record gets a strike before its success with a
-  probability of at most 0.2, whatever the failure rate. `STRIKES_MAX` strikes are therefore proof.
-- **Others have succeeded**, after the record's first failure, and it has waited long enough since.
-  Failing records may block all partitions, so that the agent has no other call to make. Calls that
-  fail together are an outage, so the wait grows fourfold with each further failing record that no
-  later success has overtaken.
+A failed retry is a *strike* if the first attempts just before and after it were such successes. If
+a service fails at random, a record gets a strike before its success with a probability of at most
+0.2, whatever the failure rate. So a record is *at fault* with `STRIKES_MAX` strikes. Strikes in
+quick succession count only in part, so that together they span `WAIT_S_MIN`.
 
-Without such evidence, a record waits without limit.
+Time alone never adds to the evidence. While no other call succeeds, a record waits without limit.
 """
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import Any, Final, NamedTuple
 
 STRIKES_MAX: Final = 8
-
-LONE_WAIT_S: Final = 180.0
-"""How long an overtaken record waits while no call succeeds. Bounded runs tolerate five minutes."""
-
-_WAIT_GROWTH: Final = 4
-
-_OVERTAKING_CALLS: Final = 3
-"""So many later successes show that an outage did not begin with a record's first failure."""
 
 _CALL_S_MIN: Final = 0.001
 """A quicker success may not have reached the service: it may be a cache hit, or need no call."""
@@ -58,7 +47,7 @@ WAIT_S_MIN: Final = {
     FailureCause.QUOTA: 90.0,  # Most quotas are per minute.
     FailureCause.UNKNOWN: 30.0,
 }
-"""How long a record must fail before the success of other calls counts against it."""
+"""How long a record must fail among the successes of other calls before it is at fault."""
 
 
 class TransientFailure(NamedTuple):
@@ -66,15 +55,17 @@ class TransientFailure(NamedTuple):
 
     Fields:
         is_named: whether the program has named the error, so that no record is blamed for it.
+        sites: the call sites of the error.
     """
 
     cause: FailureCause
     retry_after_s: float = 0.0
     is_named: bool = False
+    sites: frozenset[Hashable] = frozenset()
 
 
 type RecordId = Hashable
-"""A partition and an offset, or the id of a callback's row."""
+"""A partition and an offset, or the id of a callback's call or row."""
 
 
 @dataclass(eq=False, slots=True)
@@ -83,6 +74,8 @@ class ObservedCall:
 
     Fields:
         failure: None if the call has succeeded, or has ended in a way that is no evidence.
+        passed: the call sites of failures that it has passed, if it is traced.
+        task: the task that makes a traced call.
     """
 
     record: RecordId
@@ -91,6 +84,8 @@ class ObservedCall:
     ended_s: float | None = None
     has_succeeded: bool = False
     failure: TransientFailure | None = None
+    passed: set[Hashable] | None = None
+    task: object = None
 
 
 @dataclass(slots=True)
@@ -98,15 +93,34 @@ class _FailingRecord:
     """A record whose last attempt had a transient error.
 
     Fields:
-        since_s: its first failure, or its last one with a named error.
-        successes: the number of the agent's successes before its first attempt.
+        struck_s: the time of its last strike, or at first that of its first failure.
     """
 
-    since_s: float
-    successes: int
-    strikes: int = 0
+    struck_s: float
+    strikes: float = 0
     failures: int = 0
     is_at_fault: bool = False
+
+    def add_strike(self, failed_s: float, wait_s: float) -> None:
+        if failed_s > self.struck_s:  # Failures at different call sites are struck in any order.
+            self.strikes += min(1, (failed_s - self.struck_s) / wait_s * STRIKES_MAX)
+            self.struck_s = failed_s
+            self.is_at_fault |= self.strikes >= STRIKES_MAX
+
+
+@dataclass(slots=True)
+class _Service:
+    """What the calls through some call sites have shown lately.
+
+    Fields:
+        is_up: whether the latest first attempt has succeeded, and no retry since.
+        suspects: the records that have failed since, with the time and the wait for their error.
+    """
+
+    is_up: bool = False
+    suspects: dict[RecordId, tuple[float, float]] = field(
+        default_factory=dict[RecordId, tuple[float, float]]
+    )
 
 
 class OutageEvidence:
@@ -122,14 +136,7 @@ class OutageEvidence:
         self._unweighed = deque[ObservedCall]()
         self._running: dict[RecordId, ObservedCall] = {}
         self._failing: dict[RecordId, _FailingRecord] = {}
-        self._successes = 0
-        self._last_success_s = -math.inf
-        self._was_first_attempt = False
-        """Whether the last success was its record's first attempt."""
-        self._failed_since: dict[RecordId, bool] = {}
-        """The records that failed alone since that success, and whether they first did so then."""
-        self._first_failures = 0
-        """The number of records and lists that have begun to fail since that success."""
+        self._services: dict[frozenset[Hashable], _Service] = {}
         self._call_s_min = _CALL_S_MIN
 
     @property
@@ -168,6 +175,9 @@ class OutageEvidence:
                 self._weigh_failure(oldest, oldest.failure, ended_s)
             elif oldest.has_succeeded:
                 self._weigh_success(oldest, ended_s)
+            oldest.failure = oldest.passed = (
+                None  # A call site is monitored while it is referenced.
+            )
 
     def cancel_all(self, now_s: float) -> None:
         for call in [*self._unweighed]:
@@ -176,69 +186,47 @@ class OutageEvidence:
     def forget(self, is_finished: Callable[[Any], bool]) -> None:
         """Forget the failing records that get no further attempt."""
         for record in [*filter(is_finished, self._failing)]:
-            del self._failing[record]
-            self._failed_since.pop(record, None)
+            self._remove(record)
+
+    def _remove(self, record: RecordId) -> None:
+        del self._failing[record]
+        for service in self._services.values():
+            service.suspects.pop(record, None)
+        if not self._failing:
+            self._services.clear()
 
     def _weigh_success(self, call: ObservedCall, ended_s: float) -> None:
-        recovered = self._failing.pop(call.record, None)
-        if ended_s - call.begun_s < self._call_s_min:
+        if is_retry := call.record in self._failing:
+            self._remove(call.record)
+        if call.passed is None or ended_s - call.begun_s < self._call_s_min:
             return
-        if recovered is None:
-            self._successes += 1
-            self._count_strikes()
-        self._failed_since.clear()
-        self._last_success_s, self._was_first_attempt = ended_s, recovered is None
-        self._first_failures = 0
-
-    def _count_strikes(self) -> None:
-        for record in self._failed_since:
-            if self._is_failing_alone(record) and (failing := self._failing.get(record)):
-                failing.strikes += 1
-
-    def _is_failing_alone(self, record: RecordId) -> bool:
-        """Return whether the latest first attempt of any other record has succeeded."""
-        return self._was_first_attempt and self._first_failures == self._failed_since[record]
+        for sites, service in self._services.items():
+            if sites <= call.passed:
+                for record, strike in () if is_retry else service.suspects.items():
+                    self._failing[record].add_strike(*strike)
+                service.suspects.clear()
+                service.is_up = not is_retry
 
     def _weigh_failure(self, call: ObservedCall, failure: TransientFailure, ended_s: float) -> None:
         if ended_s > call.begun_s:
             self._call_s_min = min(self._call_s_min, (ended_s - call.begun_s) / 4)
-        is_first = call.record not in self._failing
-        failing = self._failing.setdefault(call.record, _FailingRecord(ended_s, self._successes))
-        self._first_failures += is_first
+        if call.record not in self._failing:
+            self._failing[call.record] = _FailingRecord(ended_s)
+            self._services = {sites: _Service() for sites in self._services}
+        failing = self._failing[call.record]
         if failure.is_named:
-            failing.since_s, failing.strikes, failing.successes = ended_s, 0, self._successes
-        elif call.is_single and not failing.is_at_fault:
-            self._failed_since.setdefault(call.record, is_first)
+            failing.struck_s, failing.strikes = ended_s, 0
+        elif call.is_single and self._failures_max is not None:
             failing.failures += 1
-            failing.is_at_fault = self._judge(call, failing, failure)
+            is_slow = failure.cause is FailureCause.UNKNOWN
+            failing.is_at_fault |= is_slow or failing.failures >= self._failures_max
+        elif call.is_single:
+            service = self._services.setdefault(failure.sites, _Service())
+            if service.is_up:
+                service.suspects[call.record] = ended_s, _compute_wait_s(failure)
 
-    def _judge(
-        self, call: ObservedCall, failing: _FailingRecord, failure: TransientFailure
-    ) -> bool:
-        if self._failures_max is not None:
-            return failure.cause is FailureCause.UNKNOWN or failing.failures >= self._failures_max
-        wait_s = WAIT_S_MIN[failure.cause]
-        if failure.retry_after_s:
-            wait_s = failure.retry_after_s + _RETRY_AFTER_WAIT_S
-        failed_s = call.begun_s - failing.since_s
-        quiet_s = min(failed_s, call.begun_s - self._last_success_s)
-        has_strikes = failing.strikes >= STRIKES_MAX and failed_s >= wait_s
-        if self._is_failing_alone(call.record) and (
-            has_strikes or (self._is_overtaken(failing) and quiet_s >= wait_s)
-        ):
-            return True
-        return (
-            failure.cause is not FailureCause.QUOTA
-            and self._is_overtaken(failing)
-            and quiet_s >= max(self._get_outage_wait_s(), failure.retry_after_s)
-        )
 
-    def _is_overtaken(self, failing: _FailingRecord) -> bool:
-        return self._successes - failing.successes >= _OVERTAKING_CALLS
-
-    def _get_outage_wait_s(self) -> float:
-        """Return how long to wait because of the records that fail together."""
-        failing = filter(None, map(self._failing.get, self._failed_since))
-        unsuspected = sum(not (each.strikes or self._is_overtaken(each)) for each in failing)
-        together = max(self._first_failures, unsuspected)
-        return LONE_WAIT_S * _WAIT_GROWTH ** min(max(together - 1, 0), 32)
+def _compute_wait_s(failure: TransientFailure) -> float:
+    if failure.retry_after_s:
+        return failure.retry_after_s + _RETRY_AFTER_WAIT_S
+    return WAIT_S_MIN[failure.cause]

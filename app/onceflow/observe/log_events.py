@@ -378,7 +378,8 @@ class LogEvent(StrEnum):
     WINDOW_CLOSE_FAILED = "window_close_failed"
     """error: A window-close or timer callback raised. If ``on_error`` is ``skip``, the window or
     timer is discarded as if the callback had done nothing. Otherwise the ``error`` is typical of an
-    outage, and the callback waits.
+    outage, and the callback waits. If it keeps failing while other calls succeed, ``outcome`` says
+    whether its window or timer was dead-lettered or skipped.
 
     Action: Restore the service, or fix the callback; ``exception`` has the traceback."""
 

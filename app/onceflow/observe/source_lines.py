@@ -42,10 +42,14 @@ def list_function_nodes(line: SourceLine) -> list[ast.AST]:
     return [*ast.walk(functions[-1])] if functions else []
 
 
+def is_installed(code: CodeType) -> bool:
+    """Return whether code belongs to an installed package."""
+    return code.co_filename.startswith(_INSTALLED)
+
+
 def is_application_code(code: CodeType, namespace: Mapping[str, object]) -> bool:
     """Return whether code with these globals is outside onceflow, Faust and Python's library."""
-    file = code.co_filename
-    is_standard = file.startswith(_STANDARD_LIBRARY) and not file.startswith(_INSTALLED)
+    is_standard = code.co_filename.startswith(_STANDARD_LIBRARY) and not is_installed(code)
     return not is_standard and str(namespace.get("__name__")).partition(".")[0] not in _FRAMEWORKS
 
 

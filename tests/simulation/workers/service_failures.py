@@ -1,7 +1,8 @@
 """Runs agents, most of them with no error options, through outages, among bad records.
 
 The service answers a bad record with the same errors that all records get in an outage. Healthy
-records keep arriving in partitions 0 and 1, so the agent always has other calls to make.
+records keep arriving in partitions 0 and 1, so the agent always has other calls to make. Some of
+them may use another service, which never fails.
 """
 
 from __future__ import annotations
@@ -22,15 +23,17 @@ TIMEOUT_S = 2
 GAP_S = 3
 """The mean time between two of those records."""
 BAD_RECORD_S = 150
-"""The time that one bad record may take while other calls succeed."""
+"""The time that one bad record may take while all other records call its service."""
 
 STYLES = (
     *("plain", "plain after a write", "concurrent", "lists", "ahead", "ahead lists", "key order"),
-    *("function sink", "function sink of timers"),
+    *("function sink", "function sink of timers", "callback", "callback after a write"),
 )
 BAD_RECORDS = "refused", "refused", "503", "500", "hang", "429", "too large", "400"
 OUTAGES = "refused", "503", "529", "500", "500", "hang", "429", "retry after"
-PATTERNS = "down", "down", "down", "flaky", "flapping", "quota"
+PATTERNS = "down", "down", "down", "flaky", "flapping", "quota", "creeping"
+CREEP_S = 10
+"""For so long, a creeping outage affects only one record, which other calls overtake."""
 
 
 class StatusError(Exception):
@@ -58,6 +61,8 @@ class Design:
     faults: tuple[Fault, ...]
     cached: float
     """The share of the healthy records that need no call."""
+    elsewhere: float
+    """The share of the healthy records that call another service instead."""
     backlog: int
     arrivals_s: tuple[float, ...] = field(repr=False)
 
@@ -74,21 +79,29 @@ def draw_design(rng: Random) -> Design:
         options |= {"concurrency": slots, "in_order": "key"}
     if style.startswith(("ahead", "key order")):
         options |= {"call_timeout_s": TIMEOUT_S, "rate_limit": rng.choice((None, 2, 20))}
+    # A callback that hangs stops the worker.
+    outage_errors, bad_errors = (
+        [each for each in errors if each != "hang" or not style.startswith("callback")]
+        for errors in (OUTAGES, BAD_RECORDS)
+    )
+    if style.startswith("callback"):  # So does one whose error is no outage.
+        bad_errors = [each for each in bad_errors if each not in {"too large", "400"}]
     outages, end_s = [], 0.0
     for _ in range(rng.choice((1, 1, 2))):
         start_s = end_s + rng.choice((0, 0.3, 4, 20)) * rng.random()
-        lasts_s = rng.choice((3, 20, 50, 50, 110, 250))
-        outages.append(Outage(rng.choice(OUTAGES), rng.choice(PATTERNS), start_s, lasts_s))
+        lasts_s = rng.choice((3, 20, 50, 110, 250, 400))
+        outages.append(Outage(rng.choice(outage_errors), rng.choice(PATTERNS), start_s, lasts_s))
         end_s = start_s + lasts_s
     backlog = rng.choice((4, 20))
     arrivals_s = (*[0.0] * backlog, *sorted(rng.uniform(0, end_s) for _ in range(6)))
     others = [n for n in range(len(arrivals_s)) if n % partitions > 1]
-    bad = {n: rng.choice(BAD_RECORDS) for n in rng.sample(others, rng.choice((1, 1, 2)))}
+    bad = {n: rng.choice(bad_errors) for n in rng.sample(others, rng.choice((1, 1, 2)))}
     kinds = rng.choice(((), (), (FaultKind.KILL,), (FaultKind.STOP,), (FaultKind.ABORTABLE_ERROR,)))
     faults = tuple(Fault(each, rng.uniform(0, end_s), 0, 0.5, None) for each in kinds)
     call_s, cached = rng.choice((0.01, 0.1, 0.4)), rng.choice((0, 0, 0.4))
+    shares = cached, rng.choice((0, 0, 0.5))
     return Design(
-        style, partitions, options, call_s, (*outages,), bad, faults, cached, backlog, arrivals_s
+        style, partitions, options, call_s, (*outages,), bad, faults, *shares, backlog, arrivals_s
     )
 
 
@@ -97,11 +110,14 @@ class Service:
         self._scheduler, self._design = simulation.scheduler, design
         self._rng = simulation.scheduler.get_random("service")
         self._token_s = 0.0
+        self._first_victims: dict[Outage, int] = {}
         self.started_s: float | None = None
 
-    def _is_down(self, outage: Outage, now_s: float) -> bool:
+    def _is_down(self, outage: Outage, now_s: float, numbers: list[int]) -> bool:
         if not 0 <= now_s - outage.start_s < outage.lasts_s:
             return False
+        if outage.pattern == "creeping" and now_s < outage.start_s + CREEP_S:
+            return self._first_victims.setdefault(outage, numbers[0]) in numbers
         if outage.pattern == "quota" and now_s >= self._token_s:
             self._token_s = now_s + GAP_S / 2
             return False
@@ -115,15 +131,18 @@ class Service:
         bad = [design.bad[each] for each in numbers if each in design.bad]
         if not bad and all(Random(each).random() < design.cached for each in numbers):
             return argument
+        if not bad and all(Random(f"{each}").random() < design.elsewhere for each in numbers):
+            await asyncio.sleep(design.call_s)
+            return argument
         await asyncio.sleep(design.call_s * self._rng.uniform(0.5, 1.5))
         now_s = self._scheduler.now - self.started_s
-        errors = [each.error for each in design.outages if self._is_down(each, now_s)] or bad
+        errors = [each.error for each in design.outages if self._is_down(each, now_s, numbers)]
+        errors = errors or bad
         self._scheduler.trace("call", numbers, errors)
+        await asyncio.sleep(3600 if errors[:1] == ["hang"] else 0)  # One call site for both.
         match errors:
             case []:
                 return argument
-            case ["hang", *_]:
-                await asyncio.Event().wait()
             case ["refused", *_]:
                 raise ConnectionRefusedError
             case ["too large", *_]:
@@ -153,8 +172,7 @@ def make_app(design: Design, service: Service) -> onceflow.App:  # noqa: C901 - 
 
     async def send_and_request(stream):
         async for value in stream:
-            await out.send(value=value)
-            await service.call(value)
+            await send_and_call(value)
 
     async def request_lists(stream):
         async for values in stream.take(3, within=0.1):
@@ -163,6 +181,10 @@ def make_app(design: Design, service: Service) -> onceflow.App:  # noqa: C901 - 
 
     async def push(value):
         await out.send(value=await service.call(value))
+
+    async def send_and_call(value):
+        await out.send(value=value)
+        await service.call(value)
 
     async def pass_on(stream):
         async for value in stream:
@@ -180,6 +202,10 @@ def make_app(design: Design, service: Service) -> onceflow.App:  # noqa: C901 - 
         declare(sink=[push])(pass_on)
     elif design.style == "function sink of timers":
         timers = app.Timers("due", on_due=lambda _, value: [value], clock="wall", sink=[push])
+        declare()(set_timers)
+    elif design.style.startswith("callback"):
+        on_due = push if design.style == "callback" else send_and_call
+        timers = app.Timers("due", on_due=lambda _, value: on_due(value), clock="wall")
         declare()(set_timers)
     else:
         agents = {"plain after a write": send_and_request, "lists": request_lists}
@@ -215,7 +241,9 @@ class Run:
     def check_commit(self, transaction) -> None:
         for each in transaction.records:
             if each.topic in {"out", "calls-dead-letter"}:
-                number, is_result = json.loads(each.value), each.topic == "out"
+                is_result = each.topic == "out"
+                is_timer = not is_result and self.design.style.startswith("callback")
+                number = int(each.key.strip(b"\"b'")) if is_timer else json.loads(each.value)
                 (self.results if is_result else self.dead)[number] += 1
                 if self.results[number] + self.dead[number] > 1:
                     self.simulation.report_problem("duplicate", f"record {number}")
@@ -247,7 +275,8 @@ class Run:
         end_s = self.service.started_s + design.outages[-1].start_s + design.outages[-1].lasts_s
         simulation.sleep(max(0, end_s - simulation.scheduler.now))
         threads[0].join()
-        self.wait_for("blocked", {*self.written}, 60 + BAD_RECORD_S * len(design.bad))
+        calling = (1 - design.cached) * (1 - design.elsewhere)
+        self.wait_for("blocked", {*self.written}, 60 + BAD_RECORD_S * len(design.bad) / calling)
         self.is_over = True
         threads[1].join()
         self.wait_for("no progress", self.written, 60)

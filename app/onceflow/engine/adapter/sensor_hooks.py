@@ -122,8 +122,8 @@ class SensorHooks:
         """
         self.on_records_out()
         if self._observer is not None and self._observer.has_failures and events:
-            offsets = [each.offset for each in events]
-            self._call = self._observer.begin(events[0].batch.partition, offsets)
+            record = events[0].batch.partition, events[0].offset
+            self._call = self._observer.begin(record, is_single=len(events) == 1)
         if not self._sensors and self._traces is None:
             return
         self._begun = [

@@ -342,6 +342,8 @@ class AgentAsyncCallRunner:
                 error = TimeoutError(
                     f"the call took longer than call_timeout_s={self.ahead.timeout_s}"
                 )
+                error.__context__ = raised  # It shows where the call hung.
+                error.__suppress_context__ = True
         if call not in self._running and call not in self._suspended:
             return  # it ignored its cancellation
         update = self._manager.context.metrics.update

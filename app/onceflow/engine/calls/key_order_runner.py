@@ -340,7 +340,9 @@ class KeyOrderRunner:
             return
         work.at.running += 1
         policy = self.applier.failures.policy
-        with observe_async_call(policy, self.name, work.at.partition, [record.offset]) as conclude:
+        with observe_async_call(
+            policy, self.name, work.at.partition, [record.offset], instance.task
+        ) as conclude:
             try:
                 async with asyncio.timeout(self.timeout_s):
                     on_finished = partial(self._on_finished, record, attempt, event)

@@ -1,6 +1,6 @@
 """Lets window, timer and expiry callbacks wait for an unavailable service.
 
-Such a callback has no record to dead-letter, so the alternative would be to stop the worker.
+The wait ends when the service is back, or when `callback_evidence` finds the call at fault.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class CallbackOutages:
             LogEvent.WINDOW_CLOSE_FAILED,
             table=batch.table.name,
             error=format_error(error).reason,
-            meaning="the error is typical of an outage, so the call is repeated until it succeeds",
+            meaning="the error is typical of an outage, so the call is repeated",
             exc_info=error,
         )
         self.pauser.pause_callback(batch, after_s)

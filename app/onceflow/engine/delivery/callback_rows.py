@@ -124,7 +124,7 @@ class CallbackRowWriter(EpochListener):
     def __post_init__(self) -> None:
         self.callbacks.try_wait = CallbackOutages(self.pauser).try_wait
         self._failed: dict[CallbackRowId, _RowFailure] = {}
-        self._evidence: dict[str, OutageEvidence] = {}
+        self._observers: dict[str, CallObserver] = {}
         """The outcomes of the calls of function sinks, by the agent of the rows topic."""
         self._awaited: set[CallbackRowId] = set()
         """The failed rows that this transaction has not come to yet."""
@@ -227,31 +227,30 @@ class CallbackRowWriter(EpochListener):
         self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent, reader: StreamReader
     ) -> None:
         """Pass a row to the remaining sinks. A success is evidence against the failing rows."""
-        evidence = self._evidence.get(agent.name)
-        if evidence is None or not evidence.has_failures:
+        observer = self._observers.get(agent.name)
+        if observer is None or not observer.has_failures:
             await agent.send_to_faust_sinks(record.value, reader)
             return
-        call = evidence.begin(batch.row_id, env.monotonic())
+        call = observer.begin(batch.row_id)
         try:
             await agent.send_to_faust_sinks(record.value, reader)
-            evidence.end(call, env.monotonic(), has_succeeded=True)
+            observer.end(call, has_succeeded=True)
         except Exception as error:
-            CallObserver(self.failures.policy, agent.name, evidence).fail(call, error)
+            observer.fail(call, error)
             raise
         finally:
-            evidence.end(call, env.monotonic())
+            observer.end(call)
 
     def _is_at_fault(self, batch: CallbackRowBatch, error: Exception) -> bool:
         """Return whether the calls for other rows show that a row's error is no outage."""
-        policy = self.failures.policy
-        options = policy.get_options(batch.agent)
-        if batch.agent not in self._evidence:
-            self._evidence[batch.agent] = OutageEvidence(options.outage_failures_max)
-        evidence = self._evidence[batch.agent]
-        if not evidence.has_failures:  # Then `_call_functions` has not observed the call.
-            observer = CallObserver(policy, batch.agent, evidence)
+        if batch.agent not in self._observers:
+            options = self.failures.policy.get_options(batch.agent)
+            evidence = OutageEvidence(options.outage_failures_max)
+            self._observers[batch.agent] = CallObserver(options.classify_error, evidence)
+        observer = self._observers[batch.agent]
+        if not observer.has_failures:  # Then `_call_functions` has not observed the call.
             observer.fail_record(batch.row_id, error, is_single=True)
-        return evidence.is_at_fault(batch.row_id)
+        return observer.evidence.is_at_fault(batch.row_id)
 
     def _on_awaited_row_written(self, row_id: CallbackRowId) -> None:
         """End the transaction after a partition's last failed row.
@@ -351,8 +350,8 @@ class CallbackRowWriter(EpochListener):
             for row_id, each in self._failed.items()
             if row_id in self._awaited and each.forget_at_s > now_s
         }
-        for evidence in self._evidence.values():
-            evidence.forget(lambda row_id: row_id not in self._failed)
+        for observer in self._observers.values():
+            observer.evidence.forget(lambda row_id: row_id not in self._failed)
         if self._rows >= self._rows_max:
             self._rows_max = self._rows * 1.25
         self.on_abort(ended)

@@ -9,7 +9,8 @@ failed callback has sent or written anything, the transaction is aborted and rep
 callback. All due callbacks run before the abort, so one abort covers all failures.
 
 A callback that fails because a send or write is too large for Kafka is skipped in the same way, and
-its window or timer is dead-lettered; see `oversized_results`.
+its window or timer is dead-lettered; see `oversized_results`. So is a callback whose service fails
+for it alone; see `callback_evidence`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec import Struct
 
 from onceflow.engine.context.worker_context import WorkerContext
+from onceflow.engine.event_time.callback_evidence import CallbackEvidence, identify_call
 from onceflow.engine.execution.callback_requests import finish_requests
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import (
@@ -37,6 +39,7 @@ from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittab
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.error_origin import find_closed_read
+from onceflow.engine.failures.service_errors import find_failure_cause
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable
@@ -196,6 +199,7 @@ class FailedCallbackTracker(EpochListener):
             dead-letter queue or the late topic.
         paused: the partition numbers and table names whose callbacks wait for a sink.
         try_wait: returns whether a failed callback waits for a service, and pauses it if so.
+        evidence: tells when such a callback has waited for long enough.
         is_epoch_full: whether the transaction should commit before further callbacks run.
     """
 
@@ -205,7 +209,8 @@ class FailedCallbackTracker(EpochListener):
         self.paused = paused
         self.try_wait: Callable[[CallbackBatch, BaseException], bool] = lambda *_: False
         self.failed: set[WindowOrTimerId] = set()
-        self.diverted: dict[WindowOrTimerId, RecordTooLarge | ClosedWindowError] = {}
+        self.diverted: dict[WindowOrTimerId, BaseException] = {}
+        self.evidence = CallbackEvidence()
         self._skipped: set[WindowOrTimerId] = set()
 
     def add(self, target: WindowOrTimerId) -> None:
@@ -241,6 +246,8 @@ class FailedCallbackTracker(EpochListener):
         for target in self._skipped:
             self.diverted.pop(target, None)
         self._skipped.clear()
+        if self.evidence.observers:
+            self.evidence.forget_finished_calls()
         self.ran_out_of_time = self.is_epoch_full = False
 
     def on_abort(self, ended: EpochEnded) -> None:
@@ -358,6 +365,8 @@ class WindowAndTimerCallbackRunner:
             runs_waiting: whether `run_waiting_callbacks` follows each call.
         """
         source = None
+        is_observed = table.name in self.skipped.evidence.observers
+        invoke = self._invoke_observed_callback if is_observed else self._invoke_callback
         for arguments, timestamp_ms, due_ms in calls:
             self.call_count += 1
             if not (self.skipped.failed and await self._skip_if_failed(table, part, arguments)):
@@ -375,7 +384,7 @@ class WindowAndTimerCallbackRunner:
                 event: RecordEvent = RecordEvent(topic, batch, 0, None)
                 token = current_event_ref.set(CurrentRecordWeakRef(event))
                 try:
-                    failure = await self._invoke_callback(event, batch, arguments)
+                    failure = await invoke(event, batch, arguments)
                 finally:
                     event.live = False
                     current_event_ref.reset(token)
@@ -440,8 +449,8 @@ class WindowAndTimerCallbackRunner:
             error.set_aside(
                 CallbackBatch(run, self.attempt_id, table, arguments, at_ms, _do_nothing), 0
             )
-        elif isinstance(error, RecordTooLarge):
-            await self._divert_oversized(table, arguments, error)
+        elif error is not None and not isinstance(error, ClosedWindowError):
+            await self._divert(table, arguments, error)
         return is_skipped
 
     async def _check_outcome(
@@ -482,16 +491,21 @@ class WindowAndTimerCallbackRunner:
                 self.skipped.diverted[target] = closed.with_traceback(None)
             return
         action = OversizedResultHandler(self.context, self.sender, table).action
-        if isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER:
+        batch = cast("CallbackBatch", event.batch)
+        # A call that hangs would hold up all output of the worker in every attempt.
+        has_hung = self._timeout is not None and self._timeout.expired()
+        is_at_fault = not has_hung and self._is_at_fault(batch, failure)
+        if (is_at_fault and action is not OnRetriesExhausted.STOP) or (
+            isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER
+        ):
             if event.has_no_sends_or_writes:
-                await self._divert_oversized(table, arguments, failure)
+                await self._divert(table, arguments, failure)
             else:
                 self.skipped.add(target)
                 self.skipped.diverted[target] = failure.with_traceback(None)
+                self.skipped.evidence.forget_finished_calls()
             return
-        # A call that hangs would hold up all output of the worker in every attempt.
-        has_hung = self._timeout is not None and self._timeout.expired()
-        if not has_hung and self.skipped.try_wait(cast("CallbackBatch", event.batch), failure):
+        if not (has_hung or is_at_fault) and self.skipped.try_wait(batch, failure):
             self.skipped.has_new_failure = True
             return
         if self.context.settings.on_error is not OnError.SKIP:
@@ -521,10 +535,18 @@ class WindowAndTimerCallbackRunner:
         if not event.has_no_sends_or_writes:
             self.skipped.add(target)
 
-    async def _divert_oversized(
-        self, table: StoredTable, arguments: WindowOrTimerCallbackArgs, error: RecordTooLarge
+    def _is_at_fault(self, batch: CallbackBatch, failure: BaseException) -> bool:
+        """Return whether an error that is typical of an outage is caused by this call alone."""
+        return (
+            self.context.settings.on_error is OnError.RETRY
+            and find_failure_cause(failure) is not None
+            and self.skipped.evidence.judge_failure(batch, failure)
+        )
+
+    async def _divert(
+        self, table: StoredTable, arguments: WindowOrTimerCallbackArgs, error: BaseException
     ) -> None:
-        """Dead-letter a window or timer whose callback sends or writes too much."""
+        """Dead-letter or skip a window or timer whose callback can never succeed."""
         transaction = self.sender.transaction
         if transaction is None or self.gate.attempt_id is not self.attempt_id:
             raise _build_aborted_error(table)
@@ -534,6 +556,20 @@ class WindowAndTimerCallbackRunner:
         except (TransactionAborted, Fenced, OutcomeUnknown) as lost:
             mark_attempt_uncommittable(self.gate, lost)
             raise _build_aborted_error(table) from lost
+
+    async def _invoke_observed_callback(
+        self, event: RecordEvent, batch: CallbackBatch, arguments: WindowOrTimerCallbackArgs
+    ) -> BaseException | None:
+        """Run the callback, whose outcome is evidence about the table's failing calls."""
+        if (observer := self.skipped.evidence.observers.get(batch.table.name)) is None:
+            return await self._invoke_callback(event, batch, arguments)
+        call = observer.begin(identify_call(batch))
+        try:
+            failure = await self._invoke_callback(event, batch, arguments)
+            observer.conclude(call, failure)
+        finally:
+            observer.end(call)
+        return failure
 
     async def _invoke_callback(
         self, event: RecordEvent, batch: CallbackBatch, arguments: WindowOrTimerCallbackArgs

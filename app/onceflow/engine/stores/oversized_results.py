@@ -3,6 +3,8 @@
 Such results come from window and timer callbacks, table-table joins and aggregates. Their input
 may have been committed long ago, so the dead letter holds the result's own data instead. That data
 is split into several dead letters if necessary, because no other copy of it may remain.
+
+A window or timer whose callback keeps failing while others succeed is treated in the same way.
 """
 
 from __future__ import annotations
@@ -89,7 +91,7 @@ class OversizedResultHandler:
         transaction: TxnProducerProtocol,
         key: bytes,
         value: bytes | None,
-        error: RecordTooLarge,
+        error: BaseException,
     ) -> None:
         """Dead-letter or skip a result in ``transaction``, or raise `ProcessingError`."""
         action, reason = self.action, format_error(error, redact_text).reason
@@ -98,10 +100,13 @@ class OversizedResultHandler:
                 f"A result of {self.source.name} cannot be emitted, so the current transaction was "
                 f"not committed. {error}"
             ) from error
-        env.reach("oversized_result")
+        event = LogEvent.WINDOW_CLOSE_FAILED
+        if isinstance(error, RecordTooLarge):
+            event = LogEvent.RESULT_TOO_LARGE
+            env.reach("oversized_result")
         if action is OnRetriesExhausted.DEAD_LETTER:
             await self._produce_dead_letters(transaction, key, value, reason)
-        self.sender.commit_callbacks.append(partial(self._report, action, reason))
+        self.sender.commit_callbacks.append(partial(self._report, event, action, reason))
 
     async def _produce_dead_letters(
         self, transaction: TxnProducerProtocol, key: bytes, value: bytes | None, reason: str
@@ -121,16 +126,14 @@ class OversizedResultHandler:
             await produce_record_with_retry(transaction, topic, part, key, headers=headers)
             self.sender.count_engine_send(topic, len(key) + len(part or b""))
 
-    def _report(self, action: OnRetriesExhausted, reason: str) -> None:
+    def _report(self, event: LogEvent, action: OnRetriesExhausted, reason: str) -> None:
         update = self.context.metrics.update
         if action is OnRetriesExhausted.DEAD_LETTER:
             update(metric_definitions.DEAD_LETTERS, 1, self.source.changelog_topic_name)
         else:
             skipped = metric_definitions.RecordDropReason.SKIPPED
             update(metric_definitions.RECORDS_DROPPED, 1, skipped)
-        log.error(
-            LogEvent.RESULT_TOO_LARGE, table=self.source.name, outcome=action.value, error=reason
-        )
+        log.error(event, table=self.source.name, outcome=action.value, error=reason)
 
 
 def _omit[T](column: Sequence[T], errors: dict[int, RecordTooLarge]) -> list[T]:

@@ -6,7 +6,6 @@ from random import Random
 import pytest
 
 from onceflow.decisions.outage_evidence import (
-    LONE_WAIT_S,
     WAIT_S_MIN,
     FailureCause,
     OutageEvidence,
@@ -23,16 +22,17 @@ class Agent:
     def __init__(self):
         self.evidence, self.now_s, self.others = OutageEvidence(), 0.0, count(1000)
 
-    def call(self, offset, failure=None, took_s=0.1):
+    def call(self, offset, failure=None, took_s=0.1, passed=()):
         """Make a call, and return whether its record is at fault."""
         call = self.evidence.begin((PARTITION, offset), self.now_s)
+        call.passed = set(passed)
         self.now_s += took_s
         self.evidence.end(call, self.now_s, failure, has_succeeded=failure is None)
         return self.evidence.is_at_fault((PARTITION, offset))
 
-    def succeed(self, calls=1, took_s=0.1):
+    def succeed(self, calls=1, took_s=0.1, passed=()):
         for _ in range(calls):
-            self.call(next(self.others), took_s=took_s)
+            self.call(next(self.others), took_s=took_s, passed=passed)
 
     def fail_until_blamed(self, offsets, failure, between=lambda: None):
         """Retry the records every second. Return the seconds until one is blamed, or None."""
@@ -70,15 +70,29 @@ def test_cache_hits_do_not_show_that_the_service_is_up():
     assert agent.fail_until_blamed([0], QUOTA, lambda: agent.succeed(took_s=0.0001)) is None
 
 
-@pytest.mark.parametrize("failure", [OUTAGE, UNKNOWN])
-@pytest.mark.parametrize(("records", "factor"), [(1, 1), (2, 4), (3, 16)])
-def test_an_overtaken_record_waits_longer_the_more_records_fail_later(failure, records, factor):
+@pytest.mark.parametrize("failure", [OUTAGE, QUOTA, UNKNOWN])
+@pytest.mark.parametrize("records", [1, 2, 3])
+@pytest.mark.parametrize("strikes", [0, 10])
+def test_successes_from_before_an_outage_blame_no_record(failure, records, strikes):
     agent = Agent()
-    agent.call(0, failure)
-    agent.succeed(3)
-    offsets = [*range(1, records + 1), 0]
-    assert agent.fail_until_blamed(offsets, failure) == about(factor * LONE_WAIT_S)
-    assert not agent.evidence.is_at_fault((PARTITION, 1))
+    for _ in range(strikes + 1):
+        agent.call(0, failure)
+        agent.succeed(3)
+    assert agent.fail_until_blamed(range(records), failure) is None
+
+
+def test_an_outage_does_not_shorten_the_wait_in_a_partial_recovery():
+    agent = Agent()
+    for _ in range(600):
+        agent.call(0, OUTAGE, took_s=1)
+    assert agent.fail_until_blamed([0], OUTAGE, agent.succeed) > 0.85 * WAIT_S_MIN[OUTAGE.cause]
+
+
+@pytest.mark.parametrize(("passed", "is_blamed"), [("", False), ("ac", False), ("abc", True)])
+def test_only_a_success_at_all_call_sites_is_evidence(passed, is_blamed):
+    agent, failure = Agent(), OUTAGE._replace(sites=frozenset("ab"))
+    blamed_s = agent.fail_until_blamed([0], failure, lambda: agent.succeed(passed=passed))
+    assert (blamed_s is not None) == is_blamed
 
 
 @pytest.mark.parametrize("took_s", [0.0001, 0.1])
@@ -95,16 +109,11 @@ def test_without_other_calls_a_record_waits_without_limit(failure):
     assert Agent().fail_until_blamed([0], failure) is None
 
 
-def test_the_last_unfinished_record_is_at_fault_if_later_calls_have_succeeded():
-    agent = Agent()
-    agent.call(0, UNKNOWN)
-    agent.succeed(3)
-    assert agent.fail_until_blamed([0], UNKNOWN) == about(WAIT_S_MIN[UNKNOWN.cause])
-
-
 def test_slow_successes_from_before_an_outage_are_no_evidence():
     agent = Agent()
     running = [agent.evidence.begin((PARTITION, n), 0) for n in range(1, 50)]
+    for each in running:
+        each.passed = set()
 
     def finish_one():
         if running:
