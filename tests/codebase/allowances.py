@@ -38,6 +38,7 @@ LATE_LINKS = {
     "KafkaClients.recover_offsets": "the offset backup reads Kafka with the clients",
     "KafkaClients.choose_witness": "the choice needs the group membership, which needs the clients",
     "OffsetBackup.build_checkpoint_records": "the changelog guard reads the backup that it adds to",
+    "OffsetBackup.build_key_records": "the switch of idempotency keys reads the backup that it adds to",
     "OffsetBackup.check_topic_id": "the topic watcher, which knows the id, reads the backup",
     "SortKeyWriter.get_watermark_ms": "watermarks need the dataflow graph, which needs the sender",
     "GroupMembership.explain_assignment": "the guard of partition counts leaves the group",

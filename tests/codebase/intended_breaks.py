@@ -16,6 +16,7 @@ _EVENTS = (
     "global_lookup_stale",
     "expiry_undid_write",
     "iceberg_snapshot_lost",
+    "idempotency_key_shared",
     "late_records_dropped",
     "grace_shortened",
     "key_order_ignored",

@@ -16,6 +16,7 @@ MAY_NAME_RELEASES = {
     "engine.adapter.worker": "it finds the coordinator directory that all versions shared",
     "engine.clients.upgrade_role_writer": "a transaction may be open under another id",
     "engine.context.upgrade_role_enforcement": "it reads version records without a lineage",
+    "engine.metadata.key_ranges": "it finds the offsets whose idempotency keys were shared",
     "engine.metadata.records": "it defines the format that all metadata records share",
     "engine.metadata.store": "it reads backups of the offset backup topic's own offsets",
     "engine.metadata.values": "it reads records without the time of a replay",

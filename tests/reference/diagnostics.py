@@ -8,7 +8,6 @@ from reference.source import attribute_docs
 
 FIRSTS = {
     DiagnosticKind.AGENT_REPLACED: "Declarations and topology",
-    DiagnosticKind.IDEMPOTENCY_KEY_SHARED: "External services",
     DiagnosticKind.TOO_MANY_PARTITIONS: "Capacity",
     DiagnosticKind.OVERLAPPING_WINDOWS_ASSIGNED: "Values, windows and lookups",
     DiagnosticKind.TABLE_KEY_SPLIT: "Keys and partitions",

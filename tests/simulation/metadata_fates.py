@@ -16,6 +16,7 @@ from simulation.advice.restores import save
 from simulation.advice.shop import CHANGELOG, Shop, balances, topic
 from simulation.advice.topics import with_outbox
 from simulation.advice.upgrades import CUTOVER, FAILING, FINISH
+from simulation.key_scopes import forget_key_facts
 
 
 def run_briefly(shop, worker=None):
@@ -87,6 +88,17 @@ def reset_of_a_standby(shop):
     shop.run(RESET)
 
 
+def commands_after_workers_with_shared_keys(shop):
+    run_briefly(shop)
+    rescale = (
+        "rescale MODULE:APP payments=4 --execute --producers-stopped --record-key balance=same"
+    )
+    for command in (save(shop), RESET, rescale):
+        run_briefly(shop)
+        forget_key_facts(shop.kafka)
+        shop.run(command)
+
+
 SCENARIOS = {
     each.__name__: each
     for each in (
@@ -96,6 +108,7 @@ SCENARIOS = {
         shuffle_during_an_initial_load,
         upgrade_with_a_sink,
         reset_of_a_standby,
+        commands_after_workers_with_shared_keys,
     )
 }
 

@@ -14,7 +14,9 @@ def check(**expected):
 
 def test_a_record_keeps_its_idempotency_key_and_shares_it_with_no_other():
     check(
-        existing_topics_keep_their_keys=[f"payments-0-{at}-0" for at in (0, 1, 0, 1, 2)],
+        existing_topics_keep_their_keys=[
+            f"payments.ec0794931741-0-{at}-0" for at in (0, 1, 0, 1, 2)
+        ],
         two_moves=(12, 12),
         move_from_an_earlier_release=(8, 8),
         move_without_internal_topics=((12, 12), 2),

@@ -146,16 +146,6 @@ class DiagnosticKind(StrEnum):
     application, and is running or has read further. Each would also process the records of the
     other."""
 
-    IDEMPOTENCY_KEY_SHARED = _row(
-        "idempotency_key_shared",
-        Severity.ADVICE,
-        "If they call the same service, request the keys with ``per_agent=True``. That changes "
-        "the keys, so stop the workers gracefully before you deploy it. Calls that the service "
-        "has ignored are not repeated. For different services, silence the advice.",
-    )
-    """Two agents got the same idempotency key for a record of ``topic``. If both call the same
-    service, it ignores the second call. Workers sample this check."""
-
     TOO_MANY_PARTITIONS = _row(
         "too_many_partitions",
         Severity.ADVICE,

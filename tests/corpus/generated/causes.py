@@ -20,13 +20,7 @@ def _asks_for_impossible_concurrency(design, part, agent):
     return part.call == "key order" and not part.is_in_key_order
 
 
-def _has_two_callers_of_a_topic(design, part, topic):
-    is_direct = part.route in {None, "deduplicate"} and part.call in {"inline", "after a write"}
-    return is_direct and part.neighbour == "input" and topic == f"{part.name}-input"
-
-
 CAUSES = {
-    "idempotency_key_shared": _has_two_callers_of_a_topic,
     "concurrency_ignored": _asks_for_impossible_concurrency,
     "order_not_guaranteed": _reads_forwarded_records,
 }

@@ -37,6 +37,9 @@ ONLY_LOGGED = {
 }
 """The advice that the last release only logs, so that its driver cannot show it."""
 
+_KEY_SCOPE = re.compile(r"\.[0-9a-f]{12}(?=-)")
+"""The hash of the application and agent in an idempotency key, which 0.6.0 lacks."""
+
 
 def list_results(outcome):
     """Map each topic, database, service and table to its rows, each with its time or None."""
@@ -57,7 +60,10 @@ def list_results(outcome):
         found[name] = [(Row(value=_to_text(row)), at_s) for at_s, row in rows]
     for name, requests in outcome.requests.items():
         # Calls are made at least once, and in any order.
-        first = {Row(key=key, value=_to_text(body)): at_s for at_s, body, key in requests[::-1]}
+        first = {
+            Row(key=key and _KEY_SCOPE.sub("", key), value=_to_text(body)): at_s
+            for at_s, body, key in requests[::-1]
+        }
         found[name] = sorted(first.items(), key=repr)
     return {name: sorted(rows, key=_get_order_scope) for name, rows in found.items()}
 

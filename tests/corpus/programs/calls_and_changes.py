@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 
 from corpus.catalogue import T0_S, USERS, Input, json_topic, orders, program, record, shown
 from onceflow import sinks
@@ -18,7 +19,9 @@ def calls_in_key_order(app):
             earlier = history[user]
             await asyncio.sleep(0)
             history[user] = [*earlier, order["n"]]
-            keys = event.idempotency_key(), event.idempotency_key(per_agent=True)
+            # Only the hash of the application and agent depends on the release.
+            unscoped = re.sub(r"\.[0-9a-f]{12}(?=-)", "", event.idempotency_key())
+            keys = unscoped, event.idempotency_key(per_agent=True)
             await answers.send(key=user, value=[earlier, *keys])
 
     return orders(8)

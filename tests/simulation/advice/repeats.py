@@ -108,7 +108,8 @@ def charge_across_restores(shop, **options):
     shop.deploy(partial(charges, service=service, **options))
     shop.start()
     service.order(shop, 1)
-    assert "shop-charge-pending-repartition-0-0-0" in service.charged or options
+    first = re.compile(r"shop-charge-pending-repartition\.\w{12}-0-0-0")
+    assert any(map(first.fullmatch, service.charged)) or options
     service.delays_s = {2: 10}
     service.order(shop, 2)
     monday = save(shop)  # Calls are in flight.

@@ -35,7 +35,6 @@ _COUNTS = {
     "engine.punctuation.window_closing": "EXPIRED_ROWS_PER_EPOCH",
     "engine.event_time.windowed_table": "_CACHED_PANES_MAX",
     "engine.execution.reader_lockstep": "PIECE_RECORDS_MAX",
-    "engine.execution.shared_idempotency_keys": "_SAMPLED_KEYS_MAX _KEYS_PER_SAMPLE",
     "engine.joins.foreign_key_join": "_PENDING_KEYS_MAX RESPONSE_BYTES_MAX _CACHED_LOCATIONS_MAX",
     "engine.joins.join_buffer": "_ROWS_MAX _ROWS_BYTES_MAX _CACHED_PLANS_MAX _CACHE_BYTES_MAX "
     "_CACHED_SEGMENTS_MAX JOINED_ROWS_PER_EPOCH",

@@ -170,5 +170,5 @@ class Oracle:
         for job, own in keys.items():
             if len(own) > 1:
                 self.report("idempotency key changed", f"{job} had {sorted(own)}")
-            if (other := owners.setdefault((job[0], min(own)), job)) != job:
+            if (other := owners.setdefault(min(own), job)) != job:
                 self.report("idempotency key repeated", f"{other} and {job} had {own}")

@@ -80,12 +80,12 @@ class Oracle(rescale_oracle.Oracle):
                     yield "left join", key, event.number
 
     def check_idempotency_keys(self, keys: dict[tuple[str, int], set[str]]) -> None:
-        """Check that no two records share a key. A restore may give a record a new one."""
+        """Check that no records or agents share a key. A restore may give a record a new one."""
         owners = {}
-        for (agent, number), own in keys.items():
+        for job, own in keys.items():
             for key in own:
-                if (other := owners.setdefault((agent, key), number)) != number:
-                    self.report("idempotency key repeated", f"{agent}: {other}, {number}: {key}")
+                if (other := owners.setdefault(key, job)) != job:
+                    self.report("idempotency key repeated", f"{other} and {job} had {key}")
 
     def list_missing(self, expected: set[tuple], rows: list[dict]) -> list:
         missing = super().list_missing(expected, rows)

@@ -398,6 +398,8 @@ class OffsetBackupRecord:
             application's own senders, or for the topics that a pattern has yet to find.
         since_ms: the wall-clock time of the first backup of this offset, or None if unknown. It
             tells a restarted worker for how long the partition has had no record.
+        has_key_ranges: whether the writer maintains the ranges of shared idempotency keys; see
+            `engine.metadata.key_ranges`.
     """
 
     topic_id: str
@@ -408,6 +410,7 @@ class OffsetBackupRecord:
     delay_ms: int | None = None
     held_ms: int | None = None
     since_ms: int | None = None
+    has_key_ranges: bool = False
 
     def is_rewound_to(self, offset: int) -> bool:
         """Whether an offset that was committed without a marker precedes processed records."""

@@ -98,11 +98,11 @@ class AppHistoryLoader:
     async def _load(self) -> None:
         backup = self._backup
         app_id = str(self._context.app.conf.id)
-        own = backup.store.snapshot if backup.has_read_topic else await self._read_metadata(app_id)
+        own = backup.store.snapshot if backup.has_read_topic else await self.read_metadata(app_id)
         predecessor = self._context.settings.predecessor
         other = predecessor or self._context.original_app_id
         if other and find_history(own or NO_METADATA) is None:
-            self.inherited_metadata = await self._read_metadata(other) or NO_METADATA
+            self.inherited_metadata = await self.read_metadata(other) or NO_METADATA
         if self._is_loaded:  # A send from another thread may finish after the worker started.
             return
         self._is_loaded = True
@@ -112,7 +112,7 @@ class AppHistoryLoader:
             self._adopt_recorded(self.inherited_metadata)
         self._adopt_recorded(self.loaded_metadata)
 
-    async def _read_metadata(self, app_id: str) -> MetadataRecords | None:
+    async def read_metadata(self, app_id: str) -> MetadataRecords | None:
         """Read an application's offset backup topic; None if it is missing or access is denied."""
         backup = OffsetBackup(app_id, self._clients, self._topic_creator)
         with suppress(ConfigError):

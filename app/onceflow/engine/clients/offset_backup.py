@@ -181,6 +181,10 @@ class OffsetBackup:
         """The changes that a claim makes to the stored list. None stands for a deleted topic."""
         self.build_checkpoint_records: Callable[[set[int]], Iterable[MetadataRecord]]
         """Returns the changelog checkpoints that accompany backups of these partition numbers."""
+        self.build_key_records: Callable[
+            [Mapping[Partition, PositionToCommit]], Iterable[MetadataRecord]
+        ]
+        """Returns the facts of idempotency keys that accompany a commit of these offsets."""
         self.check_topic_id: Callable[[], Awaitable[None]] | None = None
         """Raises if the topic was recreated. It then looks truncated, but no state is lost."""
         self._idle_checked_s = self._renewed_s = env.monotonic()
@@ -316,6 +320,7 @@ class OffsetBackup:
         """
         if not self.is_enabled:
             return
+        yield from self.build_key_records(offsets)
         yield from self.build_checkpoint_records(
             {p.number for p, at in offsets.items() if at.backup}
         )
@@ -332,6 +337,7 @@ class OffsetBackup:
                     delay_of(partition),
                     held_of(partition, 0 if marked is None else marked.clock_ms),
                     since_of(partition, at.offset),
+                    has_key_ranges=True,
                 )
                 yield kinds.POSITION.encode(partition, position)
                 if self.first_offsets.get(partition) == at.offset:
@@ -489,11 +495,13 @@ class OffsetBackup:
     async def _finish_read(self, reading: Awaitable[_Read]) -> _Read:
         """Await a call of `_read_to_end`, and keep what it has read."""
         try:
-            self._read_offset, self.store.snapshot, _ = read = await reading
+            read = await reading
         except DataAtRisk:
             if self.check_topic_id is not None:
                 await self.check_topic_id()
             raise
+        if read[0] >= self._read_offset:  # Otherwise a concurrent read has come further.
+            self._read_offset, self.store.snapshot, _ = read
         return read
 
     def _read_to_end(

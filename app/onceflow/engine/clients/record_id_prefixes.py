@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from onceflow.engine.context.worker_context import WorkerContext
 
 
-_HASH_DIGITS: Final = 12
+HASH_DIGITS: Final = 12
 """Enough to tell the topics of one name apart. Services limit the length of keys."""
 
 
@@ -42,9 +42,11 @@ def set_record_id_prefixes(
         first_ids = UNKNOWN_FIRST_IDS
     for name, topic_id in topic_ids.items():
         first_id = first_ids.get(name) or first_ids.get(OTHER_TOPICS, topic_id)
-        digest = sha256(topic_id.encode()).hexdigest()[:_HASH_DIGITS]
+        digest = sha256(topic_id.encode()).hexdigest()[:HASH_DIGITS]
         prefix = name if is_same_topic(first_id, topic_id) else f"{name}.{digest}"
-        context.record_id_prefixes.setdefault(name, prefix)
+        if name not in context.record_id_prefixes:
+            context.record_id_prefixes[name] = prefix
+            context.record_topic_ids[name] = topic_id
 
 
 async def prepare_record_ids(

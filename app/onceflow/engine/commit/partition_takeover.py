@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.upgrade.key_switch import IdempotencyKeySwitch
     from onceflow.kafka.admin import TopicDescription
 
 log = EventLogger(__name__)
@@ -79,6 +80,7 @@ class PartitionTakeoverDriver:
     branch_resolver: InDoubtTransactionResolver
     callback_pauser: CallbackPauser
     patterns: PatternWatcher
+    key_switch: IdempotencyKeySwitch
     checks: Sequence[Callable[[], Awaitable[None]]]
     effect: BeginPartitionTakeover
 
@@ -199,6 +201,7 @@ class PartitionTakeoverDriver:
                     self.context.fail(error)
                     return
                 await self.branch_resolver.losses.take_over(starts, self._markers)
+                await self.key_switch.take_over(starts)
                 await self._backfill_tables(starts, backups)
                 await self.callback_pauser.take_over(starts)
                 intake, followed = self.membership.intake, self.state_registry.materialized_topics

@@ -82,6 +82,8 @@ class UpgradeState:
         is_role_verified: Whether the role was read again after this worker took over its
             partitions. The second read is needed because a CLI command may have changed the
             role just before the takeover.
+        key_switches: The partitions that wait until their new key ranges are stored; see
+            `upgrade.key_switch`.
         is_delivered: Whether the sinks have received all rows of committed transactions. The
             value is known only while the version is draining.
         version_info: This version's description. If the version has a predecessor, internal
@@ -133,6 +135,7 @@ class UpgradeState:
     def __init__(self, repartition_topics: Collection[str]) -> None:
         self.latest_role = self.role = STANDALONE_ROLE
         self.is_role_verified = self.is_delivered = True
+        self.key_switches: set[Partition] = set()
         self.reported: tuple[int, bool] = (0, False)
         self.last_report: WorkerUpgradeReport | None = None
         self.version_info = AppVersionInfo()
@@ -254,12 +257,14 @@ class UpgradeState:
         only up to an offset limit. The result is 0 if:
 
         - the version does not consume the topic in its current role;
-        - a new role has been read, but has not taken effect yet; or
+        - a new role has been read, but has not taken effect yet;
+        - the partition is switching its idempotency keys; or
         - the role has not been read again since this worker took over its partitions.
         """
         if (
             self.latest_role is not self.role
             or not self.is_role_verified
+            or (self.key_switches and run.partition in self.key_switches)
             or not self.should_consume_topic(run.topic)
         ):
             return 0

@@ -216,6 +216,8 @@ class WorkerContext:
         self.rescale: RescaleState | None = None
         self.record_id_prefixes: dict[str, str] = {}
         """What stands for each input topic in idempotency keys; see `record_id_prefixes`."""
+        self.record_topic_ids: dict[str, str] = {}
+        """The id of the topic for which each of those prefixes was chosen."""
         self.is_bounded = False
         self.is_stopping = False
         self.visited_numbers: set[int] | None = None

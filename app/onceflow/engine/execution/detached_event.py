@@ -67,11 +67,9 @@ class DetachedEvent(RecordEvent[Any]):
         """Do nothing: the record is finished when the agent asks for the next one."""
         return False
 
-    def _format_record_id(self, origin: tuple[int, int]) -> str:
+    def _find_origin(self) -> tuple[int, int]:
         earlier = self.earlier_offset
-        return super()._format_record_id(
-            origin if earlier is None else (self.batch.number, earlier)
-        )
+        return super()._find_origin() if earlier is None else (self.batch.number, earlier)
 
     def get_effects(self, effect: str) -> BufferedEffects:
         """Return the buffer for ``effect``, unless the record has finished."""

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from collections.abc import Set as AbstractSet
 from contextvars import ContextVar
 from typing import Any, Generic
-from urllib.parse import quote
 from weakref import ref
 
 import faust.streams
@@ -23,11 +22,11 @@ from faust.types import AppT, ChannelT, Message, RecordMetadata
 from onceflow.engine.api_types import V_co
 from onceflow.engine.context.component_registry import get_component_registry
 from onceflow.engine.context.worker_context import WorkerContext
+from onceflow.engine.execution.idempotency_keys import IdempotencyKeyScopes
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.original_topics import TOPIC_HEADER
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
 from onceflow.engine.execution.record_turns import Turn
-from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
 from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     StreamReader,
@@ -275,37 +274,46 @@ class RecordEvent(Event, Generic[V_co]):
     def idempotency_key(self, *, per_agent: bool = False) -> str:
         """Return a key with which an external service can recognize a repeated call.
 
-        Successive calls for a record return `<topic>-<partition>-<offset>-<n>`, with `n` counting
-        from 0. The same keys are returned again when the record is reprocessed. In
-        `on_window_close` and `on_due`, the key identifies the window or timer instead of a record.
-        If the topic was recreated or mirrored, `<topic>` also has a hash of its topic id.
+        Successive calls for a record return `<topic>.<hash>-<partition>-<offset>-<n>`, with `n`
+        counting from 0. The hash differs between agents and between applications. The same keys
+        are returned again when the record is reprocessed. In `on_window_close` and `on_due`, the
+        key identifies the window or timer instead of a record.
 
         Args:
-            per_agent: Appends the agent's name, so that two agents of one topic get different keys.
+            per_agent: Appends the agent's name instead of the hash. Such keys do not differ
+                between applications.
         """
-        return self._issue_key(self.take_call_id(), self.channel.get_owner(), per_agent=per_agent)
+        origin = self._find_origin()
+        call = str(self._take_sequence())
+        return self._build_key(origin, call, self.channel.get_owner(), per_agent=per_agent)
 
     def take_call_id(self) -> str:
         """Return the record's id with the next sequence number."""
+        return f"{self._format_record_id(self._find_origin())}-{self._take_sequence()}"
+
+    def _take_sequence(self) -> int:
         try:
             self.sequence += 1
         except AttributeError:
             self.sequence = 0
-        origin = find_origin(self.batch.run, self.index)
-        return f"{self._format_record_id(origin)}-{self.sequence}"
+        return self.sequence
+
+    def _find_origin(self) -> tuple[int, int]:
+        return find_origin(self.batch.run, self.index)
 
     def take_closing_id(self) -> bytes:
         """Return an id for the next session that the record closes. A retry gets the same id."""
         self.closed_count += 1
-        record_id = self._format_record_id(find_origin(self.batch.run, self.index))
+        record_id = self._format_record_id(self._find_origin())
         return f" {self.channel.get_owner()} {record_id} {self.closed_count}".encode()
 
-    def _issue_key(self, key: str, agent: str, *, per_agent: bool) -> str:
+    def _build_key(self, origin: tuple[int, int], call: str, agent: str, *, per_agent: bool) -> str:
+        keys = get_component_registry(self.app)[IdempotencyKeyScopes]
         if per_agent:
-            return f"{key}-{quote(agent)}"  # An HTTP header must be ASCII.
-        sampler = get_component_registry(self.app)[IdempotencyKeySampler]
-        sampler.check_key(self.batch.partition.topic, agent, key)
-        return key
+            return f"{self._format_record_id(origin)}-{call}{keys.get_suffix(agent)}"
+        topic = self.batch.partition.topic
+        prefixes = {topic: keys.get_prefix(topic, origin, agent)}
+        return f"{self.batch.format_record_id(origin, prefixes)}-{call}"
 
     def _format_record_id(self, origin: tuple[int, int]) -> str:
         context = get_component_registry(self.app)[WorkerContext]
@@ -370,9 +378,10 @@ class AheadEvent(RecordEvent):
         The key is that of `RecordEvent.idempotency_key`, with the suffix `-ahead`.
 
         Args:
-            per_agent: Appends the agent's name, so that two agents of one topic get different keys.
+            per_agent: Appends the agent's name instead of the hash.
         """
-        return self._issue_key(f"{self.take_call_id()}-ahead", self.agent, per_agent=per_agent)
+        call = f"{self._take_sequence()}-ahead"
+        return self._build_key(self._find_origin(), call, self.agent, per_agent=per_agent)
 
     def idempotency_keys(self, *, per_agent: bool = False) -> list[str]:
         """Return an idempotency key for each record that the `ahead=` function has received.
@@ -381,10 +390,12 @@ class AheadEvent(RecordEvent):
         record does not depend on which other records are in the list.
 
         Args:
-            per_agent: Appends the agent's name, so that two agents of one topic get different keys.
+            per_agent: Appends the agent's name instead of the hash.
         """
-        keys = [f"{self._format_record_id(each)}-0-ahead" for each in self.origins]
-        return [self._issue_key(each, self.agent, per_agent=per_agent) for each in keys]
+        return [
+            self._build_key(each, "0-ahead", self.agent, per_agent=per_agent)
+            for each in self.origins
+        ]
 
 
 class TimestampExtractorEvent(AheadEvent):

@@ -9,6 +9,8 @@ from onceflow.decisions.progress.initial_load import InitialLoad
 from onceflow.decisions.upgrade.table_manifest import ShadowPlan
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.first_topic_ids import iter_merged_id_records
+from onceflow.engine.metadata.key_ranges import iter_restored_range_records
+from onceflow.engine.metadata.key_scopes import iter_restored_scope_records
 from onceflow.engine.metadata.records import Command, Fate, Kind, MetadataRecord
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.engine.metadata.store import MetadataRecords
@@ -20,6 +22,9 @@ _READ_BY_RESTORE: Final = (
     kinds.POSITION,
     kinds.TOPIC,
     kinds.FIRST_TOPIC_ID,
+    kinds.KEY_RANGES,
+    kinds.KEY_PROGRESS,
+    kinds.KEY_SCOPE,
     kinds.MANIFEST,
     kinds.OBSOLETE_DEAD_LETTERS,
     kinds.VERSION_INFO,
@@ -81,6 +86,8 @@ def build_restore_records(
     saved = _add_implied_records(saved)
     copies = [*_iter_copies(saved, [e for e in kinds.ALL if e.restore in fates], renaming)]
     copies += iter_merged_id_records(saved, target)
+    copies += iter_restored_range_records(saved, target)
+    copies += iter_restored_scope_records(saved, target, renaming.agents)
     deleted = [each for each in kinds.ALL if each.restore in (Fate.DELETED, Fate.COPIED)]
     return [*{each.key: each for each in (*_build_tombstones(target, deleted), *copies)}.values()]
 

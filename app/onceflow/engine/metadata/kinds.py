@@ -35,6 +35,8 @@ from onceflow.engine.metadata.values import (
     EncodingRecord,
     Hold,
     IdleNotice,
+    KeyRanges,
+    KeyScope,
     PatternTopic,
     PublishedSightings,
     SinkBaseline,
@@ -63,6 +65,24 @@ FIRST_TOPIC_ID = Kind(
     Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
 )
 """The id of the first topic of a name, on which idempotency keys depend; see `first_topic_ids`."""
+
+KEY_RANGES = Kind(
+    "shared keys ", keys.PARTITION, values.json(KeyRanges),
+    Fate.REWRITTEN, Fate.REWRITTEN, Fate.KEPT, Fate.REWRITTEN,
+)
+"""The offsets of an input whose idempotency keys have no scope; see `key_ranges`."""
+
+KEY_PROGRESS = Kind(
+    "key progress ", keys.PARTITION, values.json(tuple[str, int]),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The topic id and first unprocessed offset at the last final backup with ``has_key_ranges``."""
+
+KEY_SCOPE = Kind(
+    "key scope ", keys.NAME, values.json(KeyScope),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
+)
+"""The scope of an agent's idempotency keys, by each name that it has had; see `key_scopes`."""
 
 GROWTH = Kind(
     "grown ", keys.NUMBERED, values.IDENTITY,

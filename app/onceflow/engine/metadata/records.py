@@ -37,6 +37,8 @@ def encode_backup_record(key: Partition, at: OffsetBackupRecord | None) -> Metad
         "is_last": at.is_last,
     }
     value |= {name: each for name in _OPTIONAL_FIELDS if (each := getattr(at, name)) is not None}
+    if at.has_key_ranges:
+        value["has_key_ranges"] = True
     return MetadataRecord(orjson.dumps([*key]), orjson.dumps(value))
 
 
@@ -45,7 +47,13 @@ def decode_backup_value(value: bytes) -> OffsetBackupRecord:
     tables, *times_ms = map(at.get, _OPTIONAL_FIELDS)
     tables = None if tables is None else tuple(tables)
     return OffsetBackupRecord(
-        at["topic_id"], at["offset"], at["marker"], at["is_last"], tables, *times_ms
+        at["topic_id"],
+        at["offset"],
+        at["marker"],
+        at["is_last"],
+        tables,
+        *times_ms,
+        has_key_ranges="has_key_ranges" in at,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -90,6 +91,53 @@ class EncodingRecord(Struct, frozen=True):
     has_unconverted_entries: bool = False
     has_ids_without_private_fields: bool = False
     may_have_quoted_topics: bool = False
+
+
+class KeyRanges(Struct, frozen=True):
+    """The offsets of a partition whose idempotency keys are shared; see `key_ranges`.
+
+    Attributes:
+        bounds: The first offset of each range and the one after its last, in ascending order.
+    """
+
+    topic_id: str
+    bounds: tuple[int, ...] = ()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the last range has no end, so that future records get shared keys."""
+        return len(self.bounds) % 2 == 1
+
+    def is_shared(self, offset: int) -> bool:
+        return bisect_right(self.bounds, max(0, offset)) % 2 == 1
+
+    def share_from(self, offset: int) -> KeyRanges:
+        below = KeyRanges(self.topic_id, tuple(each for each in self.bounds if each < offset))
+        return below if below.is_open else below.switch_at(offset)
+
+    def switch_at(self, offset: int) -> KeyRanges:
+        """Return the ranges in which the other kind of key begins at the end offset."""
+        if self.bounds and self.bounds[-1] >= offset:
+            return KeyRanges(self.topic_id, self.bounds[:-1])
+        return KeyRanges(self.topic_id, (*self.bounds, offset))
+
+
+class KeyScope(Struct, frozen=True, omit_defaults=True):
+    """The names from which an agent's idempotency keys derive; see `key_scopes`.
+
+    Attributes:
+        topics: The agent's input, by which it is recognized under another name.
+        candidates: The removed agents of which it may be one. With any, the scope is undecided.
+    """
+
+    app: str
+    agent: str
+    topics: tuple[str, ...] = ()
+    candidates: tuple[str, ...] = ()
+
+    @property
+    def names(self) -> tuple[str, str]:
+        return self.app, self.agent
 
 
 class WorkerUpgradeReport(NamedTuple):

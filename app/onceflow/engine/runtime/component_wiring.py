@@ -60,7 +60,6 @@ from onceflow.engine.event_time.window_and_timer_callbacks import FailedCallback
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
 from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.gate_hooks import GateHooks
-from onceflow.engine.execution.shared_idempotency_keys import IdempotencyKeySampler
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
 from onceflow.engine.failures.exit_records import ExitRecorder
@@ -154,7 +153,7 @@ class EngineComponents:
         self.components[SessionCloseListener] = self.punctuator
         self.components.register(
             self.context,
-            IdempotencyKeySampler(self.context.diagnostics),
+            self.upgrade_watcher.key_switch.keys,
             self.state_registry.aggregates,
             self.state_registry.table_joins,
             JoinedTopics(),
@@ -512,6 +511,7 @@ class EngineComponents:
             has_in_doubt_txns=lambda: bool(self.epochs.two_phase.in_doubt),
             planner=planner,
             peer=peer,
+            history=self.history,
         )
 
     def _create_watchers(self) -> None:
@@ -742,6 +742,7 @@ class EngineComponents:
             branch_resolver=self.branches,
             callback_pauser=self.callback_rows.pauser,
             patterns=self.patterns,
+            key_switch=self.upgrade_watcher.key_switch,
             checks=self.claim_checks,
             effect=effect,
         )

@@ -19,6 +19,7 @@ from onceflow.engine.clients.topic_correction import plan_changelog_correction
 from onceflow.engine.clients.topic_durability import TopicDurabilityGuard
 from onceflow.engine.context.concurrent_requests import run_concurrently
 from onceflow.engine.context.worker_context import WorkerContext
+from onceflow.engine.metadata import kinds
 from onceflow.engine.runtime.changelog_retention import ChangelogRetentionGuard
 from onceflow.engine.stores.topic_id_check import TopicIdGuard, advise_for_empty_topics
 from onceflow.engine.tables.global_table import list_non_global_changelogs
@@ -222,7 +223,8 @@ class TopicChangeWatcher:
         if not is_same_topic(self._backup_topic_id or topic.topic_id, topic.topic_id):
             # Nothing else shows the facts, and the next start needs them to find the state.
             clients = self.clients
-            for record in self.history.build_records():
+            keys = self.offset_backup.store.snapshot.select(kinds.KEY_RANGES, kinds.KEY_SCOPE)
+            for record in (*self.history.build_records(), *keys):
                 clients.factories.send_record(
                     clients.config, Partition(topic.name, 0), record, TOPICS_FINAL_CHECK_S
                 )

@@ -31,6 +31,7 @@ from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.metadata.upgrade_records import find_role, find_version_info
 from onceflow.engine.metadata.values import AppVersionInfo
 from onceflow.engine.upgrade.dead_letter_reader import load_version_history
+from onceflow.engine.upgrade.key_switch import IdempotencyKeySwitch
 from onceflow.engine.upgrade.manifest import expand_renames
 from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
 from onceflow.engine.upgrade.planner import ShadowPlanner
@@ -51,6 +52,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
+    from onceflow.engine.clients.history_loader import AppHistoryLoader
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
@@ -126,9 +128,18 @@ class UpgradeRoleWatcher:
     has_in_doubt_txns: Callable[[], bool]
     planner: ShadowPlanner
     peer: PeerVersionTracker
+    history: AppHistoryLoader
 
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
+        self.key_switch = IdempotencyKeySwitch(
+            context=self.context,
+            clients=self.clients,
+            backup=self.offset_backup,
+            history=self.history,
+            inbox=self.inbox,
+            intake=self.intake,
+        )
         self._peer_metadata = NO_METADATA
         self._ends: Mapping[Partition, int] = {}
         self._changed_s = float("-inf")
@@ -256,6 +267,7 @@ class UpgradeRoleWatcher:
             try:
                 await self.poll_role()
                 on_polled()
+                await self.key_switch.update()
             except OffsetsPending as pending:
                 self.context.transient_errors.record(pending)
             except OnceflowError as error:
@@ -393,6 +405,8 @@ class UpgradeRoleWatcher:
         if is_planning and (is_moved or role.stage is not UpgradeStage.DRAINING):
             if is_moved:
                 self._peer_metadata = await self.peer.get_offset_backup(role.other).read_metadata()
+            if role.stage in SHADOW_STAGES:
+                self.key_switch.keys.followed = self._peer_metadata
             await self.peer.refresh(role, self._peer_metadata)
             await self.peer.inherit_size_limits(role)
         self._ends = ends  # not reached on errors, so the next poll reads again

@@ -365,6 +365,7 @@ class ReplayRunner:
             find_first_topic_ids(runtime.history.loaded_metadata),
             {name: topic.topic_id for name, topic in found.items()},
         )
+        runtime.upgrade_watcher.key_switch.keys.followed = runtime.history.loaded_metadata
         self.log.set_replay_start(self.start, {**ends, **self.start.tables}, recomputed_topics)
 
     def _find_dead_lettered_records(

@@ -44,6 +44,7 @@ from onceflow.engine.clients.rescale_state_storage import (
 )
 from onceflow.engine.context.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.metadata.fates import build_rescale_tombstones
+from onceflow.engine.metadata.key_ranges import iter_implied_range_records
 from onceflow.engine.metadata.upgrade_records import iter_rescaled_manifest_records
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
@@ -299,6 +300,7 @@ class RescaleExecutor:
             batch_bytes=state.batch_bytes,
             guard=RESCALE_GUARD,
             backs_up_guard=False,
+            key_range_records=[*iter_implied_range_records(state.metadata)],
         )
 
     def _build_final_plan(self) -> LockoutPlan:

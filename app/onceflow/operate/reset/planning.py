@@ -32,6 +32,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
+from onceflow.engine.metadata.key_ranges import iter_implied_range_records
 from onceflow.engine.metadata.upgrade_records import iter_stored_tables_records
 from onceflow.engine.runtime.topology_description import EdgeKind, SinkNode, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
@@ -199,6 +200,7 @@ def plan_reset(
                 state.metadata, empties_tables=request.tables is TableResetMode.EMPTIED
             )
         ],
+        key_range_records=[*iter_implied_range_records(state.metadata)],
         first_id_records=[
             *iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
         ],

@@ -30,6 +30,7 @@ from onceflow.engine.clients.rescale_state_storage import (
 )
 from onceflow.engine.context.worker_context import offset_backup_topic_name
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA
 from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.engine.runtime.first_start import refuse_restore_of_dataclasses
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
@@ -92,6 +93,10 @@ async def plan_restore(
     runtime = get_runtime(app)
     cluster_id = await runtime.clients.admin.fetch_cluster_id()
     plan = RestorePlan(app.conf.id, savepoint, request, cluster_id == savepoint.manifest.cluster_id)
+    if plan.is_beside_original:
+        plan.original = (
+            await runtime.history.read_metadata(savepoint.manifest.app_id) or NO_METADATA
+        )
     await app.tables.add_leftover_outer_join_timers(runtime.clients.admin)
     await match_tables_and_topics(runtime, plan)
     plan.state = await _collect_state(runtime, plan, in_doubt)

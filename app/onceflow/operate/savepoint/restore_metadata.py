@@ -16,6 +16,8 @@ from onceflow.engine.clients.rescale_state_storage import decode_rescale_state
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.fates import build_restore_records, find_unfinished_loads
 from onceflow.engine.metadata.first_topic_ids import UNKNOWN_FIRST_IDS, iter_first_id_records
+from onceflow.engine.metadata.key_ranges import iter_restored_range_records
+from onceflow.engine.metadata.key_scopes import iter_restored_scope_records
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.renaming import Renaming
 from onceflow.ids import Partition
@@ -89,6 +91,9 @@ def iter_metadata_records(
         is_same_app_id=plan.is_same_app_id,
     )
     yield from build_restore_records(saved, plan.state.metadata, renaming)
+    # The original may have switched its idempotency keys since the cut.
+    yield from iter_restored_range_records(plan.original, plan.state.metadata)
+    yield from iter_restored_scope_records(plan.original, plan.state.metadata, plan.new_names)
     if not plan.is_same_cluster:  # The old cluster may have had further inputs after the cut.
         yield from iter_first_id_records(UNKNOWN_FIRST_IDS, plan.state.metadata)
     for partition, at in _list_unfinished_loads(plan).items():

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.topology_description import SinkNode
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
@@ -87,6 +88,7 @@ class RestorePlan:
         repeated_topics: The output topics that get results again, each with the number of offsets
             that it has gained since the cut, if that is known.
         withdrawn_receipts: The tombstones that let dead letters be replayed again.
+        original: The present metadata of the saved application, if the restore is beside it.
         state: The application before the restore. Missing partitions appear as empty ones.
         reset: The offsets to commit, and the changes that a restore shares with a reset.
     """
@@ -107,6 +109,7 @@ class RestorePlan:
     repeated_sinks: list[SinkNode] = field(default_factory=list[SinkNode])
     superseded: list[SupersededRange] = field(default_factory=list[SupersededRange])
     withdrawn_receipts: list[OutgoingRecord] = field(default_factory=list[OutgoingRecord])
+    original: MetadataRecords = NO_METADATA
     state: StoppedAppState = field(init=False)
     reset: ResetPlan = field(init=False)
 

@@ -212,7 +212,7 @@ def build_offset_backup_records(
         yield OutgoingRecord(
             replay_checkpoint_topic(plan.app_id), 0, None, encode_reset_checkpoint(wall_ms())
         )
-    for record in (*plan.first_id_records, *plan.table_records):
+    for record in (*plan.first_id_records, *plan.key_range_records, *plan.table_records):
         yield OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *record)
     # Delete the saved metadata about topics, so that the next worker accepts them as they are.
     for name in sorted(plan.known_topics):
@@ -223,7 +223,7 @@ def build_offset_backup_records(
         if (topic_id := plan.topic_ids.get(partition.topic)) is not None:
             kept, metadata = plan.stays[partition], metadata_of(partition)
             backup = OffsetBackupRecord(
-                topic_id, offset, metadata, is_last=True, tables=kept.tables
+                topic_id, offset, metadata, is_last=True, tables=kept.tables, has_key_ranges=True
             )
             backup = replace(backup, delay_ms=kept.delay_ms, held_ms=kept.held_ms)
             yield OutgoingRecord(

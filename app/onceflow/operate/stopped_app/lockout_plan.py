@@ -62,6 +62,7 @@ class LockoutPlan:
         has_past: Whether the application has a state history, which ends here.
         notes: Additional (key, value) records to write to the offset backup topic.
         first_id_records: The records that preserve the topic ids on which idempotency keys depend.
+        key_range_records: The records that preserve what the replaced backups imply for those keys.
         table_records: The records that preserve the definitions of the tables that are kept.
         guard: The guard prefix of the command that executes this plan.
         backs_up_guard: Whether the guard is also written to the offset backup. A rescale needs the
@@ -79,6 +80,7 @@ class LockoutPlan:
     has_past: bool = False
     notes: Sequence[tuple[bytes, bytes | None]] = ()
     first_id_records: Sequence[MetadataRecord] = ()
+    key_range_records: Sequence[MetadataRecord] = ()
     table_records: Sequence[MetadataRecord] = ()
     rescale: RescaleState | None = None
     batch_bytes: int = SAFE_BATCH_BYTES

@@ -147,11 +147,6 @@ ADVICE = {
         loop="_ in stream",
     ),
     "windows_never_close": Program("count().tumbling(60)"),
-    "idempotency_key_shared": Program(
-        "@app.agent(usage)\nasync def refund(stream):\n"
-        "    async for _ in stream:\n        faust.current_event().idempotency_key()",
-        "faust.current_event().idempotency_key()",
-    ),
     "value_changes_in_transit": Program(
         "@dataclasses.dataclass\nclass Bill:\n    cents: int\n"
         "@dataclasses.dataclass\nclass Taxed(Bill):\n    tax: int\n"
