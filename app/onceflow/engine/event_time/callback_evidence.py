@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from onceflow.decisions.outage_evidence import OutageEvidence
 from onceflow.engine.failures.call_observer import CallObserver
 from onceflow.engine.failures.service_errors import TransientErrors
-from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.environment import env
-
-if TYPE_CHECKING:
-    from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
 
 _FORGET_S: Final = 600.0
 """How long after its last failure a call is forgotten. Its timer may have been cancelled."""
@@ -30,12 +26,11 @@ class CallbackEvidence:
         self.observers: Final[dict[str, CallObserver]] = {}
         self._forget_at_s: dict[Hashable, float] = {}
 
-    def judge_failure(self, batch: CallbackBatch, error: BaseException) -> bool:
+    def judge_failure(self, table: str, call: Hashable, error: BaseException) -> bool:
         """Note a failure, and return whether other calls show that it is no outage."""
-        call = identify_call(batch)
-        if (observer := self.observers.get(batch.table.name)) is None:
+        if (observer := self.observers.get(table)) is None:
             observer = CallObserver(TransientErrors((), needs_evidence=True), OutageEvidence())
-            self.observers[batch.table.name] = observer
+            self.observers[table] = observer
         if not observer.has_failures:  # Then the call was not observed.
             observer.fail_record(call, error, is_single=True)
         is_at_fault = observer.evidence.is_at_fault(call)
@@ -50,10 +45,3 @@ class CallbackEvidence:
             observer.evidence.forget(lambda call: call not in self._forget_at_s)
             if not observer.has_failures:
                 del self.observers[table]
-
-
-def identify_call(batch: CallbackBatch) -> Hashable:
-    """Leave out the time of a wall-clock timer, which a reprocessed record may change."""
-    is_wall = batch.table.kind.time_source is ExpiryTimeSource.WALL
-    at_ms = None if is_wall else batch.run.kafka_timestamps[0]
-    return batch.table.name, batch.number, batch.entry_id, at_ms

@@ -16,7 +16,7 @@ for it alone; see `callback_evidence`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from hashlib import sha256
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec import Struct
 
 from onceflow.engine.context.worker_context import WorkerContext
-from onceflow.engine.event_time.callback_evidence import CallbackEvidence, identify_call
+from onceflow.engine.event_time.callback_evidence import CallbackEvidence
 from onceflow.engine.execution.callback_requests import finish_requests
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import (
@@ -44,6 +44,7 @@ from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.environment import env
 from onceflow.errors import (
     ClosedWindowError,
@@ -146,6 +147,12 @@ class CallbackBatch(InFlightBatch):
     def get_callback_entry(self) -> tuple[StoredTable, Any]:
         key = self._arguments.key
         return self.table, key[0] if self.table.callback == "on_window_close" else key
+
+    def identify_call(self) -> Hashable:
+        """Leave out the time of a wall-clock timer, which a reprocessed record may change."""
+        is_wall = self.table.kind.time_source is ExpiryTimeSource.WALL
+        at_ms = None if is_wall else self.run.kafka_timestamps[0]
+        return self.table.name, self.number, self.entry_id, at_ms
 
     def format_record_id(self, origin: tuple[int, int], prefixes: Mapping[str, str]) -> str:
         """Return an id for the synthetic input record with which the callback runs.
@@ -540,7 +547,9 @@ class WindowAndTimerCallbackRunner:
         return (
             self.context.settings.on_error is OnError.RETRY
             and find_failure_cause(failure) is not None
-            and self.skipped.evidence.judge_failure(batch, failure)
+            and self.skipped.evidence.judge_failure(
+                batch.table.name, batch.identify_call(), failure
+            )
         )
 
     async def _divert(
@@ -563,7 +572,7 @@ class WindowAndTimerCallbackRunner:
         """Run the callback, whose outcome is evidence about the table's failing calls."""
         if (observer := self.skipped.evidence.observers.get(batch.table.name)) is None:
             return await self._invoke_callback(event, batch, arguments)
-        call = observer.begin(identify_call(batch))
+        call = observer.begin(batch.identify_call())
         try:
             failure = await self._invoke_callback(event, batch, arguments)
             observer.conclude(call, failure)
