@@ -64,6 +64,19 @@ def accounts(app, name="t", *, is_nested=False, is_replaced=False, agent=(), **f
     _process(app, table, add, **dict(agent))
 
 
+def overwritten_accounts(app, *, is_batched=False, **agent):
+    cls = define(cents=0)
+    table = app.Table("t", value_type=cls)
+    if not is_batched:
+        _process(app, table, lambda key, cents: table.update({key: cls(cents)}), **agent)
+        return
+
+    @app.agent(app.topic("payments", key_type=str, value_serializer="json"))
+    async def book(stream):
+        async for batch in stream.batches():
+            table.update({key.decode(): cls() for key in batch.keys})
+
+
 def windows(app, size=60, grace=5):
     table = app.Table("t", default=int).tumbling(size, grace=grace)
     _process(app, table, table.__setitem__)
@@ -98,6 +111,11 @@ def _roll_back(*, is_replaced=False, points=Decimal(0), **options):
     return new, partial(accounts, cents=0, is_replaced=is_replaced, **options), new
 
 
+def _overwrite(**options):
+    new = _roll_back(agent={} if "is_batched" in options else options)[0]
+    return new, partial(overwritten_accounts, **options), new
+
+
 RESET = "reset"
 DEPLOYMENTS = {
     "renamed table": (accounts, partial(accounts, name="u")),
@@ -122,6 +140,9 @@ DEPLOYMENTS = {
     "rollback, replaced in key order": _roll_back(
         is_replaced=True, agent={"concurrency": 4, "in_order": "key"}
     ),
+    "rollback, overwritten": _overwrite(),
+    "rollback, overwritten in a batch": _overwrite(is_batched=True),
+    "rollback, overwritten in key order": _overwrite(concurrency=4, in_order="key"),
 }
 
 

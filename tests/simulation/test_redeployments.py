@@ -30,6 +30,9 @@ EXPECTED = {
     "removed timers": (["state_abandoned"], [2], [None]),
     "rollback, replaced": KEPT,
     "rollback, replaced in key order": KEPT,
+    "rollback, overwritten": KEPT,
+    "rollback, overwritten in a batch": ([], [], [1, 2]),
+    "rollback, overwritten in key order": KEPT,
 }
 
 

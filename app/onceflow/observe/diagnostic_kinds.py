@@ -573,8 +573,9 @@ class DiagnosticKind(StrEnum):
     FIELD_DROPPED = _row(
         "field_dropped",
         Severity.ERROR,
-        "Deploy code that declares the field, or remove the items and add the new ones in separate "
-        "assignments.",
+        "To keep the field, deploy code that declares it. Or change the item in place, or replace "
+        "one list item per assignment, at its position. Removing the item and adding the new one "
+        "in separate assignments erases the field, and so does silencing this diagnostic.",
     )
     """A stored item of a list or set has a field that its class does not declare. A record removed
     that item and added another, and nothing shows whether the new item replaces it and is to keep

@@ -146,7 +146,7 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
     ChangeKind.FIELD_REMOVED: Rule(
         Method.ROLLING_RESTART,
         "Remove a field that has a default",
-        "An entry keeps its data until an agent deletes it, or overwrites it without reading it.",
+        "An entry keeps its data until an agent deletes it.",
     ),
     ChangeKind.RECORDS_ABANDONED: Rule(
         Method.ROLLING_RESTART,

@@ -571,7 +571,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         else:
             self._change_any_session(part, key, event, at_ms, op, operand)
             return
-        row = part.codec.encode_with_copy(value, replaced)[0]
+        row = part.codec.encode_with_copy(value, replaced, None if op is None else replaced)[0]
         part.store_only_session(cell, TimerOrSession(first_ms, at_ms, row))
 
     def _change_any_session(
@@ -601,7 +601,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         value = operand
         if op is not None:
             value = op(part.merge_sessions(touched) if touched else table.__missing__(key), operand)
-        row = part.codec.encode_with_copy(value, touched[0][1].row if touched else None)[0]
+        replaced = touched[0][1].row if touched else None
+        row = part.codec.encode_with_copy(value, replaced, None if op is None else replaced)[0]
         session = TimerOrSession(first_ms, last_ms, row)
         part.check_span_size(cell, session)
         part.replace_sessions(cell, touched, session)

@@ -354,7 +354,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         if is_stable and cls is int and -_INT_END < value < _INT_END:
             encoded, copy = b"%d" % value, None
         else:
-            encoded, copy = codec.encode_with_copy(value, None if is_expired else before)
+            replaced = None if is_expired else before
+            encoded, copy = codec.encode_with_copy(value, replaced, cell.seen_row)
         write_time = encode_write_time(time_ms)
         key_bytes = len(cell.store_key)
         if key_bytes + len(encoded) > self.size_limit.safe_bytes:
@@ -373,6 +374,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             if self.saved is not None:
                 self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
             row = cell.row = row + write_time
+            cell.seen_row = row
             cell.fresh, cell.value = is_stable, value if is_stable else copy
             if cell.dirty:
                 self.changed_bytes += len(row) - len(before or b"")

@@ -92,7 +92,9 @@ class ValueCodec:
         self._is_json_model = self._json_values and self.value_type not in (None, *_SCALARS)
         self.stable = _get_round_trip_safe_classes(self.value_type, serializer)
         self.declared = create_declared_codec(table) if self._json_values else None
-        self.unknown_fields = cast("_StoredTable", table).unknown_fields
+        self._declares_objects = self._is_json_model or self.declared is not None
+        self._stored_table = cast("_StoredTable", table)
+        self.unknown_fields = self._stored_table.unknown_fields
         is_record = (
             self._json_values
             and isinstance(self.value_type, type)
@@ -103,12 +105,12 @@ class ValueCodec:
             list_faust_attribute_names(self._model) if is_record else frozenset[str]()
         )
         self._encode_untyped = partial(encode_typed_value, on_hinted=self._check_read_back)
-        is_untyped = self.value_type is None and self._json_values
+        self._is_untyped = self.value_type is None and self._json_values
         if self.declared is not None:
             self.stable = frozenset[type[Any]]()
             self._encode_any = self.declared.encode_with_copy
             self._decode_any = self.decode_json
-        elif is_untyped:
+        elif self._is_untyped:
             self._encode_any = self._encode_untyped
             self._decode_any = self.decode_json
         else:
@@ -134,16 +136,27 @@ class ValueCodec:
             return get_flat_struct_encoder(cls, STORED_START), specialize(_decline)
         return None, None
 
-    def encode_with_copy(self, value: Any, replaced: bytes | None = None) -> tuple[bytes, Any]:
+    def encode_with_copy(
+        self, value: Any, replaced: bytes | None = None, seen: bytes | None = None
+    ) -> tuple[bytes, Any]:
         """Return the bytes of a value, and its decoded copy if encoding has made one anyway.
 
-        ``replaced`` is the entry's present row, whose unknown fields new objects may inherit.
+        ``replaced`` is the entry's present row, whose unknown fields new objects inherit.
+        ``seen`` is a row that this process has encoded or decoded. If it is ``replaced``, it is not
+        decoded again, unless the table is known to have such fields.
         """
         cls = value.__class__
         if cls is int and self._has_plain_integers:
             return b"%d" % value, None
-        if self.unknown_fields.by_id:
-            return self._encode_with_unknown_fields(value, replaced)
+        keeper = self.unknown_fields
+        if (
+            replaced is not None
+            and (replaced is not seen or keeper.has_found_any)
+            and self.has_fields_to_inherit(replaced)
+        ):
+            return self._encode_replacement(value, replaced)
+        if keeper.by_id:
+            return keeper.encode(self._encode_any, value)
         if cls is self.value_type and self._encode_flat and (row := self._encode_flat(value)):
             return row, None
         templates = self._templates
@@ -156,15 +169,24 @@ class ValueCodec:
             templates.add(value, encoded[0])
         return encoded
 
-    def _encode_with_unknown_fields(self, value: Any, replaced: bytes | None) -> tuple[bytes, Any]:
+    def has_fields_to_inherit(self, row: bytes) -> bool:
+        """Return whether a stored value has unknown fields that its replacement must keep."""
+        if not self._declares_objects and (not self._is_untyped or row.find(b'"__faust"') < 0):
+            return False
+        if self._stored_table.materialized_topics:
+            return False
+        if self._decode_flat and self._decode_flat(row) is not None:
+            return False  # The shortcuts decode only values that have exactly the class's fields.
+        if self._templates.readers and self._templates.decode(row) is not None:
+            return False
         keeper = self.unknown_fields
-        is_materialized = cast("_StoredTable", self._table).materialized_topics
-        if replaced is None or is_materialized or not keeper.should_inherit:
-            return keeper.encode(self._encode_any, value)
+        return keeper.finds_fields(self.decode_value, row) and keeper.should_inherit
+
+    def _encode_replacement(self, value: Any, replaced: bytes) -> tuple[bytes, Any]:
         if self.declared is not None and self.value_type is not None and isinstance(value, dict):
             value = self.declared.convert_to_declared_type({**value})
         decode_replaced = partial(self._decode_any, replaced)
-        return keeper.encode_replacement(self._encode_any, value, decode_replaced)
+        return self.unknown_fields.encode_replacement(self._encode_any, value, decode_replaced)
 
     def decode_value(self, row: bytes) -> Any:
         """Decode a stored value."""

@@ -25,6 +25,8 @@ class TableCacheEntry:
     Fields:
         store_key: the encoded key in the state store.
         row: the encoded value. None if the key is absent, or if ``value`` is not encoded yet.
+        seen_row: the last row that was encoded or decoded for this entry. While it is ``row``, a
+            write need not decode it to look for unknown fields.
         value: the decoded value, or ABSENT for a missing key. An immutable value is shared by
             all reads. A mutable value is handed out only once, to the first read after a write.
             Later reads decode a new object from ``row``.
@@ -37,13 +39,14 @@ class TableCacheEntry:
             It is lost on eviction, so only warnings may depend on it.
     """
 
-    __slots__ = ("dirty", "fresh", "mark", "owner", "row", "store_key", "value")
+    __slots__ = ("dirty", "fresh", "mark", "owner", "row", "seen_row", "store_key", "value")
 
     def __init__(self, store_key: bytes, row: bytes | None, mark: bytes = b"") -> None:
         self.store_key = store_key
         self.mark = mark
         self.owner: Any = None
         self.row = row
+        self.seen_row: bytes | None = None
         self.value: Any = ABSENT if row is None else None
         self.fresh = row is None
         self.dirty = False

@@ -83,12 +83,15 @@ class TableCodec(Protocol):
         """Encode a value as Faust does."""
         ...
 
-    def encode_with_copy(self, value: Any, replaced: bytes | None = None) -> tuple[bytes, Any]:
+    def encode_with_copy(
+        self, value: Any, replaced: bytes | None = None, seen: bytes | None = None
+    ) -> tuple[bytes, Any]:
         """Encode a value, and return ``(encoded, copy)``.
 
         Some codecs make a copy of the value as a by-product of encoding. The cache can hand
         that copy to the next read instead of decoding the bytes. ``copy`` is None if the codec
         made no copy. ``replaced`` is the entry's present row, whose unknown fields are kept.
+        ``seen`` is a row that this process has encoded or decoded before.
         """
         ...
 

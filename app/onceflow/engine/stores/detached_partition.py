@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 from onceflow.decisions.dataflow import Access
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.detached_event import DetachedEvent, TableEntry
 from onceflow.engine.execution.side_effect_guard import TABLE_WRITE
+from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.errors import StaleAttempt
@@ -72,12 +73,17 @@ class _DetachedPartition:
         return self.decode_cell(self.cell_to_write(key))
 
     def decode_cell(self, cell: _Cell) -> Any:
-        table, event, entry_id = self.table, self.event, (self.table.name, cell.store_key)
-        entry = self._find_entry(cell)
-        if entry is None:
-            stored = TableEntry(table, cell.key, self.part.read_row(cell.key))
-            entry = event.effects.reads[entry_id] = event.find_buffered(entry_id) or stored
+        entry = self._find_entry(cell) or self._note_read(cell, self._peek_entry(cell))
         return ABSENT if entry.row is None else self.part.codec.decode_value(entry.row)
+
+    def _peek_entry(self, cell: _Cell) -> TableEntry:
+        """Return the entry as the other records have left it."""
+        stored = TableEntry(self.table, cell.key, self.part.read_row(cell.key))
+        return self.event.find_buffered((self.table.name, cell.store_key)) or stored
+
+    def _note_read(self, cell: _Cell, entry: TableEntry) -> TableEntry:
+        self.event.effects.reads[self.table.name, cell.store_key] = entry
+        return entry
 
     def _find_entry(self, cell: _Cell) -> TableEntry | None:
         """Return the entry as the record has last written or read it."""
@@ -85,9 +91,13 @@ class _DetachedPartition:
         return effects.writes.get(entry_id) or effects.reads.get(entry_id)
 
     def write(self, cell: _Cell, value: Any) -> None:
-        entry = self._find_entry(cell) if self.table.unknown_fields.by_id else None
-        replaced = None if entry is None else entry.row
-        self._buffer(cell, self.part.codec.encode_with_copy(value, replaced)[0])
+        codec = cast("UnwindowedTableCodec", self.part.codec)
+        entry = self._find_entry(cell)
+        if entry is None:
+            entry = self._peek_entry(cell)
+            if entry.row is not None and codec.values.has_fields_to_inherit(entry.row):
+                self._note_read(cell, entry)  # Only then does the write depend on the entry.
+        self._buffer(cell, codec.encode_with_copy(value, entry.row, seen=entry.row)[0])
 
     def delete(self, cell: _Cell) -> None:
         self._buffer(cell, None)

@@ -593,6 +593,7 @@ class TablePartition(ExpiringPartition):
             value, cell.value = cell.value, None
             return value
         value = self.codec.decode_value(row)
+        cell.seen_row = row
         cls = value.__class__
         if (
             cls in _IMMUTABLE
@@ -628,12 +629,13 @@ class TablePartition(ExpiringPartition):
             cell.fresh = True
         else:
             before = cell.row if cell.dirty else None
-            row, copy = self.codec.encode_with_copy(value, cell.row)
+            row, copy = self.codec.encode_with_copy(value, cell.row, cell.seen_row)
             row = cell.mark + row
             row_bytes = len(row)
             if row_bytes + len(cell.store_key) > self.size_limit.safe_bytes:
                 self.check_write_size(cell, row)
             cell.row = row
+            cell.seen_row = row
             self.changed_bytes += row_bytes - (0 if before is None else len(before))
             cell.fresh = stable and cls in _WITHOUT_NAN
             cell.value = value if cell.fresh else copy

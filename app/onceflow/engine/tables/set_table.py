@@ -171,12 +171,14 @@ class SetTableCodec:
         del value
         return PRESENT
 
-    def encode_with_copy(self, value: Any, replaced: bytes | None = None) -> tuple[bytes, Any]:
+    def encode_with_copy(
+        self, value: Any, replaced: bytes | None = None, seen: bytes | None = None
+    ) -> tuple[bytes, Any]:
         """Return ``(b"", None)``, because a set table has no value to encode or to copy.
 
         The set member itself is stored in the key.
         """
-        del value, replaced
+        del value, replaced, seen
         return PRESENT, None
 
     def decode_value(self, row: bytes) -> Any:

@@ -199,7 +199,7 @@ def encode_typed_value(
         except ValueError:
             return _write_with_hints(value, given), None
     keeper = None if given is None and cls in _BUILT_IN else current_keeper.get()
-    if keeper is not None and keeper.by_id:
+    if keeper is not None and keeper.has_fields_to_write:
         return _write_and_check(value, given, on_hinted), None  # It may have unknown fields.
     encode_flat = None if cls in _BUILT_IN else get_flat_record_encoder(cls)
     row = None if encode_flat is None else encode_flat(value)

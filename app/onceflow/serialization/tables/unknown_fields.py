@@ -2,8 +2,8 @@
 
 During a rolling restart or after a rollback, a worker reads objects with fields that only another
 version knows. As in Protocol Buffers, such fields belong to the object that was read, and are
-written with it. A new object inherits them if a record that has read such fields writes it in the
-place of their object. They are not attributes, because output records and sinks would get them.
+written with it. A new object inherits them from the stored object whose place it takes, whether or
+not that was read. They are not attributes, because output records and sinks would get them.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ class UnknownFieldKeeper:
     ) -> None:
         self.detects_renames = False
         """Whether reads must reveal a renamed field, because the manifest lists no fields."""
+        self.has_found_any = False
+        """Whether this process has ever decoded an unknown field of the table."""
         self._table = table
         self._diagnostics = diagnostics
         self._get_record = get_record
         self.by_id: dict[int, _DecodedObject] = {}
-        self._readers: set[_RecordRef] = set()
-        """The records that have read unknown fields."""
         self._inherited: dict[int, Fields] = {}
         """The fields of the new objects in the value that is being encoded."""
         self._is_isolated = False
@@ -55,20 +55,33 @@ class UnknownFieldKeeper:
     def forget_finished_records(self) -> None:
         """Forget what was read, except by the records that go on after the end of an epoch."""
         if self.by_id:
-            self._readers = {each for each in self._readers if getattr(each(), "live", False)}
-            kept = self.by_id.items()
-            self.by_id = {at: each for at, each in kept if each.reader in self._readers}
+            self.by_id = {
+                at: each
+                for at, each in self.by_id.items()
+                if each.reader is not None and getattr(each.reader(), "live", False)
+            }
 
     @property
     def should_inherit(self) -> bool:
-        """Whether the new objects that the current record writes inherit unknown fields."""
-        return self._get_live_reference() in self._readers and not self._diagnostics.is_silenced(
-            DiagnosticKind.FIELD_DROPPED, self._table
-        )
+        """Whether new objects inherit unknown fields."""
+        return not self._diagnostics.is_silenced(DiagnosticKind.FIELD_DROPPED, self._table)
 
-    def _get_live_reference(self) -> _RecordRef | None:
-        reference = self._get_record()
-        return None if reference is None or reference() is None else reference
+    @property
+    def has_fields_to_write(self) -> bool:
+        """Whether an object of the value that is being encoded may have unknown fields."""
+        return bool(self.by_id or self._inherited)
+
+    def finds_fields(self, decode: Callable[[bytes], object], row: bytes) -> bool:
+        """Return whether a stored value has unknown fields. An unreadable value has none."""
+
+        def has_fields(row: bytes) -> bool:
+            decode(row)
+            return bool(self.by_id)
+
+        try:
+            return self.call_isolated(has_fields, row)
+        except Exception:  # noqa: BLE001 - its class may raise anything, and overwriting repairs it
+            return False
 
     def encode[T](self, encode: Callable[[Any], T], value: object) -> T:
         """Encode a value with the unknown fields of its objects."""
@@ -118,12 +131,11 @@ class UnknownFieldKeeper:
 
     def on_restored(self, value: object, unknown: Fields, missing: list[str]) -> None:
         """Remember an object's ``unknown`` fields. Those in ``missing`` have got their defaults."""
-        if self._get_record() is None and not self._is_isolated:
+        self.has_found_any = True
+        reader = None if self._is_isolated else self._get_record()
+        if reader is None and not self._is_isolated:
             return
-        reader = None if self._is_isolated else self._get_live_reference()
         self.by_id[id(value)] = _DecodedObject(value, unknown, reader)
-        if reader is not None:
-            self._readers.add(reader)
         if missing and self.detects_renames:
             report_renamed_fields(self._diagnostics, self._table, unknown, missing)
 
