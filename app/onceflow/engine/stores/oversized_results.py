@@ -100,13 +100,11 @@ class OversizedResultHandler:
                 f"A result of {self.source.name} cannot be emitted, so the current transaction was "
                 f"not committed. {error}"
             ) from error
-        event = LogEvent.WINDOW_CLOSE_FAILED
         if isinstance(error, RecordTooLarge):
-            event = LogEvent.RESULT_TOO_LARGE
             env.reach("oversized_result")
         if action is OnRetriesExhausted.DEAD_LETTER:
             await self._produce_dead_letters(transaction, key, value, reason)
-        self.sender.commit_callbacks.append(partial(self._report, event, action, reason))
+        self.sender.commit_callbacks.append(partial(self._report, error, action, reason))
 
     async def _produce_dead_letters(
         self, transaction: TxnProducerProtocol, key: bytes, value: bytes | None, reason: str
@@ -126,14 +124,18 @@ class OversizedResultHandler:
             await produce_record_with_retry(transaction, topic, part, key, headers=headers)
             self.sender.count_engine_send(topic, len(key) + len(part or b""))
 
-    def _report(self, event: LogEvent, action: OnRetriesExhausted, reason: str) -> None:
+    def _report(self, error: BaseException, action: OnRetriesExhausted, reason: str) -> None:
         update = self.context.metrics.update
         if action is OnRetriesExhausted.DEAD_LETTER:
             update(metric_definitions.DEAD_LETTERS, 1, self.source.changelog_topic_name)
         else:
             skipped = metric_definitions.RecordDropReason.SKIPPED
             update(metric_definitions.RECORDS_DROPPED, 1, skipped)
-        log.error(event, table=self.source.name, outcome=action.value, error=reason)
+        table = self.source.name
+        if isinstance(error, RecordTooLarge):
+            log.error(LogEvent.RESULT_TOO_LARGE, table=table, outcome=action.value, error=reason)
+        else:
+            log.error(LogEvent.WINDOW_CLOSE_FAILED, table=table, outcome=action.value, error=reason)
 
 
 def _omit[T](column: Sequence[T], errors: dict[int, RecordTooLarge]) -> list[T]:
