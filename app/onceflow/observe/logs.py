@@ -268,8 +268,18 @@ _events: WeakKeyDictionary[logging.LogRecord, StructuredLogMessage] = WeakKeyDic
 """The event of each log record. A program's filter may replace the record's own ``msg``."""
 
 
-def _remember_event(record: logging.LogRecord) -> bool:
+_TRACEBACK_IN_MESSAGE: Final = "(the message has the traceback)"
+"""The ``exc_text`` of an event. Without it, formatters would append an unfiltered traceback."""
+
+
+def _prepare_event(record: logging.LogRecord) -> bool:
+    """Remember a record's event, and move its traceback into the text that filters mask."""
     if isinstance(message := cast("object", record.msg), StructuredLogMessage):
+        if record.exc_info and record.exc_info[0] is not None:
+            trace = logging.Formatter().formatException(record.exc_info)
+            message = StructuredLogMessage(message.event, {**message.keys, "exception": trace})
+            record.msg = message
+            record.exc_text = _TRACEBACK_IN_MESSAGE
         _events[record] = message
     return True
 
@@ -293,7 +303,7 @@ class EventLogger:
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
-        self._logger.addFilter(_remember_event)
+        self._logger.addFilter(_prepare_event)
 
     def debug(self, event: EventName, /, **keys: object) -> None:
         """Log an event at DEBUG level, for troubleshooting."""
@@ -455,7 +465,8 @@ class LogLineFormatter(logging.Formatter):
             **message.keys,
         }
         if record.exc_text:  # A program's filter may have masked it.
-            line["exception"] = record.exc_text
+            if record.exc_text != _TRACEBACK_IN_MESSAGE:
+                line["exception"] = record.exc_text
         elif record.exc_info and record.exc_info[0] is not None:
             line["exception"] = self.formatException(record.exc_info)
         if record.stack_info:

@@ -282,4 +282,5 @@ def test_the_formatter_of_an_application_gets_a_text(level: str) -> None:
     assert "app=shop" in first
     assert "error='no disk'" in first
     assert "hunter2" not in first
-    assert trace == (["ValueError: why"] if level == "error" else [])
+    assert ("exception='ValueError: why'" in first) == (level == "error")
+    assert trace == (["(the message has the traceback)"] if level == "error" else [])

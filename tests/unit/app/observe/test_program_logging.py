@@ -281,6 +281,25 @@ def test_what_a_handler_masks_is_masked_in_lines_and_events(shop, capsys, place,
     assert (unchanged["event"], unchanged["offset"]) == ("record_failed", 7)
 
 
+@pytest.mark.parametrize("rule", [mask_the_message, mask_a_copy])
+@pytest.mark.parametrize("is_file", [False, True])
+def test_a_filter_masks_the_traceback_of_an_event(shop, capsys, rule, is_file):
+    file, errors = io.StringIO(), []
+    logging.root.addHandler(handler := logging.StreamHandler(file if is_file else None))
+    handler.addFilter(lambda record: errors.append(record.exc_info[1]) or True)
+    handler.addFilter(rule)
+    start_worker()
+    log, error = logs.EventLogger("onceflow.program_logging"), RuntimeError("stopped")
+    error.__cause__ = ValueError(CARD)
+    log.critical(LogEvent.WORKER_FAILED, exc_info=error)
+    log.critical(LogEvent.WORKER_FAILED, exc_info=KeyError("page"))
+    masked, unchanged = read_lines(capsys)
+    assert CARD not in str(masked) + file.getvalue()
+    assert "ValueError: [card]" in masked["message"]
+    assert unchanged["exception"] == "KeyError: 'page'"
+    assert errors[0] is error  # Error trackers need the exception itself.
+
+
 def test_a_formatter_decides_about_tracebacks_and_fields(shop, capsys):
     logging.root.addHandler(handler := logging.StreamHandler())
     start_worker()
