@@ -21,7 +21,7 @@ LEVELS_KEPT = {
         store_damaged
         record_failed record_dead_lettered records_given_up outbox_refused run_dead_lettered
         window_close_failed partitions_held_back branch_in_doubt coordinator_refused
-        result_too_large dead_letter_too_large
+        result_too_large dead_letter_too_large late_record_too_large
         stands_still sends_undelivered
     """,
     "warning, error": "participant_unavailable offsets_pending topic_missing",

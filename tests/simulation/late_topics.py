@@ -14,6 +14,7 @@ from onceflow.engine.runtime.topology_description import describe_topology
 from simulation import outbox_recovery
 
 LATE = "shop-late"
+LIMIT = "max.message.bytes"
 NOON_MS = 1_700_000_040_000
 
 
@@ -21,6 +22,7 @@ class LateShop(outbox_recovery.Shop):
     """Counts orders per minute, and passes on the records of an unrelated topic."""
 
     has_callback = False
+    callback_value = 1
 
     def make_app(self):
         app = onceflow.App("shop", topic_partitions=1)
@@ -28,7 +30,7 @@ class LateShop(outbox_recovery.Shop):
         orders = app.topic("orders", key_type=str, value_serializer="raw")
 
         async def count_when_due(key, _):
-            minutes[key] += 1
+            minutes[key] += self.callback_value
 
         timers = app.Timers("due", on_due=count_when_due)
 
@@ -84,21 +86,48 @@ def missing_topic(shop, *, has_callback=False, wait_s=5):
     assert not shop.worker.exits, shop.worker.exits
 
 
-def record_that_only_fits_without_headers(shop):
-    value = Random(0).randbytes(999_950)
+def large_record(shop, size_bytes, *, is_alterable=False, waits=False, has_callback=False):
+    """The late topic has Kafka's default limit, and the producer has librdkafka's."""
+    value, actions = Random(0).randbytes(size_bytes), []
+    shop.has_callback, shop.callback_value = has_callback, value.hex()
+
+    def on_log(record):
+        if getattr(record.msg, "event", None) == "late_record_too_large":
+            actions.append(record.msg.keys["action"])
+
+    shop.simulation.on_log.append(on_log)
+    shop.kafka.create_topic("orders", 1, {LIMIT: "4000000"})
+    shop.kafka.create_topic(LATE, 1, {"retention.ms": "-1", LIMIT: "1048588"})
+    shop.kafka.set_alter_configs_acl(LATE, is_granted=is_alterable)
     shop.start()
     shop.order(b"punctual", 600)
     shop.order(b"late", 0, value)
-    parts = shop.kafka.records(LATE)
-    assert [dict(each.headers)["onceflow-part"] for each in parts] == [b"1/3", b"2/3", b"3/3"]
-    assert b"".join(each.value for each in parts) == value
-    assert len(shop.kafka.records("seen")) == 2
+    assert bool(actions) == waits, actions
+    if waits:
+        shop.sleep(70)
+        shop.kafka.append("mails", None, b"hello")
+        shop.wait(lambda: shop.kafka.records("sent"), 2)
+        assert not shop.kafka.records(LATE)
+        _, limit = actions[-1].split(f"--entity-name {LATE} --add-config {LIMIT}=")
+        shop.kafka.get_topic_config(LATE)[LIMIT] = limit
+    shop.wait(lambda: shop.kafka.records(LATE), 15)
+    shop.order(b"next", 601)
+    whole = json.dumps(value.hex()).encode() if has_callback else value
+    assert [each.value == whole for each in shop.kafka.records(LATE)] == [True]
+    assert [json.loads(e.value) for e in shop.kafka.records("seen")] == ["punctual", "late", "next"]
+    assert not shop.kafka.records("shop-dead-letter")
+    assert not shop.worker.exits, shop.worker.exits
 
 
 SCENARIOS = {
     "missing_topic": missing_topic,
     "missing_topic_for_long": partial(missing_topic, wait_s=70),
     "missing_topic_of_a_callback": partial(missing_topic, has_callback=True),
-    "large_record": record_that_only_fits_without_headers,
+    "too_large_for_the_producer": partial(large_record, size_bytes=999_950),
+    "too_large_for_the_topic": partial(large_record, size_bytes=2_000_000, is_alterable=True),
+    "too_large_without_the_acl": partial(large_record, size_bytes=2_000_000, waits=True),
+    "too_large_write_of_a_callback": partial(
+        large_record, size_bytes=1_000_000, waits=True, has_callback=True
+    ),
 }
 play = partial(outbox_recovery.play, scenarios=SCENARIOS, shop=LateShop)

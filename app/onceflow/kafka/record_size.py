@@ -16,6 +16,9 @@ from onceflow.kafka.records import Headers
 
 TOPIC_LIMIT_CONFIG: Final = "max.message.bytes"
 
+type RecordContents = tuple[bytes | None, bytes | None, Headers]
+"""The key, value and headers of a record."""
+
 _PRODUCER_DEFAULT_BYTES: Final = 1_000_000
 """librdkafka's default for ``message.max.bytes``."""
 

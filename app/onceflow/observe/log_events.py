@@ -401,6 +401,13 @@ class LogEvent(StrEnum):
 
     Action: Run the command in ``action``. Workers need no restart, unless ``error`` says so."""
 
+    LATE_RECORD_TOO_LARGE = "late_record_too_large"
+    """error: The late record at ``topic``, ``partition`` and ``offset``, or the late write of a
+    callback, does not fit into the default late topic, and the worker could not raise the limit.
+    That partition waits. No data is lost.
+
+    Action: Run the command in ``action``. Workers need no restart, unless ``error`` says so."""
+
     TOPIC_NOT_CORRECTED = "topic_not_corrected"
     """warning: One replica of ``topic`` can acknowledge a write alone, and the worker may not
     change that.

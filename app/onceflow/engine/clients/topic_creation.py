@@ -276,12 +276,14 @@ class TopicCreator:
         self.partition_counts: dict[str, int] = {}
         self._context = context
         self._app = context.app
-        self._clients = clients
+        self.clients = clients
         self.existing: set[str] = set()
         self.creation_errors: dict[str, ConfigError] = {}
         self.invalid_names: dict[str, NameRefused] = {}
         self.compacted: set[str] = set()
         self.size_limits = RecordSizeLimits(clients.config.options)
+        self.raising_limit = asyncio.Lock()
+        """Is held while a topic's size limit is read and raised, so that none is lowered."""
         self.inheritance = SizeLimitInheritance(context.app, clients)
         self._replicas = ReplicaChooser(clients)
         self.required_queues: set[str] = set()
@@ -364,7 +366,7 @@ class TopicCreator:
 
         Without the retries, a Kafka outage would count as a failure of the record being processed.
         """
-        return await self._clients.retry_transient_errors(request, self._clients.retry_until_s)
+        return await self.clients.retry_transient_errors(request, self.clients.retry_until_s)
 
     def _on_ensure_done(self, name: str, task: asyncio.Task[None]) -> None:
         del self._pending[name, task.get_loop()]
@@ -400,7 +402,7 @@ class TopicCreator:
         if -1 <= number < self.partition_counts.get(name, 0):
             return
         # Partitions may have been added since the last lookup.
-        describe = partial(self._clients.admin.describe_topics, [name])
+        describe = partial(self.clients.admin.describe_topics, [name])
         for found, description in (await self._retry_transient(describe)).items():
             self.mark_topic_existing(found, description)
         if not -1 <= number < self.partition_counts.get(name, 0):
@@ -417,7 +419,7 @@ class TopicCreator:
         self.required_queues.add(name)
         if name in self.existing or self._app.conf.topic_allow_declare:
             return
-        if not await self._clients.admin.run_request(
+        if not await self.clients.admin.run_request(
             f"look up the topic {name}",
             lambda client, seconds: is_topic_auto_created(client, name, seconds),
         ):
@@ -445,7 +447,7 @@ class TopicCreator:
         """Look up a late topic, and create it if allowed. Return why it is missing, if it is."""
         reason = "topic_allow_declare is off"
         try:
-            if self._app.conf.topic_allow_declare or await self._clients.admin.describe_topics(
+            if self._app.conf.topic_allow_declare or await self.clients.admin.describe_topics(
                 [name]
             ):
                 await self.require_topics([name])
@@ -481,7 +483,7 @@ class TopicCreator:
         wanted = [name for name in names if name not in self.existing]
         if not wanted:
             return
-        found = await self._clients.admin.describe_topics(wanted)
+        found = await self.clients.admin.describe_topics(wanted)
         for name, description in found.items():
             self.mark_topic_existing(name, description)
         missing = [name for name in wanted if name not in found]
@@ -524,7 +526,7 @@ class TopicCreator:
             return
         wanted = {*changelogs, *chain.from_iterable((likely_sources or sources).values())}
         known = self.partition_counts
-        for name, description in (await self._clients.admin.describe_topics(wanted)).items():
+        for name, description in (await self.clients.admin.describe_topics(wanted)).items():
             known[name] = description.partition_count
             if name in changelogs:
                 self.existing.add(name)  # The limits of the others are not read yet.
@@ -615,7 +617,7 @@ class TopicCreator:
 
     async def predict_partition_counts(self, names: Collection[str]) -> dict[str, int]:
         """Look up these topics, and return the counts that they will have. Nothing is created."""
-        for name, description in (await self._clients.admin.describe_topics(names)).items():
+        for name, description in (await self.clients.admin.describe_topics(names)).items():
             self.partition_counts[name] = description.partition_count
         return {name: self.predict_partition_count(name) for name in names}
 
@@ -645,13 +647,13 @@ class TopicCreator:
         """
         # An agent with `group_by` calls this after every abort, when Kafka is often unavailable.
         if name not in self.existing:
-            found = await self._clients.admin.describe_topics([name])
+            found = await self.clients.admin.describe_topics([name])
             if name in found:
                 self.mark_topic_existing(name, found[name])
         count, wanted = self.partition_counts.get(name), self.planned_partition_count(name)
         if name in self.unused and count not in (None, wanted):
             await self.delete_unused_topic(name, wanted)
-            found = await self._clients.admin.describe_topics([name])
+            found = await self.clients.admin.describe_topics([name])
             count = None
             if name in found:
                 count = self.partition_counts[name] = found[name].partition_count
@@ -716,7 +718,7 @@ class TopicCreator:
             self.invalid_names[name] = refused
         except TopologyError:
             # Another process has created it meanwhile, with its own number of partitions.
-            found = await self._clients.admin.describe_topics([name])
+            found = await self.clients.admin.describe_topics([name])
             if name not in found:
                 raise
             self.mark_topic_existing(name, found[name])
@@ -775,7 +777,7 @@ class TopicCreator:
 
     async def _create_topic_with(self, name: str, declared: Mapping[str, str]) -> None:
         """Create a topic; if that is rejected, retry without the optional settings."""
-        plan, create = self.plans.get(name), self._clients.admin.create_topic
+        plan, create = self.plans.get(name), self.clients.admin.create_topic
         partitions = self.planned_partition_count(name)
         replicas, in_sync = await self._choose_replicas(plan)
         config = {**in_sync, **declared}
@@ -805,7 +807,7 @@ class TopicCreator:
 
     async def _fetch_topic_limits(self, names: list[str]) -> None:
         if names:
-            self.cache_topic_limits(await self._clients.features.fetch_topic_configs(names))
+            self.cache_topic_limits(await self.clients.features.fetch_topic_configs(names))
 
     async def refresh_topic_limits(self, names: Iterable[str]) -> None:
         """Fetch the topics' size and timestamp limits again, after a broker rejected a record."""
@@ -818,7 +820,7 @@ class TopicCreator:
         """Fetch the size limits that are below the producer's again, in case they were raised."""
         limits = [*self.size_limits.values()]
         if names := [each.topic for each in limits if each.is_limited_by_topic]:
-            await self._fetch_topic_limits([*await self._clients.admin.describe_topics(names)])
+            await self._fetch_topic_limits([*await self.clients.admin.describe_topics(names)])
 
     async def inherit_size_limits(self) -> None:
         """Raise the size limits of the app's own topics to those of the active version.
@@ -846,7 +848,7 @@ class TopicCreator:
             if "compact" in config.get("cleanup.policy", ""):
                 self.compacted.add(name)
             if TOPIC_LIMIT_CONFIG in config:
-                self._clients.limit_batch_size(int(config[TOPIC_LIMIT_CONFIG]))
+                self.clients.limit_batch_size(int(config[TOPIC_LIMIT_CONFIG]))
                 self.size_limits[name].set_topic_limit(int(config[TOPIC_LIMIT_CONFIG]))
             if config.get("message.timestamp.type") == "LogAppendTime":
                 self.ahead_max_ms[name], self.safe_age_ms[name] = _NO_LIMIT, 0

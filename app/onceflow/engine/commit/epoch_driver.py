@@ -30,9 +30,9 @@ from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.event_time.late_records import LateTopicMissing
 from onceflow.engine.execution.gate import set_attempt_id
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
-from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.poison_pill_search import BACKOFF_FACTOR
+from onceflow.engine.failures.queue_room import QueueLimitTooLow
 from onceflow.engine.punctuation.window_closing import get_wall_clock_timers
 from onceflow.environment import env
 from onceflow.errors import (
@@ -500,7 +500,7 @@ class EpochDriver:
         commit_epoch, txn_errors = self.machine.commit_epoch, self.txn_errors
         if isinstance(error, InvariantViolation):
             self.context.fail(error)
-        elif isinstance(error, (LateTopicMissing, DeadLetterTooLarge)):
+        elif isinstance(error, (LateTopicMissing, QueueLimitTooLow)):
             self.context.transient_errors.record(error)
             self._topic_wait.pause(error)
             self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailureKind.ABORTABLE))

@@ -1,4 +1,4 @@
-"""Pauses the input of a record whose late topic is missing, or whose dead letter is too large."""
+"""Pauses the input of a record whose late topic is missing, or whose queue has no room for it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
-from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
+from onceflow.engine.failures.queue_room import QueueLimitTooLow
 from onceflow.errors import Unreachable
 from onceflow.ids import TaskId
 from onceflow.observe.log_events import LogEvent
@@ -18,7 +18,9 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.delivery.callback_pausing import CallbackPauser
+    from onceflow.engine.delivery.paused_partitions import Pause
     from onceflow.engine.event_time.late_records import LateTopicMissing
+    from onceflow.engine.execution.stream_reader import InFlightBatch
 
 log = EventLogger(__name__)
 
@@ -39,27 +41,35 @@ class TopicWait:
     def __post_init__(self) -> None:
         self._resumers: dict[str, list[Callable[[], None]]] = {}
         """The functions that end the pauses, by the topic that they wait for."""
-        self._handled: LateTopicMissing | DeadLetterTooLarge | None = None
+        self._handled: LateTopicMissing | QueueLimitTooLow | None = None
 
-    def pause(self, cause: LateTopicMissing | DeadLetterTooLarge) -> None:
+    def pause(self, cause: LateTopicMissing | QueueLimitTooLow) -> None:
         """Pause the source of a record. The caller must abort the transaction."""
         if cause is self._handled:
             return
         self._handled = cause
         pauser = self.pauser
-        if isinstance(cause, DeadLetterTooLarge):
-            resume = pauser.paused.pause_for(pauser.build_input_pause(cause.partition), _PAUSE_S)
-            pauser.inbox.spawn(_resume_when_letter_fits(cause, resume))
+        if isinstance(cause, QueueLimitTooLow):
+            pause = (
+                pauser.build_input_pause(cause.partition)
+                if cause.batch is None
+                else self._build_pause(cause.batch)
+            )
+            resume = pauser.paused.pause_for(pause, _PAUSE_S)
+            pauser.inbox.spawn(_resume_when_record_fits(cause, resume))
         else:
             self._pause_for_late_topic(cause)
 
-    def _pause_for_late_topic(self, missing: LateTopicMissing) -> None:
-        batch, pauser = missing.batch, self.pauser
+    def _build_pause(self, batch: InFlightBatch) -> Pause:
+        """Return the input or the callbacks that a late record of ``batch`` came from."""
         if isinstance(batch, CallbackBatch):
             task = TaskId(batch.table.partition_count, batch.number)
-            pause = pauser.build_table_pause(task, batch.table.name)
-        else:
-            pause = frozenset({batch.partition})
+            return self.pauser.build_table_pause(task, batch.table.name)
+        return frozenset({batch.partition})
+
+    def _pause_for_late_topic(self, missing: LateTopicMissing) -> None:
+        pauser = self.pauser
+        pause = self._build_pause(missing.batch)
         if missing.topic not in self._resumers:
             self._resumers[missing.topic] = []
             pauser.inbox.spawn(self._resume_when_topic_exists(missing.topic))
@@ -83,7 +93,7 @@ class TopicWait:
             resume()
 
 
-async def _resume_when_letter_fits(cause: DeadLetterTooLarge, resume: Callable[[], None]) -> None:
+async def _resume_when_record_fits(cause: QueueLimitTooLow, resume: Callable[[], None]) -> None:
     with suppress(TimeoutError):  # The pause has ended. Another worker may own the record by now.
         async with asyncio.timeout(_PAUSE_S):
             await cause.wait()

@@ -38,7 +38,6 @@ from onceflow.engine.delivery.outbox_delivery_state import OutboxState
 from onceflow.engine.delivery.outbox_markers import OutboxMarkerRecorder
 from onceflow.engine.delivery.outbox_progress_check import RECOVERY_ADVICE, OutboxProgressChecker
 from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
-from onceflow.engine.failures.dead_letter_room import DeadLetterRoom
 from onceflow.engine.serde.kafka_sink_codecs import install_sink_codecs
 from onceflow.environment import env
 from onceflow.errors import (
@@ -191,9 +190,8 @@ class OutboxSinkWriter(OutboxState):
         self._source = ""
         self._assigned: frozenset[int] = frozenset()
         self._reader: ChangelogReader | None = None
-        room = DeadLetterRoom(context, clients, inbox, sender)
         self.dead_letters = OutboxDeadLetterSender(
-            context, sender, self, room, self._can_send_dead_letters
+            context, sender, self, inbox, self._can_send_dead_letters
         )
         self._monitor = OutboxMonitor(context, clients, self)
         self._tasks: list[asyncio.Task[None]] = []

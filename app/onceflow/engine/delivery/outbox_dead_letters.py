@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.context.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_delivery_state import OutboxState
-from onceflow.engine.failures.dead_letter_room import (
-    ROOM_RETRY_S,
-    DeadLetterContents,
-    DeadLetterRoom,
-)
 from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
+from onceflow.engine.failures.queue_room import (
+    ROOM_RETRY_S,
+    QueueRoom,
+)
 from onceflow.errors import (
     OutsideRecord,
     SerializationError,
@@ -32,7 +31,9 @@ from onceflow.sinks.sql_outbox import outbox_message_to_json
 from onceflow.text_sanitizing import encode_utf8
 
 if TYPE_CHECKING:
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.output.sender import OutputRecordSender
+    from onceflow.kafka.record_size import RecordContents
 
 log = EventLogger(__name__)
 
@@ -57,14 +58,15 @@ class OutboxDeadLetterSender:
         context: WorkerContext,
         sender: OutputRecordSender,
         outbox: OutboxState,
-        room: DeadLetterRoom,
+        inbox: CommitEventInbox,
         can_send: Callable[[], bool] = lambda: True,
     ) -> None:
         self._can_send = can_send
         self.context = context
         self.sender = sender
         self.outbox = outbox
-        self._room = room
+        self._inbox = inbox
+        self._room = QueueRoom(context, sender)
         self._awaiting_room: set[tuple[str, int, int]] = set()
         self._needs_rescan = False
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
@@ -181,9 +183,9 @@ class OutboxDeadLetterSender:
     def _rescan_later(self) -> None:
         asyncio.get_running_loop().call_later(ROOM_RETRY_S, self.request_rescan)
 
-    async def _make_room(self, message: RefusedMessage, letter: DeadLetterContents) -> None:
+    async def _make_room(self, message: RefusedMessage, letter: RecordContents) -> None:
         partition = Partition(self.outbox.topic, message.number)
-        await self._room.make_room(partition, message.offset, letter)
+        await self._room.make_room(partition, message.offset, letter, self._inbox)
         self._awaiting_room.remove(message.place)
         self.request_rescan()
 
@@ -204,7 +206,7 @@ class OutboxDeadLetterSender:
             if describe_excess(key, value, whole):
                 if message.place not in self._awaiting_room:
                     self._awaiting_room.add(message.place)
-                    self._room.inbox.spawn(self._make_room(message, (key, value, whole)))
+                    self._inbox.spawn(self._make_room(message, (key, value, whole)))
                 return
         try:
             sent: Any = self.sender.send(topic, key, value, headers=whole)

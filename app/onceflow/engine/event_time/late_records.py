@@ -20,9 +20,9 @@ from onceflow.engine.execution.side_effect_guard import (
     mark_attempt_uncommittable,
 )
 from onceflow.engine.execution.undo_log import RollbackPoint
+from onceflow.engine.failures.queue_room import QueueRoom
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
-from onceflow.engine.stores.oversized_results import PART_HEADER
 from onceflow.errors import ClosedWindowError, SerializationError, StaleAttempt
 from onceflow.ids import Partition
 from onceflow.kafka.backlog import find_origin
@@ -196,7 +196,9 @@ def _send_event(
             key, value, operation = _encode_write(table, write, value)
             headers.append((OPERATION_HEADER, encode_utf8(operation)))
         record = LateRecord(key, value, inherited["timestamp"], headers)
-        send_late_record(table.context, table.sender, topic, batch, record)
+        send_late_record(
+            table.context, table.sender, topic, batch, batch.run.offsets[index], record
+        )
 
 
 def _encode_write(
@@ -231,14 +233,15 @@ def send_late_record(
     sender: OutputRecordSender,
     topic: str,
     batch: InFlightBatch,
+    offset: int,
     record: LateRecord,
 ) -> None:
-    """Send a late record of ``batch`` in the current transaction.
-
-    The headers may make a record too large. The default late topic then gets its value in parts.
+    """Send the late record for ``offset`` of ``batch`` in the current transaction.
 
     Raises:
         LateTopicMissing: the topic does not exist. The transaction cannot commit.
+        StaleAttempt: the record is too large for the default late topic. A later transaction
+            sends it, once the limits have been raised.
     """
     if topic not in sender.existing:
         missing = LateTopicMissing(topic, batch)
@@ -249,16 +252,13 @@ def send_late_record(
         headers = [*headers, (SHADOW_HEADER, b"true")]
     try:
         sender.send(topic, key, value, timestamp=timestamp, headers=headers)
-    except RecordTooLarge:
-        if topic != context.default_late_topic or not value:
+    except SerializationError as error:
+        if topic != context.default_late_topic:
             raise
-        part_bytes = max(sender.size_limits[topic].safe_bytes, _PART_BYTES_MIN)
-        starts = range(0, len(value), part_bytes)
-        for number, start in enumerate(starts, 1):
-            numbered = [*headers, (PART_HEADER, b"%d/%d" % (number, len(starts)))]
-            piece = value[start : start + part_bytes]
-            sender.send(topic, key, piece, timestamp=timestamp, headers=numbered)
-
-
-_PART_BYTES_MIN: Final = 1_000
-"""The size of a value's parts while a topic has no ``safe_bytes``."""
+        sent = error.record if isinstance(error, RecordTooLarge) else None
+        room = QueueRoom(context, sender, topic)
+        if room.try_fit(batch.partition, offset, sent or (key, value, headers), batch=batch):
+            if not sender.topic_creator.clients.has_limited_producer:
+                raise
+            room.abort()  # The limit was raised for another record of this transaction.
+        raise sender.gate.rejected or StaleAttempt() from None

@@ -32,9 +32,9 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     SuspectedFailureRecords,
 )
-from onceflow.engine.failures.dead_letter_room import REJECTIONS_MAX, DeadLetterRoom
 from onceflow.engine.failures.error_origin import ATTEMPT_ERRORS, find_closed_read
 from onceflow.engine.failures.fingerprints import hash_content
+from onceflow.engine.failures.queue_room import REJECTIONS_MAX, QueueRoom
 from onceflow.engine.metadata.cross_version_dead_letters import VersionLineage
 from onceflow.engine.metadata.values import DeadLetterLocation, Fingerprint
 from onceflow.errors import SerializationError
@@ -416,7 +416,7 @@ class DeadLetterWriter(EpochListener):
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self.on_given_up: Callable[[str, Partition, int], None] = lambda *_: None
         """Is told the agent, partition and offset of each record whose retries are exhausted."""
-        self._room = DeadLetterRoom(self.context, self.clients, self.inbox, self.sender)
+        self._room = QueueRoom(self.context, self.sender)
         self._row_offset = NO_OFFSET
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from onceflow.errors import ColumnDecodeError, SerializationError
-from onceflow.kafka.record_size import RecordSizeLimit
+from onceflow.kafka.record_size import RecordContents, RecordSizeLimit
 from onceflow.kafka.records import Headers
 
 _SHOWN_KEY_BYTES_MAX: Final = 120
@@ -18,6 +18,9 @@ _SHOWN_KEY_BYTES_MAX: Final = 120
 
 class RecordTooLarge(SerializationError):  # noqa: N818 - named like the other errors
     """A table entry or an output record is too large for Kafka. It was not written or sent."""
+
+    record: RecordContents | None = None
+    """The output record, with the headers that the engine has added."""
 
     def attribute_to(self, partition: tuple[str, int], index: int, offset: int) -> RecordTooLarge:
         """Return this error for one record of a batch, so that the batch need not be bisected."""
@@ -50,8 +53,11 @@ def find_size_error(
 ) -> RecordTooLarge | None:
     """Return the error for an output record that is too large; None if it may fit."""
     key, value = (each.encode() if isinstance(each, str) else each for each in (key, value))
-    excess = limit.describe_excess(key, value, headers)
-    return build_size_error(f"Topic {limit.topic}: the record", key, excess) if excess else None
+    if not (excess := limit.describe_excess(key, value, headers)):
+        return None
+    error = build_size_error(f"Topic {limit.topic}: the record", key, excess)
+    error.record = key, value, headers or []
+    return error
 
 
 def find_large_records(

@@ -29,7 +29,7 @@ from onceflow.decisions.stall_detection import (
 )
 from onceflow.engine.event_time.late_records import LateTopicMissing
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
-from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
+from onceflow.engine.failures.queue_room import QueueLimitTooLow
 from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.errors import OnceflowError, StandsStill, Unreachable
 from onceflow.ids import Offset, Partition
@@ -57,7 +57,7 @@ log = EventLogger(__name__)
 _GROUP = "the worker has been waiting for a partition assignment from the consumer group"
 _SENDS = "records sent from outside an agent have been waiting to be committed"
 
-_TOPIC_WAITS = LateTopicMissing, DeadLetterTooLarge
+_TOPIC_WAITS = LateTopicMissing, QueueLimitTooLow
 """The errors of records that wait for an operator to create or change a topic."""
 
 

@@ -262,7 +262,7 @@ class DeduplicationTable(Table[bytes, int]):
         ]
         timestamp = get_inherited_send_args(event)["timestamp"]
         record = LateRecord(key, run.values[index], timestamp, headers)
-        send_late_record(self.context, self.sender, self.late, event.batch, record)
+        send_late_record(self.context, self.sender, self.late, event.batch, offset, record)
 
     def on_commit(self) -> None:
         """Mark the pending changes as committed, and update the metric of dropped duplicates."""

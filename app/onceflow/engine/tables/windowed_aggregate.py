@@ -393,7 +393,8 @@ class WindowedAggregate(LookupMixin):
             ]
             at_s = InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None
             diverted = LateRecord(batch.keys[index], batch.values[index], at_s, headers)
-            send_late_record(self._context, self._sender, self.late, record.batch, diverted)
+            offset = batch.offsets[index]
+            send_late_record(self._context, self._sender, self.late, record.batch, offset, diverted)
 
     @property
     def can_have_late_records(self) -> bool:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from onceflow.decisions.order.sort_state import LAST_KEY, SortState
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
-from onceflow.engine.failures.dead_letter_room import DeadLetterTooLarge
+from onceflow.engine.failures.queue_room import QueueLimitTooLow
 from onceflow.engine.intake.schema_prefetch import fetch_missing_schemas
 from onceflow.engine.ordering.sort_buffer import Row, SortBuffer, get_offset, to_rows, to_run
 from onceflow.engine.tasks.table_passes import FirstValuesPass, MissedRecordsPass, TablePass
@@ -204,7 +204,7 @@ class TableBackfill(EpochListener):
             if each.is_read and not each.ready:
                 self._inputs.backfilling.pop(each.at.partition, None)
         cause = self.unreadable.dead_letters.sender.gate.rejected
-        if isinstance(cause, DeadLetterTooLarge):
+        if isinstance(cause, QueueLimitTooLow):
             self._awaiting_room.add(cause.partition)
 
     def on_commit(self, ended: EpochEnded) -> None:

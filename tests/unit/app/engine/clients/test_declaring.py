@@ -216,7 +216,7 @@ async def test_topic_limits_are_respected_as_far_as_brokers_report_them(make):
     assert declarations.compacted == {"latest"}
     assert declarations.behind_max_ms.keys() == {"fresh"}
     assert declarations.timestamp_ahead_ms("stamped") > 10**15
-    assert declarations._clients.fitted == [10_000]
+    assert declarations.clients.fitted == [10_000]
     declarations.cache_topic_limits({name: {} for name in ("latest", "fresh", "stamped")})
     assert not declarations.compacted | declarations.behind_max_ms.keys()
     assert declarations.timestamp_ahead_ms("stamped") < 10**15

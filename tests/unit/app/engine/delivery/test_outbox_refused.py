@@ -66,7 +66,7 @@ class Target:
             identity=b"me",
         )
         context = SimpleNamespace(is_stopping=False, dead_letter_topic="dead")
-        copier = OutboxDeadLetterSender(context, self, applier, room=None)
+        copier = OutboxDeadLetterSender(context, self, applier, inbox=None)
         copier.request_rescan()
         return copier
 
