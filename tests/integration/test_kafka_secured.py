@@ -290,7 +290,7 @@ def test_a_late_record_waits_for_the_rights_on_its_topic(place, unique, tmp_path
         worker = start(program, place[1], PASSWORD, **environ)
         program.wait_values(sums, 1)
         program.send(orders, [(b"a", b"2", 0, now_ms - 3_600_000)])
-        worker.wait_log(f"A record is late.*kafka-topics.sh --create --topic {app_id}-late")
+        worker.wait_log(f"A record is late.*kafka-topics.sh .* --create --topic {app_id}-late")
         grant("topic", f"{app_id}-late")
         assert [value for *_, value in program.wait_values(f"{app_id}-late", 1)] == [b"2"]
         assert [value for *_, value in program.wait_values(sums, 2)] == [b"1", b"2"]

@@ -247,7 +247,9 @@ class OffsetBackup:
         if can_retention_delete_live_keys(configs.get(self.topic, {})) and (
             error := await try_set_topic_config(self._clients, self.topic, COMPACT_ONLY)
         ):
-            command = format_alter_command(self.topic, COMPACT_ONLY)
+            command = format_alter_command(
+                self._clients.config.bootstrap_servers, self.topic, COMPACT_ONLY
+            )
             return f"the topic deletes records by age or size ({error}). Run: {command}"
         return None
 

@@ -11,6 +11,7 @@ This module also defines the names and settings of internal topics. Changelogs k
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import cached_property, partial
 from itertools import chain
@@ -170,17 +171,23 @@ DEAD_LETTER_PLAN = TopicCreationPlan(1, None, RETAIN_FOREVER)
 LATE_TOPIC_PLAN = TopicCreationPlan(1, None, RETAIN_FOREVER)
 
 
-def format_create_command(name: str, partitions: int, config: Mapping[str, str]) -> str:
+def format_create_command(
+    brokers: str, name: str, partitions: int, config: Mapping[str, str]
+) -> str:
     """Return the command of Kafka's own tools that creates a topic, for a message."""
     options = "".join(f" --config {key}={value}" for key, value in config.items())
-    return f"kafka-topics.sh --create --topic {name} --partitions {partitions}{options}"
-
-
-def format_alter_command(topic: str, settings: Mapping[str, str]) -> str:
-    """Return the command of Kafka's own tools that changes settings of a topic, for a message."""
-    wanted = ",".join(f"{name}={value}" for name, value in settings.items())
     return (
-        f"kafka-configs.sh --alter --entity-type topics --entity-name {topic} --add-config {wanted}"
+        f"kafka-topics.sh --bootstrap-server {brokers} --create --topic {name} "
+        f"--partitions {partitions}{options}"
+    )
+
+
+def format_alter_command(brokers: str, topic: str, settings: Mapping[str, str]) -> str:
+    """Return the command of Kafka's own tools that changes settings of a topic, for a message."""
+    wanted = ",".join(f"{n}=[{v}]" if "," in v else f"{n}={v}" for n, v in settings.items())
+    return (
+        f"kafka-configs.sh --bootstrap-server {brokers} --alter --entity-type topics "
+        f"--entity-name {topic} --add-config {shlex.quote(wanted)}"
     )
 
 
@@ -427,8 +434,8 @@ class TopicCreator:
                 f"The dead-letter topic {name} does not exist and was not created, because "
                 "topic_allow_declare is off. Without it, a failed record would block all commits. "
                 "No records were processed. Create it with "
-                f"'{format_create_command(name, 1, DEAD_LETTER_PLAN.config)}', or use "
-                "on_error='skip' or 'stop' for all agents. See 'onceflow docs error-handling'."
+                f"'{format_create_command(self.brokers, name, 1, DEAD_LETTER_PLAN.config)}', or "
+                "use on_error='skip' or 'stop' for all agents. See 'onceflow docs error-handling'."
             )
 
     async def declare_default_late_topic(self) -> None:
@@ -455,10 +462,17 @@ class TopicCreator:
             reason = str(error.__cause__ if isinstance(error.__cause__, ConfigError) else error)
         return None if name in self.existing else reason
 
+    @property
+    def brokers(self) -> str:
+        """The brokers' addresses, for the commands in messages."""
+        return self.clients.config.bootstrap_servers
+
     def describe_late_topic_remedy(self, name: str) -> str:
         """Return what an operator must do about a missing late topic."""
         plan = self.find_plan(name) or LATE_TOPIC_PLAN
-        command = format_create_command(name, self.planned_partition_count(name), plan.config)
+        command = format_create_command(
+            self.brokers, name, self.planned_partition_count(name), plan.config
+        )
         return (
             f"create the topic with '{command}', and grant the workers DESCRIBE, DESCRIBE_CONFIGS "
             "and WRITE on it; they need no restart"

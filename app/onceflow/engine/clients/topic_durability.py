@@ -90,7 +90,7 @@ class TopicDurabilityGuard:
         for name, config in (await self.fetch_configs(names)).items():
             wanted = build_in_sync_config(ours[name].replication_factor, config)
             if wanted and (refusal := await try_set_topic_config(self.clients, name, wanted)):
-                action = format_alter_command(name, wanted)
+                action = format_alter_command(self.topic_creator.brokers, name, wanted)
                 log.warning(
                     LogEvent.TOPIC_NOT_CORRECTED, topic=name, error=str(refusal), action=action
                 )
@@ -111,7 +111,7 @@ class TopicDurabilityGuard:
             raise TopologyError(
                 f"The topic {name} is compacted, so Kafka could delete records before they are "
                 "processed, and may have done so. Workers will not run with this setting. Run: "
-                f"{format_alter_command(name, RETAIN_FOREVER)}"
+                f"{format_alter_command(self.topic_creator.brokers, name, RETAIN_FOREVER)}"
             )
         await self._correct_retention(name, config)
 
@@ -154,7 +154,7 @@ class TopicDurabilityGuard:
                     f"The topic {name} has {actual}, so Kafka could delete records that are still "
                     "needed. Workers will not run with this setting, and may not change it "
                     f"({error}). See 'onceflow docs reference/kafka#topic-settings'. Run: "
-                    f"{format_alter_command(name, wanted)}"
+                    f"{format_alter_command(self.topic_creator.brokers, name, wanted)}"
                 )
             await asyncio.sleep(_RETRY_S)
         self.topic_creator.cache_topic_limits({name: {**config, **wanted}})

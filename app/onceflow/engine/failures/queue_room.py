@@ -199,7 +199,7 @@ class QueueRoom:
 
     def _format_command(self, size_bytes: int) -> str:
         wanted = {TOPIC_LIMIT_CONFIG: str(size_bytes)}
-        return format_alter_command(self._topic, wanted)
+        return format_alter_command(self.sender.topic_creator.brokers, self._topic, wanted)
 
     def _report(self, partition: Partition, offset: int, size_bytes: int, error: str) -> None:
         log.error(

@@ -44,11 +44,14 @@ class ChangelogRetentionGuard:
         topic = source.changelog_topic_name
         is_set = source.layout in SET_LAYOUTS
         if is_set and "compact" in config.get("cleanup.policy", ""):
+            command = format_alter_command(
+                self.durability.topic_creator.brokers, topic, RETAIN_FOREVER
+            )
             raise TopologyError(
                 f"The changelog {topic} of the set table {source.name} is compacted, but a set "
                 "table needs every operation in its changelog. Compaction has removed set members "
                 "or will do so, and workers will not run with this setting. Change it with "
-                f"'{format_alter_command(topic, RETAIN_FOREVER)}'. If the topic has been compacted "
+                f"'{command}'. If the topic has been compacted "
                 "for a long time, also rebuild the sets from their input."
             )
         if not can_retention_delete_live_keys(config):

@@ -310,7 +310,9 @@ def check_poll_interval(settings: Settings) -> Finding:
 
 
 def check_system_topic_replication(
-    topics: Mapping[str, TopicInspectionResult], configs: Mapping[str, Mapping[str, str] | None]
+    topics: Mapping[str, TopicInspectionResult],
+    configs: Mapping[str, Mapping[str, str] | None],
+    brokers: str,
 ) -> Iterator[Finding]:
     """Check the replication of Kafka's internal topics for transactions and offsets."""
     for name in INTERNAL_TOPICS:
@@ -320,10 +322,12 @@ def check_system_topic_replication(
         elif topic.is_denied:
             yield report.skipped("not authorized to describe the topic")
         else:
-            yield check_replication(topic, configs.get(name))
+            yield check_replication(topic, configs.get(name), brokers)
 
 
-def check_replication(topic: TopicInspectionResult, config: Mapping[str, str] | None) -> Finding:
+def check_replication(
+    topic: TopicInspectionResult, config: Mapping[str, str] | None, brokers: str
+) -> Finding:
     """Check that a topic is available, and would survive the loss of a broker."""
     name, replicas = topic.name, topic.replicas_min
     report = CheckFindingFactory("replication", name)
@@ -355,7 +359,7 @@ def check_replication(topic: TopicInspectionResult, config: Mapping[str, str] | 
         return report.warning(
             f"{copies}, min.insync.replicas {in_sync}: a disk failure on one broker can lose "
             "acknowledged records, and a restart can leave a transaction hanging",
-            format_alter_command(name, wanted)
+            format_alter_command(brokers, name, wanted)
             if wanted
             else "In production use 3 replicas and min.insync.replicas=2.",
         )
@@ -393,6 +397,7 @@ class AppKafkaState:
         topics: the application's existing topics, by name.
         configs: the settings of each topic; None if the ACL to describe them is missing.
         group: the consumer group; None if the brokers do not support DescribeGroups.
+        brokers: the brokers' addresses, for the commands that findings recommend.
         forbidden: the missing topics that this principal may not create.
         timed: the topics whose event times are extracted from the records' contents.
     """
@@ -403,6 +408,7 @@ class AppKafkaState:
     topics: Mapping[str, TopicInspectionResult]
     configs: Mapping[str, Mapping[str, str] | None]
     group: ConsumerGroupInfo | None
+    brokers: str
     forbidden: frozenset[str] = frozenset()
     timed: frozenset[str] = frozenset()
 
@@ -447,11 +453,14 @@ def _check_app_topic_layout(facts: AppKafkaState, topic: TopicNode) -> Iterator[
         return
     if topic_facts.is_denied:
         if TopicRole.LATE in topic.roles:
+            create = format_create_command(
+                facts.brokers, topic.name, topic.partitions, topic.config
+            )
             yield CheckFindingFactory("topics", topic.name).warning(
                 "this principal has no ACLs on the late topic: workers start, but an input with a "
                 "late record waits until they may use the topic",
-                f"{format_create_command(topic.name, topic.partitions, topic.config)}; then grant "
-                f"the ACLs, for which '{_TOPOLOGY_COMMAND}' prints the commands.",
+                f"{create}; then grant the ACLs, for which '{_TOPOLOGY_COMMAND}' prints the "
+                "commands.",
             )
         return
     # A rescale stores its state in a second partition of the offset backup topic.
@@ -470,7 +479,7 @@ def _check_app_topic_layout(facts: AppKafkaState, topic: TopicNode) -> Iterator[
         return
     yield report.ok(f"{pluralize(topic_facts.partition_count, 'partition')}")
     yield _check_replicas_match_input(facts, topic) or check_replication(
-        topic_facts, facts.configs.get(topic.name)
+        topic_facts, facts.configs.get(topic.name), facts.brokers
     )
 
 
@@ -513,7 +522,8 @@ def _check_internal_topic_config(facts: AppKafkaState, topic: TopicNode) -> Iter
         yield _report_correction(facts, report, topic.name, wrong, effects)
     else:
         yield report.failure(
-            f"the topic has {actual}: {effects}", format_alter_command(topic.name, wrong)
+            f"the topic has {actual}: {effects}",
+            format_alter_command(facts.brokers, topic.name, wrong),
         )
 
 
@@ -544,7 +554,9 @@ def _report_correction(
     found = facts.topics.get(name)
     if found is not None and "ALTER_CONFIGS" in (found.operations or ()):
         return report.ok(f"the topic has {actual}, which onceflow will correct")
-    return report.failure(f"the topic has {actual}: {effect}", format_alter_command(name, wanted))
+    return report.failure(
+        f"the topic has {actual}: {effect}", format_alter_command(facts.brokers, name, wanted)
+    )
 
 
 def _check_missing_topic(facts: AppKafkaState, topic: TopicNode) -> Finding:
@@ -555,7 +567,7 @@ def _check_missing_topic(facts: AppKafkaState, topic: TopicNode) -> Finding:
         return report.warning(
             "the late topic does not exist, and workers may not create it: they start, but an "
             "input with a late record waits until the topic exists",
-            format_create_command(topic.name, topic.partitions, topic.config),
+            format_create_command(facts.brokers, topic.name, topic.partitions, topic.config),
         )
     if not facts.may_make_topics:
         return report.failure(
@@ -617,7 +629,7 @@ def _check_changelog_cleanup(facts: AppKafkaState, table: TableNode) -> Finding:
         return report.failure(
             "the topic is compacted, but a set table needs every operation in its changelog: "
             "after a restore, members can be missing or reappear",
-            format_alter_command(name, RETAIN_FOREVER),
+            format_alter_command(facts.brokers, name, RETAIN_FOREVER),
         )
     if can_retention_delete_live_keys(config):
         return _report_changelog_retention(facts, table, config)
@@ -645,7 +657,7 @@ def _report_changelog_retention(
     return report.warning(
         f"{effect}, and workers leave this topic's settings alone",
         "Remove any retention that the program declares, and run: "
-        + format_alter_command(name, RETAIN_FOREVER if is_log else COMPACT_ONLY),
+        + format_alter_command(facts.brokers, name, RETAIN_FOREVER if is_log else COMPACT_ONLY),
     )
 
 
@@ -662,7 +674,7 @@ def _check_windowed_input_topics(facts: AppKafkaState, table: TableNode) -> Iter
                 f"the topic has message.timestamp.type=LogAppendTime: {_ARRIVAL_TIME_WARNING}",
                 f"To use event time, specify the field that contains it: app.topic({source!r}, "
                 "time=...). Or, if producers set it as the record timestamp: "
-                f"{format_alter_command(source, _CREATE_TIME_CONFIG)}",
+                f"{format_alter_command(facts.brokers, source, _CREATE_TIME_CONFIG)}",
             )
         retention_ms = _get_retention_ms(facts, source)
         if retention_ms is not None and retention_ms < needed_s * 1000:

@@ -394,7 +394,9 @@ class _PreflightCheckRunner:
         try:
             await self._check_transactions(admin, cluster)
             topics, configs = await self._describe_topics(admin, frozenset(rules.INTERNAL_TOPICS))
-            self.findings += rules.check_system_topic_replication(topics, configs)
+            self.findings += rules.check_system_topic_replication(
+                topics, configs, self.target.config.bootstrap_servers
+            )
             facts = (
                 None
                 if self.topology is None
@@ -451,6 +453,7 @@ class _PreflightCheckRunner:
             topics,
             configs,
             await describe_group(admin, topology.app) if has_groups else None,
+            self.target.config.bootstrap_servers,
             await cluster_inspection.find_uncreatable_topics(admin, missing),
             frozenset(runtime.topic_registry.time_extractors),
         )

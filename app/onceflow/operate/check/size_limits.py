@@ -55,7 +55,9 @@ def check_size_limits(
             yield CheckFindingFactory("size-limits", name).warning(
                 f"the topic accepts {limits[name]} bytes ({TOPIC_LIMIT_CONFIG}), but it gets data "
                 f"from {source}, which accepts {raised[source]}: larger records are rejected",
-                format_alter_command(name, {TOPIC_LIMIT_CONFIG: str(raised[source])}),
+                format_alter_command(
+                    facts.brokers, name, {TOPIC_LIMIT_CONFIG: str(raised[source])}
+                ),
             )
         # The producer's limit is raised for a large dead letter, and a late record is split.
         if _is_above(raised[source], producer_bytes) and not _is_shared_topic(facts, name):

@@ -244,7 +244,7 @@ async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueu
     """
     if dlq.has_notes:
         with closing(KafkaAdmin(dlq.config)) as admin:
-            await _keep_receipts(admin, dlq.replayed_topic)
+            await _keep_receipts(admin, dlq.config.bootstrap_servers, dlq.replayed_topic)
         return dlq
     if not app.conf.topic_allow_declare:
         raise TopologyError(
@@ -260,7 +260,7 @@ async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueu
     return replace(dlq, has_notes=True)
 
 
-async def _keep_receipts(admin: KafkaAdmin, topic: str) -> None:
+async def _keep_receipts(admin: KafkaAdmin, brokers: str, topic: str) -> None:
     """Turn off the retention of the topic, after which a dead letter could be replayed twice."""
     config: dict[str, str] = {}
     with suppress(ConfigError):  # Commands also run without the DescribeConfigs ACL.
@@ -272,7 +272,7 @@ async def _keep_receipts(admin: KafkaAdmin, topic: str) -> None:
             raise ConfigError(
                 f"The topic {topic} deletes records by age or size, so dead-letter records could "
                 f"be replayed twice, and this command may not change that ({error}). Nothing was "
-                f"sent. Run: {format_alter_command(topic, COMPACT_ONLY)}"
+                f"sent. Run: {format_alter_command(brokers, topic, COMPACT_ONLY)}"
             ) from error
 
 

@@ -55,7 +55,7 @@ def make():
         app = faust.App("declaring", broker="onceflow://localhost:1", **options)
         clients = types.SimpleNamespace(admin=admin, fitted=[], retry_until_s=0.0)
         clients.factories = create_client_factories(MemoryLog())
-        clients.config = types.SimpleNamespace(options={})
+        clients.config = types.SimpleNamespace(bootstrap_servers="kafka:9092", options={})
         clients.retry_transient_errors = lambda ask, _until_s: ask()
         clients.limit_batch_size, clients.features = (
             clients.fitted.append,

@@ -98,7 +98,7 @@ def check(input_bytes, others, producer_bytes, broker_bytes):
     configs = {name: {LIMIT: str(each)} for name, each in limits.items()}
     resources = list_required_resources(topology, runtime.context.settings)
     findings = check_size_limits(
-        AppKafkaState(topology, resources, True, {}, configs, None),
+        AppKafkaState(topology, resources, True, {}, configs, None, "kafka:9092"),
         runtime.context.topology.late_topics,
         {"message.max.bytes": producer_bytes},
         {"message.max.bytes": str(broker_bytes)},

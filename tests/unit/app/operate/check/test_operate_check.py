@@ -122,6 +122,7 @@ def facts_of(topology=SHOP, **changed):
         topics=healthy,
         configs={"in": DAYS_7, CHANGELOG.name: COMPACT},
         group=ConsumerGroupInfo("empty", (), ALL),
+        brokers="kafka:9092",
     )
     return dataclasses.replace(facts, **changed)
 
@@ -382,12 +383,15 @@ def test_members_of_the_consumer_group_are_listed():
     ],
 )
 def test_replication_is_rated_by_the_effect_of_losing_brokers(changed, config, level):
-    assert check_replication(topic("in", **({"replicas_min": 3} | changed)), config).level is level
+    assert (
+        check_replication(topic("in", **({"replicas_min": 3} | changed)), config, "k").level
+        is level
+    )
 
 
 def test_topics_of_kafka_itself_may_be_missing_or_hidden():
     hidden = {"__consumer_offsets": TopicInspectionResult("__consumer_offsets", is_denied=True)}
-    assert {each.level for each in check_system_topic_replication(hidden, {})} == {
+    assert {each.level for each in check_system_topic_replication(hidden, {}, "k")} == {
         FindingLevel.SKIPPED
     }
 

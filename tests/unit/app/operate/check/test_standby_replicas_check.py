@@ -44,6 +44,7 @@ HEALTHY = AppKafkaState(
     topics=build_topics("READ", "WRITE"),
     configs={},
     group=build_group(2),
+    brokers="kafka:9092",
 )
 
 

@@ -36,7 +36,7 @@ def check(own, config, kind, *, may_alter=False, replicas=(3, 3), table="Table")
         for name, count in zip(("in", own.name), replicas, strict=True)
     }
     resources = list_required_resources(topology, Settings.load({}, {}))
-    facts = AppKafkaState(topology, resources, True, topics, {own.name: config}, None)
+    facts = AppKafkaState(topology, resources, True, topics, {own.name: config}, None, "kafka:9092")
     return [e for e in check_app_kafka_resources(facts) if (e.check, e.subject) == (kind, own.name)]
 
 
@@ -60,7 +60,10 @@ def test_retention_fails_with_its_command_unless_it_will_be_corrected(own, confi
     kind = "changelog" if table else "topic-settings"
     [denied] = check(own, config, kind, table=table)
     assert denied.level is FAILURE
-    assert denied.action.endswith(f"--entity-name {own.name} --add-config {wanted}")
+    assert denied.action == (
+        "kafka-configs.sh --bootstrap-server kafka:9092 --alter --entity-type topics "
+        f"--entity-name {own.name} --add-config {wanted}"
+    )
     [allowed] = check(own, config, kind, table=table, may_alter=True)
     assert (allowed.level, "will correct" in allowed.message) == (OK, True)
 
