@@ -42,7 +42,7 @@ asyncio.run(test())
 
 # What a worker imports before it connects. The other runs cover the start of the engine.
 WORKER = """
-import onceflow.cli.worker, onceflow.http.server, onceflow.supervisor.embedded_coordinator
+import onceflow.cli.worker, onceflow.http.server, onceflow.supervisor.shared_coordinator
 import shop
 """
 

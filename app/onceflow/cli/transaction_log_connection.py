@@ -105,11 +105,10 @@ def _use_app_coordinator(app: Any) -> Generator[Settings]:
     from onceflow.engine.adapter.worker import find_coordinator_directory, use_hosted_coordinator
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.supervisor.embedded_coordinator import (
-        build_coordinator_directory_args,
         find_running_coordinator,
         requires_token,
-        run_embedded_coordinator,
     )
+    from onceflow.supervisor.shared_coordinator import share_coordinator
 
     runtime = get_runtime(app)
     if runtime.context.settings.coordinator is not None:
@@ -117,10 +116,6 @@ def _use_app_coordinator(app: Any) -> Generator[Settings]:
         return
     directory = find_coordinator_directory(app)
     running = find_running_coordinator(directory)
-    with (
-        run_embedded_coordinator(build_coordinator_directory_args(directory))
-        if running is None
-        else nullcontext(running) as at
-    ):
+    with share_coordinator(directory) if running is None else nullcontext(running) as at:
         use_hosted_coordinator(app, at, has_token=running is None or requires_token(directory, at))
         yield runtime.context.settings

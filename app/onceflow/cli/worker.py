@@ -213,7 +213,7 @@ def _run_workers(
     )  # The application's module reads its settings itself.
     settings = load_effective_settings(processes=processes)
     if settings.processes == 1:
-        from onceflow.supervisor.embedded_coordinator import run_single_worker
+        from onceflow.supervisor.shared_coordinator import run_single_worker
 
         env.worker_processes = 1
         return run_single_worker(app_path, log_level, until)

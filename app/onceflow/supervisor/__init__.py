@@ -4,6 +4,6 @@
 starts the workers and carries out those decisions. ``parent_watchdog`` stops workers whose
 supervisor has died. ``worker_process`` is the entry point of one worker.
 ``embedded_coordinator`` runs a single-node coordinator next to the workers, and
-``shared_coordinator`` does so for workers without a supervisor. This package must never
+``shared_coordinator`` decides which process of a data directory does so. This package must never
 import ``onceflow.cli``.
 """

@@ -5,6 +5,8 @@ It is started as ``python -m onceflow.supervisor.coordinator_process``.
 With ``--app``, the program first imports the application. The import shows whether a coordinator is
 needed, and where its data directory is. The program then re-executes itself to free the
 application's memory, and starts the coordinator node.
+
+Without ``--port``, the program first waits for its turn; see `shared_coordinator`.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
@@ -34,6 +37,7 @@ from onceflow.supervisor.embedded_coordinator import (
     PROTECTED_ADDRESS_FILE,
 )
 from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
+from onceflow.supervisor.shared_coordinator import become_host
 from onceflow_consensus.server import ServerOptions, run_process, start_member
 from onceflow_consensus.server.cluster_node import ClusterNode
 from onceflow_consensus.transport.addresses import Address, MemberAddresses
@@ -42,7 +46,7 @@ from onceflow_consensus.transport.addresses import Address, MemberAddresses
 class _CoordinatorArguments(argparse.Namespace):
     app: str | None
     dir: Path | None
-    port: int
+    port: int | None
     lifeline: int
 
 
@@ -51,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="onceflow.supervisor.coordinator_process")
     parser.add_argument("--app")
     parser.add_argument("--dir", type=Path)
-    parser.add_argument("--port", type=int, required=True)
+    parser.add_argument("--port", type=int)
     parser.add_argument("--lifeline", type=int, required=True)
     arguments = parser.parse_args(argv, _CoordinatorArguments())
     terminate_when_supervisor_exits(arguments.lifeline, COORDINATOR_HOST_STOP_S)
@@ -61,9 +65,10 @@ def main(argv: Sequence[str]) -> int:
             directory = _find_coordinator_directory(arguments.app or "")
             if directory is None:
                 return EXIT_NOT_NEEDED
-            _reexec_without_app(directory, arguments)
-        with translate_cluster_errors():
-            run_process(_run_node(directory, arguments.port))
+            _reexec_without_app(directory, arguments.lifeline)
+        turn = nullcontext(arguments.port) if arguments.port else become_host(directory)
+        with turn as port, translate_cluster_errors():
+            run_process(_run_node(directory, port))
     except (OnceflowError, InvariantViolation) as error:
         sys.stderr.write(f"onceflow coordinator: {error}\n")
         return error.exit_code
@@ -88,12 +93,12 @@ def _find_coordinator_directory(app_path: str) -> Path | None:
     return find_coordinator_directory(app) if needs_coordinator(app) else None
 
 
-def _reexec_without_app(directory: Path, arguments: _CoordinatorArguments) -> None:
+def _reexec_without_app(directory: Path, lifeline: int) -> None:
     """Replace this process with a fresh copy that does not import the application.
 
     This frees the roughly 100 MB that the application's modules use.
     """
-    options = [f"--dir={directory}", f"--port={arguments.port}", f"--lifeline={arguments.lifeline}"]
+    options = [f"--dir={directory}", f"--lifeline={lifeline}"]
     program = "onceflow.supervisor.coordinator_process"
     os.execv(sys.executable, [sys.executable, "-m", program, *options])  # noqa: S606 - our own
 

@@ -14,7 +14,6 @@ that Kafka has committed are valid without it.
 
 from __future__ import annotations
 
-import gc
 import os
 import socket
 import subprocess
@@ -26,14 +25,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from onceflow import limits
-from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
-from onceflow.engine.adapter.worker import (
-    find_coordinator_directory,
-    import_app,
-    needs_coordinator,
-    resolve_repartition_topic_names,
-    run,
-)
 from onceflow.state.data_files import read_file
 from onceflow.supervisor.parent_watchdog import open_supervisor_liveness_pipe
 from onceflow.supervisor.restart_policy import EXIT_FAILURE
@@ -72,18 +63,27 @@ def run_embedded_coordinator(
 ) -> Generator[str]:
     """Run a single-node coordinator during the ``with`` block, and yield its address.
 
-    The coordinator is a child process, and is restarted if it fails. ``port`` 0 is a free one.
+    ``port`` 0 is a free one.
     """
     from onceflow.localkafka.cluster_config import find_free_ports  # noqa: PLC0415 - few apps need it
 
     port = port or find_free_ports(1)[0]
+    with keep_coordinator_process([*arguments, f"--port={port}"], program):
+        yield f"{HOST}:{port}"
+
+
+@contextmanager
+def keep_coordinator_process(
+    arguments: Sequence[str], program: Sequence[str] = COORDINATOR_PROGRAM
+) -> Generator[None]:
+    """Run the coordinator process during the ``with`` block, and restart it if it fails."""
     lifeline, writer = open_supervisor_liveness_pipe()
-    command = [*program, *arguments, f"--port={port}", f"--lifeline={lifeline}"]
+    command = [*program, *arguments, f"--lifeline={lifeline}"]
     keeper = _CoordinatorRestarter(command, lifeline)
     thread = threading.Thread(target=keeper.run_and_restart, name="coordinator-host", daemon=True)
     thread.start()
     try:
-        yield f"{HOST}:{port}"
+        yield
     finally:
         keeper.stop()
         thread.join(limits.COORDINATOR_HOST_STOP_S)
@@ -180,21 +180,3 @@ def log_supervisor_event(text: str) -> None:
     """Write a supervisor message to standard error."""
     sys.stderr.write(f"onceflow supervisor {os.getpid()}: {text}\n")
     sys.stderr.flush()
-
-
-def run_single_worker(
-    app_path: str, log_level: str, until: WorkerExitCondition = WorkerExitCondition.STOPPED
-) -> int:
-    """Run a worker in this process until it stops, and return its exit code.
-
-    Two-phase-commit sinks get an embedded coordinator, unless a coordinator is configured.
-    """
-    gc.freeze()  # the garbage collector need not scan the modules imported so far
-    app = import_app(app_path)
-    resolve_repartition_topic_names(app)
-    if not needs_coordinator(app):
-        return run(app_path, loglevel=log_level, until=until)
-    with run_embedded_coordinator(
-        build_coordinator_directory_args(find_coordinator_directory(app))
-    ) as address:
-        return run(app_path, loglevel=log_level, coordinator=address, until=until)

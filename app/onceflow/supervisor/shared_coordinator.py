@@ -1,23 +1,29 @@
-"""Runs the embedded coordinator for workers that no onceflow command has started.
+"""Runs one embedded coordinator for all processes that share a data directory.
 
-Such workers, like the processes of ``uvicorn --workers``, share a data directory but have no
-supervisor. They agree on a port through a file, and the one that holds a file lock runs the
-coordinator. When that process exits, another one takes over at the same port.
+They may be several ``onceflow worker`` commands, or the processes of ``uvicorn --workers``. They
+agree on a port through a file, and the one that holds a file lock runs the coordinator. When that
+process exits, another one takes over at the same port.
 """
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
+import gc
 import threading
+import time
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.adapter.worker import (
     find_coordinator_directory,
+    import_app,
     needs_coordinator,
+    resolve_repartition_topic_names,
+    run,
     use_hosted_coordinator,
 )
 from onceflow.state.data_files import is_file_locked, translate_os_errors
@@ -40,20 +46,50 @@ def start_shared_coordinator(app: Any) -> None:
     """Give a starting app an embedded coordinator until it has stopped, if it needs one."""
     if not needs_coordinator(app):
         return
-    directory = find_coordinator_directory(app)
-    require_writable_directory(directory, "APP_DATADIR")
     stack = ExitStack()
-    address = stack.enter_context(share_coordinator(directory))
+    address = stack.enter_context(share_coordinator(find_coordinator_directory(app)))
     app.async_exit_stack.push_async_callback(asyncio.to_thread, stack.close)
     use_hosted_coordinator(app, address)
+
+
+def run_single_worker(
+    app_path: str, log_level: str, until: WorkerExitCondition = WorkerExitCondition.STOPPED
+) -> int:
+    """Run a worker in this process until it stops, and return its exit code.
+
+    Two-phase-commit sinks get an embedded coordinator, unless a coordinator is configured.
+    """
+    gc.freeze()  # the garbage collector need not scan the modules imported so far
+    app = import_app(app_path)
+    resolve_repartition_topic_names(app)
+    if not needs_coordinator(app):
+        return run(app_path, loglevel=log_level, until=until)
+    with share_coordinator(find_coordinator_directory(app)) as address:
+        return run(app_path, loglevel=log_level, coordinator=address, until=until)
+
+
+def find_shared_address(app: Any) -> str | None:
+    """Return where a supervised worker finds its embedded coordinator; None if it needs none."""
+    if not needs_coordinator(app):
+        return None
+    return f"{HOST}:{_agree_on_port(find_coordinator_directory(app))}"
+
+
+@contextmanager
+def become_host(directory: Path) -> Generator[int]:
+    """Wait until no other process runs the coordinator, and yield the port to run it at."""
+    port = _agree_on_port(directory)
+    with _open_host_lock(directory) as host_lock:
+        while not _can_host(directory, host_lock):
+            time.sleep(_TAKEOVER_POLL_S)
+        yield port
 
 
 @contextmanager
 def share_coordinator(directory: Path) -> Generator[str]:
     """Keep a coordinator running in ``directory``, here or elsewhere, and yield its address."""
-    with translate_os_errors(directory):
-        port = _agree_on_port(directory)
-        host_lock = (directory / _HOST_LOCK_FILE).open("ab")
+    port = _agree_on_port(directory)
+    host_lock = _open_host_lock(directory)
     stopping = threading.Event()
     arguments = directory, port, host_lock, stopping
     thread = threading.Thread(target=_host, args=arguments, name="coordinator-standby", daemon=True)
@@ -66,10 +102,16 @@ def share_coordinator(directory: Path) -> Generator[str]:
             thread.join()
 
 
+def _open_host_lock(directory: Path) -> IO[bytes]:
+    with translate_os_errors(directory):
+        return (directory / _HOST_LOCK_FILE).open("ab")
+
+
 def _agree_on_port(directory: Path) -> int:
     from onceflow.localkafka.cluster_config import find_free_ports, is_port_free  # noqa: PLC0415 - few apps need it
 
-    with (directory / _PORT_FILE).open("a+b") as file:
+    require_writable_directory(directory, "APP_DATADIR")
+    with translate_os_errors(directory), (directory / _PORT_FILE).open("a+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
         stored = file.read()
@@ -99,6 +141,6 @@ def _host(directory: Path, port: int, host_lock: IO[bytes], stopping: threading.
 def _can_host(directory: Path, host_lock: IO[bytes]) -> bool:
     with suppress(BlockingIOError):
         fcntl.flock(host_lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # `onceflow worker` runs a coordinator without this lock.
+        # A coordinator outlives a killed host briefly, and older workers take no lock.
         return find_running_coordinator(directory) is None
     return False

@@ -33,7 +33,6 @@ class _WorkerArguments(argparse.Namespace):
     lifeline: int
     drain_bound_s: float
     log_level: str
-    coordinator: str | None
     broker: str | None
     until: WorkerExitCondition
     started_ms: int | None
@@ -49,7 +48,6 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--lifeline", type=int, required=True)
     parser.add_argument("--drain-bound-s", type=float, required=True)
     parser.add_argument("--log-level", required=True)
-    parser.add_argument("--coordinator")
     parser.add_argument("--broker")
     parser.add_argument("--until", type=WorkerExitCondition, default=WorkerExitCondition.STOPPED)
     parser.add_argument("--started-ms", type=int)
@@ -67,6 +65,7 @@ def main(argv: Sequence[str]) -> int:
         run,
     )
     from onceflow.engine.runtime.runtime import get_runtime  # noqa: PLC0415
+    from onceflow.supervisor.shared_coordinator import find_shared_address  # noqa: PLC0415
 
     gc.freeze()  # the garbage collector need not scan the modules imported so far
     try:
@@ -81,7 +80,7 @@ def main(argv: Sequence[str]) -> int:
             arguments.app_path,
             datadir=datadir,
             loglevel=arguments.log_level,
-            coordinator=arguments.coordinator,
+            coordinator=find_shared_address(app),
             broker=arguments.broker,
             until=arguments.until,
             started_ms=arguments.started_ms,

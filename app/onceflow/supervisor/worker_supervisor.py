@@ -24,8 +24,8 @@ from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.settings import Settings, host_port
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_app_args,
+    keep_coordinator_process,
     log_supervisor_event,
-    run_embedded_coordinator,
 )
 from onceflow.supervisor.fork_server import ForkedProcess, ForkServerClient
 from onceflow.supervisor.parent_watchdog import open_supervisor_liveness_pipe
@@ -70,14 +70,6 @@ class WorkerPoolConfig:
     """The supervisor's own environment."""
     program: tuple[str, ...] = WORKER_PROGRAM
     """The command that starts a worker. ``build_worker_command`` appends the arguments."""
-    coordinator: str | None = None
-    """The address of the embedded coordinator, or None if there is none.
-
-    The supervisor starts an embedded coordinator if the settings do not specify a
-    coordinator cluster. A worker uses the address only if the application needs a
-    coordinator.
-    """
-
     broker: str | None = None
     """The Kafka broker for the workers, as ``host:port``.
 
@@ -114,7 +106,6 @@ def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> 
         f"--lifeline={lifeline}",
         f"--drain-bound-s={config.drain_timeout_s}",
         f"--log-level={config.log_level}",
-        *([] if config.coordinator is None else [f"--coordinator={config.coordinator}"]),
         *([] if config.broker is None else [f"--broker={config.broker}"]),
         *(
             [
@@ -151,8 +142,8 @@ def supervise_with_coordinator(config: WorkerPoolConfig) -> int:
     if config.settings.coordinator is not None:
         return supervise(config)
     # The coordinator stops last, because workers send it reports while they shut down.
-    with run_embedded_coordinator(build_coordinator_app_args(config.app_path)) as address:
-        return supervise(replace(config, coordinator=address))
+    with keep_coordinator_process(build_coordinator_app_args(config.app_path)):
+        return supervise(config)
 
 
 _CRASH_POINT = "ONCEFLOW_CRASH_POINT"

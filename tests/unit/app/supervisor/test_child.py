@@ -32,11 +32,6 @@ def test_a_worker_is_passed_its_number_lifeline_and_drain_timeout():
     )
 
 
-def test_a_worker_is_passed_the_embedded_coordinator():
-    hosted = replace(fleet({}), coordinator="127.0.0.1:7000")
-    assert build_worker_command(hosted, 0, 7).command[-1] == "--coordinator=127.0.0.1:7000"
-
-
 def test_a_worker_is_passed_the_kafka_that_was_started_for_it():
     local = replace(fleet({}), broker="127.0.0.1:7000")
     assert build_worker_command(local, 0, 7).command[-1] == "--broker=127.0.0.1:7000"

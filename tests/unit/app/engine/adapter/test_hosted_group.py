@@ -62,7 +62,7 @@ def test_the_hosted_coordinator_exits_if_the_app_does_not_need_it(tmp_path, path
     )
     lifeline, _writer = open_supervisor_liveness_pipe()
     done = subprocess.run(
-        [*COORDINATOR_PROGRAM, f"--app={path}", "--port=1", f"--lifeline={lifeline}"],
+        [*COORDINATOR_PROGRAM, f"--app={path}", f"--lifeline={lifeline}"],
         cwd=tmp_path,
         pass_fds=(lifeline,),
         capture_output=True,
