@@ -7,7 +7,7 @@ import asyncio
 import typer
 
 from onceflow.cli.console_output import print_message, print_text
-from onceflow.cli.target_app_options import AppPath, load_connected_app
+from onceflow.cli.target_app_options import AppPath, load_stopped_app
 
 app = typer.Typer()
 
@@ -28,7 +28,7 @@ def handback(app_path: AppPath) -> None:
     from onceflow.operate.faust_changelog_repair import prepare_changelogs_for_faust
 
     for partition, records in asyncio.run(
-        prepare_changelogs_for_faust(load_connected_app(app_path, None), print_message)
+        prepare_changelogs_for_faust(load_stopped_app(app_path, None), print_message)
     ):
         noun = "record" if records == 1 else "records"
         print_text(f"{partition.topic}[{partition.number}]: {records} {noun} added")

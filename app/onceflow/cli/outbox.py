@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -16,7 +16,12 @@ from onceflow.cli.console_output import (
     print_text,
 )
 from onceflow.cli.shared_options import ExecuteOption, OutputOption, parse_argument_with_regex
-from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.target_app_options import (
+    AppPath,
+    BrokerOption,
+    load_connected_app,
+    load_stopped_app,
+)
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -37,13 +42,11 @@ SinkOption = Annotated[
 ]
 
 
-def _load_outboxes(
-    app_path: str, broker: str | None, sink: str | None
-) -> tuple[EngineRuntime, list[OutboxStatus]]:
+def _load_outboxes(application: Any, sink: str | None) -> tuple[EngineRuntime, list[OutboxStatus]]:
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.outbox import read_outbox_status, select_outbox_sinks
 
-    runtime = get_runtime(load_connected_app(app_path, broker))
+    runtime = get_runtime(application)
     sinks = select_outbox_sinks(runtime, sink)
     return runtime, [asyncio.run(read_outbox_status(runtime, each)) for each in sinks]
 
@@ -69,7 +72,7 @@ def status(
 
     Example: onceflow outbox status shop:app
     """
-    runtime, outboxes = _load_outboxes(app_path, broker, sink)
+    runtime, outboxes = _load_outboxes(load_connected_app(app_path, broker), sink)
     rows: list[dict[str, object]] = []
     for outbox in outboxes:
         for number, (bounds, row, checkpoint) in outbox.partitions.items():
@@ -107,7 +110,7 @@ def read(
     from onceflow.operate.outbox import read_messages
     from onceflow.sinks.sql_outbox import outbox_message_to_json
 
-    runtime, outboxes = _load_outboxes(app_path, broker, sink)
+    runtime, outboxes = _load_outboxes(load_connected_app(app_path, broker), sink)
     for outbox in outboxes:
         if partition not in outbox.partitions:
             raise ConfigError(f"{outbox.topic} has no partition {partition}.")
@@ -170,7 +173,7 @@ def resume(
     what = "partition offset (PARTITION=OFFSET, for example 0=1234)"
     pairs = [parse_argument_with_regex(each, r"([0-9]+)=([0-9]+)", what) for each in offsets or []]
     given = {int(number): int(offset) for number, offset in pairs}
-    runtime, outboxes = _load_outboxes(app_path, broker, sink)
+    runtime, outboxes = _load_outboxes(load_stopped_app(app_path, broker), sink)
     if (given or is_all) and len(outboxes) > 1:
         names = ", ".join(each.sink.name for each in outboxes)
         raise ConfigError(f"--offset and --all need --sink, one of {names}. Nothing was changed.")

@@ -180,7 +180,9 @@ def rescale(
 
     request = growing.to_request(topic)
     coordinator = CoordinatorCliOptions(endpoints=growing.endpoints, timeout_s=growing.timeout_s)
-    application, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)
+    application, in_doubt = load_app_and_in_doubt_txns(
+        app_path, broker, coordinator, is_executed=execute
+    )
     if execute:
         fence_earlier_reset(application)
     facts = asyncio.run(

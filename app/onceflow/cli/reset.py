@@ -24,7 +24,12 @@ from onceflow.cli.shared_options import (
     parse_time_argument,
     with_dataclass_options,
 )
-from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.target_app_options import (
+    AppPath,
+    BrokerOption,
+    load_connected_app,
+    load_stopped_app,
+)
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -174,7 +179,9 @@ def reset(
 
     request = begin.to_request()
     coordinator = CoordinatorCliOptions(endpoints=begin.endpoints, timeout_s=begin.timeout_s)
-    application, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)
+    application, in_doubt = load_app_and_in_doubt_txns(
+        app_path, broker, coordinator, is_executed=execute
+    )
     if execute:
         fence_earlier_reset(application)
     state = asyncio.run(collect_app_state(application, request, in_doubt))
@@ -259,12 +266,12 @@ def _iter_kept_table_warnings(plan: ResetPlan, *, is_dry_run: bool) -> Iterator[
 
 
 def load_app_and_in_doubt_txns(
-    app_path: str, broker: str | None, coordinator: CoordinatorCliOptions
+    app_path: str, broker: str | None, coordinator: CoordinatorCliOptions, *, is_executed: bool
 ) -> tuple[Any, list[str]]:
     """Import an application, and return it with the ids of its in-doubt transactions.
 
     A transaction is in doubt if a sink has prepared it but has not yet committed it or rolled it
-    back.
+    back. A dry run does not wait for workers to leave the consumer group.
     """
     from onceflow.cli.sink_transaction_actions import fetch_transaction_list
     from onceflow.coordinator.messages import TxnCategory
@@ -272,7 +279,7 @@ def load_app_and_in_doubt_txns(
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.stopped_app.inspection import has_unfinished_command
 
-    application = load_connected_app(app_path, broker)
+    application = (load_stopped_app if is_executed else load_connected_app)(app_path, broker)
     agents = application.agents.values()
     has_participants = any(isinstance(each, Agent) and each.participants for each in agents)
     if not has_participants or asyncio.run(has_unfinished_command(application)):

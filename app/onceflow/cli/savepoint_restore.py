@@ -173,7 +173,7 @@ def restore(
             options.into, r"([A-Za-z0-9._-]{1,50})", what
         )
     coordinator = CoordinatorCliOptions(endpoints=options.endpoints, timeout_s=options.timeout_s)
-    app, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)
+    app, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator, is_executed=execute)
     if execute:
         fence_earlier_reset(app)
     plan = asyncio.run(plan_restore(app, savepoint, request, in_doubt, print_message))

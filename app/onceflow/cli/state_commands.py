@@ -30,6 +30,7 @@ from onceflow.cli.target_app_options import (
     BrokerOption,
     adopt_stored_facts,
     load_connected_app,
+    load_stopped_app,
 )
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 
@@ -280,7 +281,9 @@ def _set_or_delete_table_entry(
     from onceflow.operate.stopped_app.inspection import read_app_state
 
     coordinator = CoordinatorCliOptions(endpoints=options.endpoints, timeout_s=options.timeout_s)
-    application, in_doubt = load_app_and_in_doubt_txns(app_path, options.broker, coordinator)
+    application, in_doubt = load_app_and_in_doubt_txns(
+        app_path, options.broker, coordinator, is_executed=is_executed
+    )
     table, key, value = edit
     source = asyncio.run(find_table_changelog(application, table, options.partition))
     caveat = asyncio.run(describe_upgrade_caveat(application, table))
@@ -335,7 +338,7 @@ def repair(
         require_all_repaired,
     )
 
-    application = load_connected_app(app_path, broker)
+    application = load_stopped_app(app_path, broker)
     accepted = None if accept_loss is None else RepairSource(accept_loss)
     repairs = asyncio.run((execute_repairs if execute else plan_repairs)(application, accepted))
     rows = [each.describe() for each in repairs]

@@ -248,7 +248,9 @@ def import_file(
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
 
     coordinator = CoordinatorCliOptions(endpoints=options.endpoints, timeout_s=options.timeout_s)
-    application, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)
+    application, in_doubt = load_app_and_in_doubt_txns(
+        app_path, broker, coordinator, is_executed=execute
+    )
     request = options.to_request(table, path)
     if execute:
         fence_earlier_reset(application)

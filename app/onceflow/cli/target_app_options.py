@@ -104,6 +104,18 @@ def load_connected_app(app_path: str, broker: str | None) -> Any:
     return KafkaConnectionOptions(broker).connect_to_app_and_cluster(app_path).app
 
 
+def load_stopped_app(app_path: str, broker: str | None) -> Any:
+    """Like `load_connected_app`, but wait until workers that have exited count as stopped."""
+    import asyncio
+
+    from onceflow.cli.console_output import print_message
+    from onceflow.operate.stopped_app.session_expiry import wait_for_sessions_to_expire
+
+    application = load_connected_app(app_path, broker)
+    asyncio.run(wait_for_sessions_to_expire(application, print_message))
+    return application
+
+
 def adopt_stored_facts(application: Any) -> None:
     """Give an application the stored facts and topology, before its codecs or agents run."""
     import asyncio

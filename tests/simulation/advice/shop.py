@@ -151,12 +151,12 @@ class Shop:
         found = sorted(self.read("totals")[before:])
         assert found == sorted(self.expected.items()), (found, self.expected)
 
-    def read_exit(self):
-        """Wait for the worker to exit with code 4, and return its error."""
+    def read_exit(self, wait_s=12):
+        """Return the error of an exit with code 4, by default once the session has expired."""
         self.wait(lambda: self.worker.process is None)
         ended = self.worker.exits[-1]
         assert ended.code == 4, ended
-        self.sleep(12)
+        self.sleep(wait_s)
         self.errors.append(str(ended.error))
         return self.errors[-1]
 

@@ -92,6 +92,14 @@ def lost_target_records_are_delivered_again(shop):
 
 
 @follows(LOSS)
+def advice_is_followed_before_the_session_has_expired(shop):
+    ledger = _Ledger(shop)
+    ledger.lose_a_round()
+    assert "leave the consumer group" in shop.follow(shop.read_exit(wait_s=0), "--to lost")
+    ledger.expect()
+
+
+@follows(LOSS)
 def accepted_loss_of_an_idle_target_stays_accepted(shop):
     ledger = _Ledger(shop)
     accepted = ledger.lose_a_round().total()
