@@ -72,7 +72,7 @@ def missing_topic(shop, *, has_callback=False, wait_s=5):
     assert len(shop.kafka.records("seen")) == 1
     logged.clear()
     shop.order(b"late", 0)
-    command = f"kafka-topics.sh --bootstrap-server simulated.invalid:9092 --create --topic {LATE} "
+    command = f"kafka-topics.sh --bootstrap-server localhost:9092 --create --topic {LATE} "
     assert any(command in each for each in logged), logged
     shop.sleep(wait_s)
     shop.kafka.append("mails", None, b"hello")
