@@ -452,15 +452,12 @@ def _check_app_topic_layout(facts: AppKafkaState, topic: TopicNode) -> Iterator[
         yield _check_missing_topic(facts, topic)
         return
     if topic_facts.is_denied:
+        create = format_create_command(facts.brokers, topic.name, topic.partitions, topic.config)
         if TopicRole.LATE in topic.roles:
-            create = format_create_command(
-                facts.brokers, topic.name, topic.partitions, topic.config
-            )
             yield CheckFindingFactory("topics", topic.name).warning(
                 "this principal has no ACLs on the late topic: workers start, but an input with a "
                 "late record waits until they may use the topic",
-                f"{create}; then grant the ACLs, for which '{_TOPOLOGY_COMMAND}' prints the "
-                "commands.",
+                f"{create}; then grant the ACLs, whose commands '{_TOPOLOGY_COMMAND}' prints.",
             )
         return
     # A rescale stores its state in a second partition of the offset backup topic.
@@ -521,10 +518,8 @@ def _check_internal_topic_config(facts: AppKafkaState, topic: TopicNode) -> Iter
     if wrong.keys() <= (RETAIN_FOREVER.keys() if _is_queue(facts, topic) else limits):
         yield _report_correction(facts, report, topic.name, wrong, effects)
     else:
-        yield report.failure(
-            f"the topic has {actual}: {effects}",
-            format_alter_command(facts.brokers, topic.name, wrong),
-        )
+        command = format_alter_command(facts.brokers, topic.name, wrong)
+        yield report.failure(f"the topic has {actual}: {effects}", command)
 
 
 def _is_queue(facts: AppKafkaState, topic: TopicNode) -> bool:
