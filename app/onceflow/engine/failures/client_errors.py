@@ -115,10 +115,11 @@ _RESPONSE_TIMEOUTS: Final = frozenset({"TimeoutError", "APITimeoutError"})
 _CLASSES: Final = _index(
     {
         _UNAVAILABLE: "ConnectionError ClientConnectionError NetworkError RemoteProtocolError "
-        "APIConnectionError ClusterDownError TryAgainError TargetServerAttributeNotMatched",
-        _DISCONNECTED: "ConnectionClosedError",
+        "APIConnectionError ClusterDownError TryAgainError TargetServerAttributeNotMatched "
+        "SMTPConnectError",
+        _DISCONNECTED: "ConnectionClosedError SMTPServerDisconnected",
         _FAILED: "ReadTimeout WriteTimeout ReadTimeoutError ChunkedEncodingError "
-        "ClientPayloadError ResponseStreamingError gaierror",
+        "ClientPayloadError ResponseStreamingError gaierror IncompleteRead SSLEOFError",
     }
 )
 _MESSAGES: Final = {
@@ -251,14 +252,14 @@ def walk_causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _get_wrapped_error(error: BaseException) -> BaseException | None:
-    """Return the cause of an error of boto3's transfers, which are raised without ``from``.
+    """Return the cause of an error that is raised without ``from``, as in ``URLError(error)``.
 
     The ``__context__`` of other errors does not count: a mistake in an ``except`` block has one.
     """
     if get_public_name(type(error)) == "S3UploadFailedError":
         return error.__context__
     is_wrapper = get_public_name(type(error)) == "RetriesExceededError"
-    wrapped = read_path(error, "last_exception") if is_wrapper else None
+    wrapped = read_path(error, "last_exception") if is_wrapper else next(iter(error.args), None)
     return wrapped if isinstance(wrapped, BaseException) else None
 
 

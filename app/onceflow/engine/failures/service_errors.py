@@ -37,8 +37,8 @@ _HEADERS: Final = (
 def is_transient_error(error: BaseException) -> bool:
     """Return whether an error is an outage, a rate limit or a lost connection.
 
-    It knows the errors of aiohttp, httpx, requests, gRPC, botocore, the OpenAI and Anthropic
-    clients, psycopg, asyncpg, PyMySQL, SQLAlchemy, Django and redis.
+    It knows the errors of urllib, aiohttp, httpx, requests, gRPC, botocore, the OpenAI and
+    Anthropic clients, smtplib, psycopg, asyncpg, PyMySQL, SQLAlchemy, Django and redis.
 
     With the default `on_error="retry"`, agents wait for these errors, and also after a timeout or a
     status 500, for which the function returns False. If a record keeps failing while the agent's
@@ -46,7 +46,8 @@ def is_transient_error(error: BaseException) -> bool:
     this function itself to `App.agent` as `transient=`.
 
     Args:
-        error: The exception. Those from which it was raised (`raise ... from`) count too.
+        error: The exception. Those from which it was raised (`raise ... from`) count too, and so
+            does one that is its first argument.
     """
     return classify_client_error(error) not in {None, ServiceError.FAILED, ServiceError.REJECTED}
 

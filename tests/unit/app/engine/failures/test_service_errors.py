@@ -1,12 +1,24 @@
 """Transient errors of external services, and their ``Retry-After``."""
 
+import smtplib
+import socket
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from http.client import IncompleteRead
 from types import SimpleNamespace
+from urllib.error import URLError
+from urllib.request import urlopen
 
 import aiohttp
 import pytest
 
 import onceflow
-from onceflow.engine.failures.service_errors import parse_transient, read_retry_after_s
+from onceflow.decisions.outage_evidence import FailureCause
+from onceflow.engine.failures.service_errors import (
+    find_failure_cause,
+    parse_transient,
+    read_retry_after_s,
+)
 from onceflow.errors import ConfigError
 from onceflow.limits import RETRY_AFTER_S_MAX
 from onceflow.testing import TopologyDriver
@@ -32,11 +44,46 @@ def an_error(name="StatusError", **fields):
         (an_error(status_code=400), False),
         (an_error("APIConnectionError"), True),
         (an_error(__cause__=ConnectionError()), True),
+        (RuntimeError(ConnectionError()), True),
+        (URLError(ssl.SSLCertVerificationError()), False),
+        (URLError("unknown url type"), False),
+        (smtplib.SMTPConnectError(421, "try later"), True),
+        (smtplib.SMTPServerDisconnected(), True),
+        (smtplib.SMTPRecipientsRefused({}), False),
         (ValueError(), False),
     ],
 )
 def test_outages_are_told_from_bad_requests(error, expected):
     assert onceflow.is_transient_error(error) is expected
+
+
+@pytest.mark.parametrize(
+    ("response", "cause"),
+    [
+        (None, FailureCause.OUTAGE),
+        (b"", FailureCause.OUTAGE),
+        (b"HTTP/1.1 503 Down\r\n\r\n", FailureCause.OUTAGE),
+        (b"HTTP/1.1 429 Slow\r\n\r\n", FailureCause.QUOTA),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf", FailureCause.UNKNOWN),
+        (b"HTTP/1.1 404 Unknown\r\n\r\n", None),
+    ],
+)
+def test_the_errors_of_urllib_are_classified(response, cause):
+    def respond():
+        with server.accept()[0] as connection:
+            connection.recv(65_536)
+            connection.sendall(response)
+
+    with socket.socket() as server, ThreadPoolExecutor() as pool:
+        server.bind(("127.0.0.1", 0))
+        if response is not None:
+            server.listen()
+            pool.submit(respond)
+        url = f"http://127.0.0.1:{server.getsockname()[1]}"
+        with pytest.raises((OSError, IncompleteRead)) as raised, urlopen(url) as answer:
+            answer.read()
+    assert find_failure_cause(raised.value) is cause
+    getattr(raised.value, "close", lambda: None)()
 
 
 @pytest.mark.parametrize(
