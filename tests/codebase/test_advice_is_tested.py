@@ -50,6 +50,7 @@ WITHOUT_EXIT_CODE_4 = (
     "engine.runtime.status_collector",
     "engine.runtime.stop_at_end_of_input",
     "engine.stores.partition_check._reject",
+    "engine.upgrade.key_switch",
     "engine.upgrade.table_rebuild_checks",
     "http",
     "kafka.broker_features",

@@ -43,6 +43,7 @@ LEVELS_KEPT = {
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
         django_connection_lost size_limit_not_inherited warm_up_timed_out standby_unavailable
         standby_misplaced join_postponed pattern_topic_deleted calls_not_blocked cutover_cancelled
+        key_switch_postponed
         callback_rows_deferred callback_rows_rerouted
     """,
     "info, warning": "transaction_forgotten",

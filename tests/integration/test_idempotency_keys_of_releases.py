@@ -63,6 +63,7 @@ class Shop:
         self.directory = directory
         self.name = f"keys{uuid.uuid4().hex[:8]}"
         self.workers = {}
+        self.environ = {"ONCEFLOW_SESSION_TIMEOUT_MS": "6000"}
         self._orders = 0
         unpack_release("0.6.0", directory / "former")
         (directory / "shop.py").write_text(PROGRAM)
@@ -77,7 +78,7 @@ class Shop:
             "BROKER": f"onceflow://{self.bootstrap}",
             "WORKER": name,
             "APP_DATADIR": str(self.directory / name),
-            "ONCEFLOW_SESSION_TIMEOUT_MS": "6000",
+            **self.environ,
         }
         if name.startswith("old"):
             environ["PYTHONPATH"] = python_path(self.directory / "former")
@@ -171,6 +172,45 @@ def test_an_aborted_call_keeps_its_key_in_a_rolling_upgrade_and_a_rollback(shop)
     shop.wait_for({"old2", "new3"}, "shared")
     assert shop.abort_call("old2") == "shared"
     shop.wait_for({"new3"}, "scoped")
+    shop.check_keys()
+
+
+@pytest.mark.parametrize(
+    ("has_ids", "protocol"), [(False, "classic"), (True, "classic"), (True, "consumer")]
+)
+def test_keys_switch_after_static_members_are_replaced(shop, has_ids, protocol):
+    """Kafka keeps the client id of the replaced process. The third worker has no partition."""
+    shop.environ = {"ONCEFLOW_SESSION_TIMEOUT_MS": "120000"} if protocol == "classic" else {}
+    shop.environ["ONCEFLOW_GROUP_PROTOCOL"] = protocol
+    slots = "abc" if has_ids else "a"
+
+    def start(release, slot):
+        shop.environ["APP_DATADIR"] = str(shop.directory / slot)
+        if has_ids:
+            shop.environ["ONCEFLOW_WORKER_ID"] = slot
+        shop.start(release + slot)
+
+    def list_members():
+        group = admin.describe_consumer_groups([shop.name])[shop.name].result()
+        return {each.member_id: each.client_id for each in group.members}
+
+    admin = AdminClient({"bootstrap.servers": shop.bootstrap})
+    for slot in slots:
+        start("old", slot)
+    until(lambda: shop.process() and len(list_members()) == len(slots), shop.read_logs)
+    for slot in slots:
+        assert shop.process()[1] == "shared"
+        before = list_members()
+        if has_ids:
+            shop.stop(f"old{slot}")
+        else:
+            shop.workers[f"old{slot}"].kill()
+            shop.workers.pop(f"old{slot}").wait()
+        start("new", slot)
+        until(lambda before=before: list_members().keys() - before.keys(), shop.read_logs)
+    until(lambda: shop.process()[1] == "scoped", shop.read_logs)
+
+    assert protocol == "consumer" or {*list_members().values()} == {"onceflow-0.6.0"}
     shop.check_keys()
 
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
+from functools import partial
 
 import faust
+from confluent_kafka import Consumer
 
 import onceflow
+from onceflow.environment import env
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.operate.reset.execute import collect_app_state, execute_reset
 from onceflow.operate.reset.planning import ResetRequest, plan_reset
 from onceflow.simulation.runner import temporary_run_directory
@@ -21,7 +25,7 @@ _BACKUP = "shop-onceflow-positions"
 def forget_key_facts(kafka):
     """Leave only the metadata that a worker without scopes writes."""
     for each in [*kafka.records(_BACKUP)]:
-        if json.loads(each.key)[0].startswith(("key scope ", "key progress ")):
+        if json.loads(each.key)[0].startswith(("key scope ", "key progress ", "key member ")):
             kafka.append(_BACKUP, each.key, None)
         elif each.value and b"has_key_ranges" in each.value:
             kafka.append(_BACKUP, each.key, each.value.replace(b',"has_key_ranges":true', b""))
@@ -33,7 +37,29 @@ class Shop(Upgrade):
     def __init__(self, simulation):
         super().__init__(simulation)
         self.keys = defaultdict(set)
+        self.waits = []
         self._payments = 0
+        simulation.on_log.append(self._on_log)
+
+    def _on_log(self, record):
+        message = record.msg
+        if isinstance(message, StructuredLogMessage) and message.event == "key_switch_postponed":
+            self.waits.append(message.keys["waiting_for"])
+
+    def add_worker(self, **settings):
+        def make_app():
+            app = onceflow.App("shop", topic_partitions=1, session_timeout_ms=45_000, **settings)
+            self.declare(app, agents={"charge": "charge", "pay": "pay"})
+            return app
+
+        return self.simulation.add_worker(make_app)
+
+    def is_scoped(self):
+        """Return whether the agents get different keys for a payment, after a while."""
+        self.simulation.sleep(8)
+        self.pay()
+        self.simulation.wait_until(lambda: self.keys["pay", self._payments], 60)
+        return self.keys["charge", self._payments] != self.keys["pay", self._payments]
 
     def declare(self, app, *, agents, per_agent=False):
         payments = app.topic("payments", value_serializer="json")
@@ -144,6 +170,50 @@ def blue_green(shop):
     shop.stop(2)
     shop.run(3, charge="bill")
     return switched, shop.count()
+
+
+def replaced_members(shop, names=(None,), *, is_killed=True):
+    """All workers return within their sessions, and all but one have no input partition."""
+    settings = {"broker_client_id": "onceflow-0.6.0"}
+    workers = [shop.add_worker(worker_id=each, **settings) for each in names]
+    for each in workers:
+        each.start()
+    shop.is_scoped()
+    for each in workers:
+        each.restart_s = None
+        each.kill() if is_killed else each.shut_down()
+    shop.simulation.sleep(3)
+    shop.pretend_shared_keys()
+    for each in workers:
+        each.start()
+    return shop.is_scoped()
+
+
+replaced_members_without_ids = partial(replaced_members, names=(None,) * 3)
+replaced_members_with_ids = partial(replaced_members, names="abc", is_killed=False)
+
+
+def member_of_unknown_release(shop):
+    """A consumer that stores nothing stands for an idle worker of 0.6.0."""
+    shop.run(charge="charge", pay="pay")
+    shop.pretend_shared_keys()
+    shop.kafka.create_topic("unused", 1)
+    is_running = True
+
+    def consume():
+        settings = {"group.id": "shop", "group.instance.id": "old", "client.id": "onceflow-0.7.0"}
+        consumer = env.kafka_client(Consumer, {"bootstrap.servers": "kafka:9092", **settings})
+        consumer.subscribe(["unused"])
+        while is_running:
+            consumer.poll(0.1)
+        consumer.close()
+
+    shop.simulation.spawn(consume, "old")
+    shop.add_worker(broker_client_id="mine").start()
+    before = shop.is_scoped(), shop.is_scoped()
+    is_running = False
+    shop.simulation.sleep(50)
+    return before, shop.waits, shop.is_scoped()
 
 
 def play(name: str) -> tuple:

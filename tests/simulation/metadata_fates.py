@@ -99,6 +99,13 @@ def commands_after_workers_with_shared_keys(shop):
         shop.run(command)
 
 
+def restore_under_another_id(shop):
+    run_briefly(shop)
+    restore = save(shop)
+    shop.deploy(balances, 2)
+    shop.run(restore, on=shop.add_machine(2))
+
+
 SCENARIOS = {
     each.__name__: each
     for each in (
@@ -109,6 +116,7 @@ SCENARIOS = {
         upgrade_with_a_sink,
         reset_of_a_standby,
         commands_after_workers_with_shared_keys,
+        restore_under_another_id,
     )
 }
 

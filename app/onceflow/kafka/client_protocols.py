@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from onceflow.errors import OnceflowError
     from onceflow.ids import Partition
     from onceflow.kafka.backpressure import BackpressureState, InFlightRecordTracker
+    from onceflow.kafka.group_membership import PartitionAssignment
     from onceflow.kafka.poll_timing import Gathering
     from onceflow.kafka.producer import TxnEndResult
     from onceflow.kafka.records import Headers, RecordRun
@@ -77,6 +78,7 @@ class TxnProducerProtocol(Protocol):
 class PollThreadProtocol(Protocol):
     """A running consumer of the input topics. `poll_thread.PollThread` documents the members."""
 
+    assignment: PartitionAssignment | None
     flight: InFlightRecordTracker
     held_back: frozenset[Partition]
     is_outdated: Callable[[frozenset[Partition]], bool] | None

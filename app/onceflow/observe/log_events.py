@@ -524,6 +524,12 @@ class LogEvent(StrEnum):
 
     Action: Follow the upgrade steps for that release."""
 
+    KEY_SWITCH_POSTPONED = "key_switch_postponed"
+    """warning: Agents and applications still get the same idempotency key for a record, as in
+    0.6.0. ``waiting_for`` has the workers or the blue/green upgrade that may still need such keys.
+
+    Action: Upgrade or stop the workers of 0.6.0, or run ``onceflow upgrade finish``."""
+
     POSITIONS_NOT_KEPT = "positions_not_kept"
     """warning: The offset backup cannot be written to ``topic``. If the application is stopped for
     longer than the brokers' ``offsets.retention.minutes``, its offsets cannot be recovered.

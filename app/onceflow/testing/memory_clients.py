@@ -668,6 +668,7 @@ class MemoryConsumer:
     """
 
     heartbeat_age_s = 0.0
+    assignment: PartitionAssignment | None = None  # No other member needs this one's id.
     held_back: frozenset[Partition] = frozenset()
 
     def __init__(self, log: MemoryLog, intake: RecordIntake, membership: GroupMembership) -> None:

@@ -26,12 +26,16 @@ class IdempotencyKeyScopes:
 
     Attributes:
         followed: The records of the application whose calls this one repeats. Its ranges apply.
+        callback_names: What stands for a changelog in the keys of callbacks, if not its name.
+        has_issued_shared_key: Whether an agent has got a key that others may get too.
     """
 
     def __init__(self, context: WorkerContext, store: MetadataStore) -> None:
         self._context = context
         self._store = store
         self.followed = NO_METADATA
+        self.callback_names: dict[str, str] = {}
+        self.has_issued_shared_key = False
         self._scopes: dict[str, KeyScope] | None = None
         self._prefixes: dict[tuple[str, str], str] = {}
         self._ranges: dict[tuple[str, int], KeyRanges] = {}
@@ -61,6 +65,7 @@ class IdempotencyKeyScopes:
         """Return what stands for the topic in an agent's key for the record at ``origin``."""
         shared = self._context.record_id_prefixes.get(topic, topic)
         if self._scopes is None or self._get_ranges(topic, origin[0]).is_shared(origin[1]):
+            self.has_issued_shared_key = True
             return shared
         if (prefix := self._prefixes.get((shared, agent))) is None:
             digest = sha256(orjson.dumps([shared, *self._get_scope(agent).names])).hexdigest()

@@ -309,11 +309,17 @@ class RecordEvent(Event, Generic[V_co]):
 
     def _build_key(self, origin: tuple[int, int], call: str, agent: str, *, per_agent: bool) -> str:
         keys = get_component_registry(self.app)[IdempotencyKeyScopes]
-        if per_agent:
-            return f"{self._format_record_id(origin)}-{call}{keys.get_suffix(agent)}"
-        topic = self.batch.partition.topic
-        prefixes = {topic: keys.get_prefix(topic, origin, agent)}
-        return f"{self.batch.format_record_id(origin, prefixes)}-{call}"
+        if (entry := self.batch.get_callback_entry()) is not None:
+            changelog = str(entry[0].changelog_topic_name)
+            rest = self._format_record_id(origin).removeprefix(changelog)
+            record_id = keys.callback_names.get(changelog, changelog) + rest
+        elif per_agent:
+            record_id = self._format_record_id(origin)
+        else:
+            topic = self.batch.partition.topic
+            prefixes = {topic: keys.get_prefix(topic, origin, agent)}
+            record_id = self.batch.format_record_id(origin, prefixes)
+        return f"{record_id}-{call}{keys.get_suffix(agent) if per_agent else ''}"
 
     def _format_record_id(self, origin: tuple[int, int]) -> str:
         context = get_component_registry(self.app)[WorkerContext]

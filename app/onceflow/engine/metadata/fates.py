@@ -25,6 +25,7 @@ _READ_BY_RESTORE: Final = (
     kinds.KEY_RANGES,
     kinds.KEY_PROGRESS,
     kinds.KEY_SCOPE,
+    kinds.CALLBACK_NAMES,
     kinds.MANIFEST,
     kinds.OBSOLETE_DEAD_LETTERS,
     kinds.VERSION_INFO,

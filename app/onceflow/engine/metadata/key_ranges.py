@@ -11,7 +11,6 @@ ranges that it implies. `upgrade.key_switch` ends the last range.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.records import MetadataRecord
@@ -19,14 +18,15 @@ from onceflow.engine.metadata.store import MetadataRecords
 from onceflow.engine.metadata.values import KeyRanges
 from onceflow.ids import Partition, is_same_topic
 
-SHARING_CLIENT_ID: Final = "onceflow-0.6."
-"""Begins the default client id of the workers that share their keys."""
-
 
 def has_sharing_owner(metadata: MetadataRecords, partition: Partition) -> bool:
     """Return whether the last worker or command that had a partition knows only shared keys."""
     position = metadata.get(kinds.POSITION, partition)
     return position is not None and not position.has_key_ranges
+
+
+def has_any_sharing_owner(metadata: MetadataRecords) -> bool:
+    return not all(each.has_key_ranges for each in metadata.scan(kinds.POSITION).values())
 
 
 def find_key_ranges(

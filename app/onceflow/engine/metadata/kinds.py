@@ -84,6 +84,18 @@ KEY_SCOPE = Kind(
 )
 """The scope of an agent's idempotency keys, by each name that it has had; see `key_scopes`."""
 
+KEY_MEMBER = Kind(
+    "key member ", keys.NAME, values.NAME,
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""The group member id of a worker that scopes its keys, by its name; see `key_members`."""
+
+CALLBACK_NAMES = Kind(
+    "key callbacks", keys.SINGLE, values.json(dict[str, str]),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.REWRITTEN,
+)
+"""What stands for each changelog in the idempotency keys of callbacks; see `callback_names`."""
+
 GROWTH = Kind(
     "grown ", keys.NUMBERED, values.IDENTITY,
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.MERGED, Renaming.adapt_growth,

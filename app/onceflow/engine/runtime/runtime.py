@@ -345,6 +345,7 @@ class EngineRuntime(EngineComponents):
                     f"A rescale of {self.app.conf.id} ran while this worker was warming up. No "
                     "records were processed. Start the worker again."
                 )
+            await self.clients.retry_transient_errors(lambda: check_pending_records(self))
         await self.membership.subscribe(topics)
 
     def _configure_agents(self) -> None:

@@ -223,7 +223,9 @@ class TopicChangeWatcher:
         if not is_same_topic(self._backup_topic_id or topic.topic_id, topic.topic_id):
             # Nothing else shows the facts, and the next start needs them to find the state.
             clients = self.clients
-            keys = self.offset_backup.store.snapshot.select(kinds.KEY_RANGES, kinds.KEY_SCOPE)
+            keys = self.offset_backup.store.snapshot.select(
+                kinds.KEY_RANGES, kinds.KEY_SCOPE, kinds.CALLBACK_NAMES
+            )
             for record in (*self.history.build_records(), *keys):
                 clients.factories.send_record(
                     clients.config, Partition(topic.name, 0), record, TOPICS_FINAL_CHECK_S

@@ -21,19 +21,24 @@ from onceflow.engine.context.worker_context import WorkerContext, offset_backup_
 from onceflow.engine.execution.idempotency_keys import IdempotencyKeyScopes
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.metadata import kinds
-from onceflow.engine.metadata.key_ranges import (
-    SHARING_CLIENT_ID,
-    find_key_ranges,
-    has_sharing_owner,
+from onceflow.engine.metadata.callback_names import (
+    find_callback_names,
+    inherit_callback_names,
+    match_changelogs,
 )
+from onceflow.engine.metadata.key_ranges import find_key_ranges, has_sharing_owner
 from onceflow.engine.metadata.key_scopes import assign_scopes
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.metadata.stored_facts import UNRECORDED_APP, find_history
 from onceflow.engine.metadata.values import KeyRanges
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.expected_edges import is_onceflow_function
+from onceflow.engine.upgrade.key_members import ScopingMembers
 from onceflow.environment import env
 from onceflow.ids import Partition
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_effects import PositionToCommit
@@ -43,11 +48,12 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
-_MEMBERS_RECHECK_S: Final = 5.0
+log = EventLogger(__name__)
+
+_MEMBERS_RECHECK_S: Final = 2.0
 """The pause after a look at the group has found a member that may share its keys."""
-
-_DEFAULT_CLIENT_ID: Final = re.compile(r"onceflow-\d+\.\d+\.")
 
 
 @dataclass(eq=False, kw_only=True)
@@ -60,10 +66,13 @@ class IdempotencyKeySwitch:
     history: AppHistoryLoader
     inbox: CommitEventInbox
     intake: RecordIntake
+    state_registry: StatefulOperatorRegistry
 
     def __post_init__(self) -> None:
         self.keys = IdempotencyKeyScopes(self.context, self.backup.store)
         self.backup.build_key_records = self.build_records
+        self._members = ScopingMembers(self.context, self.clients, self.backup, self.intake)
+        self._reported_actions: set[str] = set()
         self._origin: MetadataRecords | None = None
         self._unstored: Mapping[Partition, KeyRanges] = {}  # The transaction thread reads it.
         self._takeovers = 0
@@ -78,6 +87,7 @@ class IdempotencyKeySwitch:
         self._unstored = {p: at for p, at in self._unstored.items() if p not in partitions}
         self.context.upgrade.key_switches.difference_update(partitions)
         if not self.backup.is_enabled:
+            self.keys.callback_names = find_callback_names(self.history.loaded_metadata)
             if self.history.loaded_metadata.scan(kinds.KEY_SCOPE):
                 self.keys.followed = self.history.loaded_metadata
                 await self._assign_scopes()
@@ -85,6 +95,7 @@ class IdempotencyKeySwitch:
         if not self._can_skip_read(partitions):
             await self.backup.read_metadata()
         await self._assign_scopes()
+        await self._assign_callback_names()
         wanted = {each: await self._inherit_ranges(each) for each in partitions}
         self._recheck_s = float("-inf")
         if switched := await self._select_switched(wanted):
@@ -106,6 +117,7 @@ class IdempotencyKeySwitch:
             await self._plan_changes([*owned])
         if not self._unstored.keys().isdisjoint(owned):
             self.backup.request_offset_recommit()
+        await self._members.announce()
 
     def build_records(
         self, offsets: Mapping[Partition, PositionToCommit]
@@ -169,27 +181,38 @@ class IdempotencyKeySwitch:
         others = (
             each for each in self.context.topology.subscribed_partitions if each not in ranges
         )
-        if any(has_sharing_owner(metadata, each) for each in others):
+        if held := [each for each in others if has_sharing_owner(metadata, each)]:
+            partition = min(held)
+            self._report_wait(f"the last owner of {partition.topic}[{partition.number}]")
             return {p: at for p, at in ranges.items() if not at.is_open}
         shared = {p: at for p, at in ranges.items() if at.is_open}
-        return shared if shared and not role.other and await self._are_members_current() else {}
+        if shared and role.other:
+            action = "run 'onceflow upgrade finish' when you no longer need a rollback"
+            self._report_wait(f"the blue/green upgrade with {role.other}", action)
+            return {}
+        return shared if shared and await self._are_members_current() else {}
 
     async def _are_members_current(self) -> bool:
-        """Return whether no member of the group shares its keys, as far as claims cannot show it.
-
-        A member without partitions has made no claim, so only a default client id speaks for it.
-        """
+        """Return whether no member of the group shares its keys, which claims cannot show."""
         if env.monotonic() < self._recheck_s:
             return False
-        group = await self.clients.features.describe_group(self.context.app.conf.id)
-        is_current = all(
-            not each.client_id.startswith(SHARING_CLIENT_ID)
-            and (each.partitions or _DEFAULT_CLIENT_ID.match(each.client_id))
-            for each in (group.members if group else ())
-        )
-        if not is_current:
+        if others := await self._members.list_others():
             self._recheck_s = env.monotonic() + _MEMBERS_RECHECK_S
-        return is_current
+            self._report_wait(f"the workers {', '.join(others)}")
+        return not others
+
+    def _report_wait(
+        self, waiting_for: str, action: str = "upgrade or stop the remaining workers of 0.6.0"
+    ) -> None:
+        if self.keys.has_issued_shared_key and action not in self._reported_actions:
+            self._reported_actions.add(action)
+            log.warning(
+                LogEvent.KEY_SWITCH_POSTPONED,
+                waiting_for=waiting_for,
+                meaning="agents and applications still get the same idempotency key for a record, "
+                "as in 0.6.0, so a service that two of them call ignores the second call",
+                action=action,
+            )
 
     async def _switch_at_end(
         self, ranges: Mapping[Partition, KeyRanges]
@@ -226,6 +249,19 @@ class IdempotencyKeySwitch:
         for name, scope in scopes.items():
             if store.get(kinds.KEY_SCOPE, name) != scope:
                 store.put(kinds.KEY_SCOPE, name, scope)
+
+    async def _assign_callback_names(self) -> None:
+        store = self.backup.store
+        names = find_callback_names(store.snapshot)
+        if find_history(store.snapshot) is None and self.history.found is not UNRECORDED_APP:
+            origin = await self._read_origin()
+            tables = self.state_registry.list_state_sources()
+            changelogs = {str(each.name): str(each.changelog_topic_name) for each in tables}
+            sources = match_changelogs(origin, changelogs, self.context.settings.old_names)
+            names = names or inherit_callback_names(origin, sources)
+        self.keys.callback_names = names
+        if names != (store.get(kinds.CALLBACK_NAMES) or {}):
+            store.put(kinds.CALLBACK_NAMES, None, names or None)
 
     async def _read_origin(self) -> MetadataRecords:
         """Return the records of the application that this one replaces or copies, if any."""

@@ -133,6 +133,7 @@ class UpgradeRoleWatcher:
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
         self.key_switch = IdempotencyKeySwitch(
+            state_registry=self.state_registry,
             context=self.context,
             clients=self.clients,
             backup=self.offset_backup,

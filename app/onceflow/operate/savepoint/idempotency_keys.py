@@ -1,4 +1,4 @@
-"""Preserves the idempotency keys of agents in key order; see `engine.calls.earlier_offsets`."""
+"""Preserves idempotency keys across a restore; see `earlier_offsets` and `callback_names`."""
 
 from __future__ import annotations
 
@@ -18,14 +18,18 @@ from onceflow.engine.calls.earlier_offsets import (
 from onceflow.engine.clients.record_id_prefixes import set_record_id_prefixes
 from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.callback_names import find_callback_names, inherit_callback_names
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
+from onceflow.engine.metadata.key_ranges import has_any_sharing_owner
+from onceflow.engine.metadata.stored_facts import find_history
 from onceflow.errors import OnceflowError, Unreachable
-from onceflow.ids import Partition, is_same_topic
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition, is_same_topic
 from onceflow.kafka.changelog_reader import ReaderPool, read_to_end
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.limits import ADMIN_S_MAX, TRANSACTION_ROWS_MAX
 from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.replay.finished_records import list_key_orders
+from onceflow.operate.savepoint.manifest import InputKind
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestorePlan
 from onceflow.operate.savepoint.sources import SavepointSources, fetch_latest_offsets
 
@@ -76,8 +80,37 @@ def find_topics_with_new_keys(runtime: EngineRuntime, plan: RestorePlan) -> list
         if plan.state.bounds[partition].low <= (at.saved.end or 0)
     }
     sources = OffsetSource.ANCHOR, OffsetSource.END
+    moved = {p.topic for p, at in plan.inputs.items() if at.source in sources and p not in kept}
+    # An agent that was renamed, or has gained or lost key order, gets its records another way.
+    added = pending - {each.topic for each in plan.inputs}
+    saved = plan.savepoint.manifest.inputs
+    removed = {each.topic for each in saved if each.kind is InputKind.INTERNAL} - plan.topics.keys()
+    return sorted(e for e in moved | added | removed if not e.endswith(EMPTY_TOPIC_SUFFIXES))
+
+
+def _inherit_callback_names(plan: RestorePlan) -> dict[str, str]:
+    # Since the cut, the saved application has had the names that it has now.
+    is_own = plan.is_same_app_id and find_history(plan.state.metadata) is not None
+    present = plan.state.metadata if is_own else plan.original
+    return inherit_callback_names(present or plan.savepoint.manifest.metadata, plan.changelogs)
+
+
+def choose_callback_names(plan: RestorePlan) -> dict[str, str]:
+    """Return the saved application's names, unless the target may have made calls under others."""
+    target = plan.state.metadata
+    is_used = target.scan(kinds.WORKER) or has_any_sharing_owner(target)
+    return find_callback_names(target) if is_used else _inherit_callback_names(plan)
+
+
+def find_callbacks_with_new_keys(runtime: EngineRuntime, plan: RestorePlan) -> list[str]:
+    """Return the tables whose windows and timers get other idempotency keys than before."""
+    before = _inherit_callback_names(plan)
+    after = choose_callback_names(plan)
     return sorted(
-        {p.topic for p, at in plan.inputs.items() if at.source in sources and p not in kept}
+        str(each.name)
+        for each in runtime.state_registry.list_tables()
+        if (name := str(each.changelog_topic_name)) in plan.changelogs
+        if each.closes_windows() and before.get(name) != after.get(name)
     )
 
 

@@ -47,6 +47,7 @@ from onceflow.operate.replay.finished_records import list_key_orders
 from onceflow.operate.reset.planning import plan_reset
 from onceflow.operate.savepoint.files import Savepoint
 from onceflow.operate.savepoint.idempotency_keys import (
+    find_callbacks_with_new_keys,
     find_topics_with_new_keys,
     iter_earlier_offset_rows,
 )
@@ -192,6 +193,12 @@ def _iter_effect_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator
         yield (
             f"The records of {', '.join(moved)} get new idempotency keys. A service cannot "
             "recognize those that it has received since the cut."
+        )
+    if tables := find_callbacks_with_new_keys(runtime, plan):
+        yield (
+            f"The windows and timers of {', '.join(tables)} get new idempotency keys. A service "
+            "cannot recognize the calls that it has received since the cut. To keep the keys, "
+            "restore under an application id that has never run."
         )
     sinks = [e.called for e in describe_topology(runtime).sinks if e.delivery == "two_phase"]
     if sinks and not plan.is_same_cluster:

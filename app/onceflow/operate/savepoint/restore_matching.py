@@ -61,6 +61,7 @@ async def match_tables_and_topics(runtime: EngineRuntime, plan: RestorePlan) -> 
     own = build_table_definitions(runtime.context, runtime.state_registry)
     for old, new in plan.tables.items():
         _check_definition(plan, old, own[new])
+        plan.changelogs[own[new].changelog] = manifest.tables[old].definition.changelog
     _check_changelog_owners(runtime, plan, own)
 
 

@@ -24,6 +24,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import ReaderPool
 from onceflow.operate.reset.planning import release_marker
 from onceflow.operate.savepoint.anchors import iter_hashed_records
+from onceflow.operate.savepoint.idempotency_keys import choose_callback_names
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestoredInput, RestorePlan
 from onceflow.operate.savepoint.restore_records import RecordAdapter
 from onceflow.operate.stopped_app.lockout_plan import PreservedOffsetMetadata
@@ -94,6 +95,9 @@ def iter_metadata_records(
     # The original may have switched its idempotency keys since the cut.
     yield from iter_restored_range_records(plan.original, plan.state.metadata)
     yield from iter_restored_scope_records(plan.original, plan.state.metadata, plan.new_names)
+    names = choose_callback_names(plan) or None
+    if names != plan.state.metadata.get(kinds.CALLBACK_NAMES):
+        yield kinds.CALLBACK_NAMES.encode(None, names)
     if not plan.is_same_cluster:  # The old cluster may have had further inputs after the cut.
         yield from iter_first_id_records(UNKNOWN_FIRST_IDS, plan.state.metadata)
     for partition, at in _list_unfinished_loads(plan).items():

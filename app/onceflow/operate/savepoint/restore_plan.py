@@ -82,6 +82,7 @@ class RestorePlan:
 
     Attributes:
         tables, topics: Map the names in the savepoint to those in the application.
+        changelogs: Maps the changelogs of those tables in the application to the saved ones.
         foreign_tables: The global tables that another program writes. They stay as they are.
         counts: The partition counts of the inputs and changelogs, including missing ones.
         topic_ids: The ids of those that exist.
@@ -101,6 +102,7 @@ class RestorePlan:
     warnings: list[str] = field(default_factory=list[str])
     tables: dict[str, str] = field(default_factory=dict[str, str])
     topics: dict[str, str] = field(default_factory=dict[str, str])
+    changelogs: dict[str, str] = field(default_factory=dict[str, str])
     foreign_tables: set[str] = field(default_factory=set[str])
     counts: dict[str, int] = field(default_factory=dict[str, int])
     topic_ids: dict[str, str] = field(default_factory=dict[str, str])

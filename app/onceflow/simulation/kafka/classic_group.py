@@ -94,6 +94,8 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
             self._add_member(member)
         else:
             member = self._require_member(member_id, subscription.instance_id)
+            # Kafka never updates the client id, not even when a static member is replaced.
+            subscription = subscription._replace(client_id=member.subscription.client_id)
             is_completing = self._state is ConsumerGroupState.COMPLETING_REBALANCING
             is_unchanged = is_completing and member.subscription == subscription
             member.subscription = subscription
@@ -200,6 +202,7 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
             del self.members[former.member_id]
             # The partitions are inherited even if the subscriptions differ.
             member.partitions = former.partitions
+            member.subscription = subscription._replace(client_id=former.subscription.client_id)
         self._add_member(member)
         return member, former is not None and self._state is ConsumerGroupState.STABLE
 

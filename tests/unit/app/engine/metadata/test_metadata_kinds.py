@@ -59,6 +59,8 @@ EXAMPLES = {
     "KEY_RANGES": (P, values.KeyRanges("id", (0, 7))),
     "KEY_PROGRESS": (P, ("id", 9)),
     "KEY_SCOPE": ("shop.bill", values.KeyScope("shop", "shop.bill", ("a",), ("shop.charge",))),
+    "KEY_MEMBER": ("pay-0", "pay-0-1f"),
+    "CALLBACK_NAMES": (None, {"b-t-changelog": "a-t-changelog"}),
     "GROWTH": (("a", 2), TOPIC),
     "PATTERNS": (None, [("a.*", 32)]),
     "PATTERN_TOPIC": ("a", values.PatternTopic("id", 5)),
