@@ -142,6 +142,28 @@ def ambiguous_rename(shop):
     return "whether it is a or b under a new name" in str(refusals), refused, shop.count()
 
 
+def rename_of_an_agent_that_closes_sessions(shop):
+    def declare(app, *, name):
+        async def bill(_key, payment):
+            shop.keys["bill", payment].add(faust.current_event().idempotency_key())
+
+        table = app.Table("visits", default=int, on_window_close=bill)
+        visits = table.session(60, grace=0, merge=max)
+
+        @app.agent(app.topic("payments", key_type=str, value_serializer="json"), name=name)
+        async def visit(stream):
+            async for customer, payment in stream.items():
+                visits[customer] = payment
+                visits[customer].close()
+
+    for name in ("visit", "check_out"):
+        shop.start(1, declare, {}, name=name)
+        shop.pay()
+        shop.stop()
+        shop.rewind()
+    return shop.count()
+
+
 def later_version(shop):
     shop.run(charge="charge")
     shop.pretend_shared_keys()

@@ -20,6 +20,7 @@ def test_agents_have_their_own_keys_and_keep_them_under_new_names():
         two_agents_and_two_applications=(3, 3, 3),
         renames=(8, 8, 8),
         renames_with_keys_per_agent=((8, 8, 8), ["payments-0-3-0-a.y"]),
+        rename_of_an_agent_that_closes_sessions=(2, 2, 2),
         ambiguous_rename=(True, (2, 2, 2), (8, 8, 8)),
     )
 

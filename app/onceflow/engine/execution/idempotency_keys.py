@@ -77,6 +77,11 @@ class IdempotencyKeyScopes:
         """Return what ``per_agent=True`` appends to a shared key."""
         return f"-{quote(self._get_scope(agent).agent)}"  # An HTTP header must be ASCII.
 
+    def get_first_name(self, agent: str) -> str:
+        """Return the name that stands for an agent in the keys of the sessions that it closes."""
+        scope = (self._scopes or {}).get(agent)
+        return agent if scope is None else scope.agent
+
     def _get_ranges(self, topic: str, number: int) -> KeyRanges:
         own, followed = self._ranges_read_from
         if own is not self._store.snapshot or followed is not self.followed:

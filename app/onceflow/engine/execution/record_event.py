@@ -305,7 +305,9 @@ class RecordEvent(Event, Generic[V_co]):
         """Return an id for the next session that the record closes. A retry gets the same id."""
         self.closed_count += 1
         record_id = self._format_record_id(self._find_origin())
-        return f" {self.channel.get_owner()} {record_id} {self.closed_count}".encode()
+        keys = get_component_registry(self.app)[IdempotencyKeyScopes]
+        agent = keys.get_first_name(self.channel.get_owner())
+        return f" {agent} {record_id} {self.closed_count}".encode()
 
     def _build_key(self, origin: tuple[int, int], call: str, agent: str, *, per_agent: bool) -> str:
         keys = get_component_registry(self.app)[IdempotencyKeyScopes]
