@@ -79,18 +79,14 @@ def draw_design(rng: Random) -> Design:
         options |= {"concurrency": slots, "in_order": "key"}
     if style.startswith(("ahead", "key order")):
         options |= {"call_timeout_s": TIMEOUT_S, "rate_limit": rng.choice((None, 2, 20))}
-    # A callback that hangs stops the worker.
-    outage_errors, bad_errors = (
-        [each for each in errors if each != "hang" or not style.startswith("callback")]
-        for errors in (OUTAGES, BAD_RECORDS)
-    )
-    if style.startswith("callback"):  # So does one whose error is no outage.
+    bad_errors = BAD_RECORDS
+    if style.startswith("callback"):  # An error that is no outage stops the worker.
         bad_errors = [each for each in bad_errors if each not in {"too large", "400"}]
     outages, end_s = [], 0.0
     for _ in range(rng.choice((1, 1, 2))):
         start_s = end_s + rng.choice((0, 0.3, 4, 20)) * rng.random()
         lasts_s = rng.choice((3, 20, 50, 110, 250, 400))
-        outages.append(Outage(rng.choice(outage_errors), rng.choice(PATTERNS), start_s, lasts_s))
+        outages.append(Outage(rng.choice(OUTAGES), rng.choice(PATTERNS), start_s, lasts_s))
         end_s = start_s + lasts_s
     backlog = rng.choice((4, 20))
     arrivals_s = (*[0.0] * backlog, *sorted(rng.uniform(0, end_s) for _ in range(6)))

@@ -27,6 +27,7 @@ from onceflow.engine.delivery.paused_partitions import Pause, TableCallbacks
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.ordering.on_demand_poller import OnDemandPoller
 from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.environment import env
 from onceflow.ids import MIN_OFFSET, Partition, TaskId
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import RETRY_BACKOFF_S_MAX
@@ -126,8 +127,15 @@ class CallbackPauser(EpochListener):
         self.pause_callback(batch.callback, for_s)
 
     def pause_callback(self, batch: CallbackBatch, for_s: float) -> None:
-        """Pause a callback for a backoff. The caller must abort the transaction."""
+        """Pause a callback for a backoff. The caller must abort the transaction.
+
+        A slow attempt holds up the whole worker. So the pause has room for such an attempt of each
+        paused task, and as long again for the other work.
+        """
         table = batch.table
+        if batch.suspended_s is not None and self.context.mode.outage_failures_max is None:
+            turns = 1 + len({each.number for each in self.paused.callbacks})
+            for_s = max(for_s, turns * (env.monotonic() - batch.suspended_s))
         self._failed_tables[table.name] = table.partition_count
         if TableCallbacks(batch.number, table.name) not in self.paused.callbacks:
             task = TaskId(table.partition_count, batch.number)

@@ -13,6 +13,7 @@ callback then runs again, and its row is recognized by its `CallbackRowId`.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -153,7 +154,8 @@ class CallbackRowWriter(EpochListener):
         times_ms = callback.run.kafka_timestamps
         is_wall = callback.table.kind.time_source is ExpiryTimeSource.WALL
         call = partition, callback.entry_id, None if is_wall else times_ms[0]
-        until_s = begun_s + self.failures.context.settings.record_timeout_s * _FUNCTION_SHARE
+        timeout_s = self.failures.context.settings.record_timeout_s
+        until_s = begun_s + timeout_s * _FUNCTION_SHARE
         for index, row in enumerate(rows):
             if agent.has_function_sinks and env.monotonic() > until_s:
                 log.warning(
@@ -175,7 +177,7 @@ class CallbackRowWriter(EpochListener):
             token = current_event_ref.set(CurrentRecordWeakRef(record))
             try:
                 is_awaited = row_id in self._awaited
-                await self._write_row(agent, batch, record)
+                await self._write_row(agent, batch, record, begun_s + timeout_s)
                 if record.held_values:
                     record.held_values.store_changes(record)
                 if is_awaited:
@@ -190,7 +192,7 @@ class CallbackRowWriter(EpochListener):
         return ()
 
     async def _write_row(
-        self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent
+        self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent, deadline_s: float
     ) -> None:
         if (known := self._find_failure(batch)) and known.is_exhausted:
             self._apply_failure_action(batch, record, known.error)
@@ -203,7 +205,7 @@ class CallbackRowWriter(EpochListener):
             sinks = [*agent.participants, *agent.outbox_sinks]
             if left := self.dispatcher.try_add(sinks, record.value, reader):
                 await self.dispatcher.add(left, record.value, reader, skips=True)
-            await self._call_functions(agent, batch, record, reader)
+            await self._call_functions(agent, batch, record, reader, deadline_s)
         except Exception as error:
             if batch.attempt_id is not self.failures.gate.attempt_id:
                 raise
@@ -224,16 +226,24 @@ class CallbackRowWriter(EpochListener):
             self.callbacks.has_new_failure = True
 
     async def _call_functions(
-        self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent, reader: StreamReader
+        self,
+        agent: RowsAgent,
+        batch: CallbackRowBatch,
+        record: RecordEvent,
+        reader: StreamReader,
+        deadline_s: float,
     ) -> None:
         """Pass a row to the remaining sinks. A success is evidence against the failing rows."""
+        sending = agent.send_to_faust_sinks(record.value, reader)
+        if agent.has_function_sinks:
+            sending = asyncio.wait_for(sending, deadline_s - env.monotonic())
         observer = self._observers.get(agent.name)
         if observer is None or not observer.has_failures:
-            await agent.send_to_faust_sinks(record.value, reader)
+            await sending
             return
         call = observer.begin(batch.row_id)
         try:
-            await agent.send_to_faust_sinks(record.value, reader)
+            await sending
             observer.end(call, has_succeeded=True)
         except Exception as error:
             observer.fail(call, error)

@@ -76,6 +76,9 @@ NO_TIMESTAMP = -1
 
 _FINISHED = object()
 
+_TIMEOUT_SHARE_WITH_SINKS: Final = 1.1
+"""A function in ``sink=`` times out before its callback, so that only its row fails."""
+
 _CHAINED_CLOSINGS_MAX: Final = 1_000
 """How often in a row a closed session's callback may close another. A longer chain is a loop."""
 
@@ -124,9 +127,10 @@ class CallbackBatch(InFlightBatch):
     The record has no real offset. ``due_ms`` is the time at which the callback became due.
     ``prepare_tables`` must be called before the callback first uses a table. ``entry_id`` tells
     the window or timer from others of its table partition that have the same time.
+    ``suspended_s`` is when the callback first waited for something.
     """
 
-    __slots__ = ("_arguments", "due_ms", "entry_id", "prepare_tables", "table")
+    __slots__ = ("_arguments", "due_ms", "entry_id", "prepare_tables", "suspended_s", "table")
 
     def __init__(
         self,
@@ -143,6 +147,7 @@ class CallbackBatch(InFlightBatch):
         self.table = table
         self._arguments = arguments
         self.entry_id = arguments.text + arguments.closing_id
+        self.suspended_s: float | None = None
 
     def get_callback_entry(self) -> tuple[StoredTable, Any]:
         key = self._arguments.key
@@ -208,6 +213,8 @@ class FailedCallbackTracker(EpochListener):
         try_wait: returns whether a failed callback waits for a service, and pauses it if so.
         evidence: tells when such a callback has waited for long enough.
         is_epoch_full: whether the transaction should commit before further callbacks run.
+        last_successes: by table partition, the call before one that waits. The transaction
+            commits after it, or each retry of the waiting call would abort and repeat it.
     """
 
     def __init__(self, paused: AbstractSet[tuple[int, str]]) -> None:
@@ -218,11 +225,19 @@ class FailedCallbackTracker(EpochListener):
         self.failed: set[WindowOrTimerId] = set()
         self.diverted: dict[WindowOrTimerId, BaseException] = {}
         self.evidence = CallbackEvidence()
+        self.last_successes: dict[tuple[int, str], Hashable] = {}
         self._skipped: set[WindowOrTimerId] = set()
 
     def add(self, target: WindowOrTimerId) -> None:
         self.has_new_failure = True
         self.failed.add(target)
+
+    def note_success(self, batch: CallbackBatch) -> None:
+        """End the transaction if the next call of this table partition has failed before."""
+        place = batch.number, batch.table.name
+        if self.last_successes.get(place) == batch.identify_call():
+            del self.last_successes[place]
+            self.is_epoch_full = True
 
     @property
     def should_commit_now(self) -> bool:
@@ -305,6 +320,8 @@ class WindowAndTimerCallbackRunner:
         self._changed = sum([len(part.dirty) for each in closing for part in each.parts.values()])
         self._ttl_tables = [each for each in closing if each.kind.ttl_ms is not None]
         self._sources: dict[TablePartition, tuple[Partition, Any]] = {}
+        self._successes: dict[TablePartition, CallbackBatch] = {}
+        """The last successful call of each table partition."""
 
     def _choose_partition_for_callback(
         self, table: StoredTable, part: TablePartition
@@ -397,6 +414,10 @@ class WindowAndTimerCallbackRunner:
                     current_event_ref.reset(token)
                 if failure is not None or self.gate.oversized:
                     await self._check_outcome(table, arguments, event, failure)
+                else:
+                    self._successes[part] = batch
+                    if self.skipped.last_successes:
+                        self.skipped.note_success(batch)
             if self._ttl_tables and runs_waiting:
                 await self._expire_overwritten_entries()
             if self.gate.closed_sessions.waiting and runs_waiting:
@@ -499,33 +520,30 @@ class WindowAndTimerCallbackRunner:
             return
         action = OversizedResultHandler(self.context, self.sender, table).action
         batch = cast("CallbackBatch", event.batch)
-        # A call that hangs would hold up all output of the worker in every attempt.
         has_hung = self._timeout is not None and self._timeout.expired()
-        is_at_fault = not has_hung and self._is_at_fault(batch, failure)
+        may_wait = not has_hung or self.context.mode.outage_failures_max is None
+        is_at_fault = may_wait and self._is_at_fault(batch, failure)
         if (is_at_fault and action is not OnRetriesExhausted.STOP) or (
             isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER
         ):
             if event.has_no_sends_or_writes:
                 await self._divert(table, arguments, failure)
+                self.skipped.is_epoch_full |= is_at_fault  # A later failure would undo the verdict.
             else:
                 self.skipped.add(target)
                 self.skipped.diverted[target] = failure.with_traceback(None)
                 self.skipped.evidence.forget_finished_calls()
             return
-        if not (has_hung or is_at_fault) and self.skipped.try_wait(batch, failure):
+        if may_wait and not is_at_fault and self.skipped.try_wait(batch, failure):
             self.skipped.has_new_failure = True
+            if before := self._successes.get(table.parts[batch.number]):
+                self.skipped.last_successes[batch.number, table.name] = before.identify_call()
             return
         if self.context.settings.on_error is not OnError.SKIP:
             advice = (
                 "Fix the callback, or set on_error='skip' to skip failed calls and discard their "
                 "effects."
             )
-            if isinstance(failure, TimeoutError) and table.rows is not None:
-                advice = (
-                    "The callback or a function in its sink= may be waiting for a service, and no "
-                    "output of this worker is committed meanwhile. Give such calls a short "
-                    "timeout, or send the rows to an agent that makes the call with ahead=."
-                )
             raise ProcessingError(
                 f"{table.callback} of table {table.name} failed for {arguments.key!r}: "
                 f"{format_error(failure).reason}. The current transaction was not committed, so "
@@ -593,7 +611,9 @@ class WindowAndTimerCallbackRunner:
             waited_for = next(running.__await__(), _FINISHED)
             if waited_for is not _FINISHED:
                 batch.prepare_tables()
-                self._timeout = asyncio.timeout(self.context.settings.record_timeout_s)
+                batch.suspended_s = env.monotonic()
+                share = 1 if table.rows is None else _TIMEOUT_SHARE_WITH_SINKS
+                self._timeout = asyncio.timeout(self.context.settings.record_timeout_s * share)
                 async with self._timeout:
                     await _resume_coroutine(running, waited_for)
             if event.held_values:
