@@ -1,8 +1,8 @@
 """Runs the application's callbacks for closed windows and due timers.
 
 A callback's sends and table writes belong to the current transaction, like those of an agent. If a
-callback raises or times out, no input record can be blamed. The transaction is retried up to
-``retries_max`` times, and then the worker stops. For outages, see `callback_outages`.
+callback raises, no input record can be blamed. The transaction is retried up to ``retries_max``
+times, and then the worker stops. For outages and timeouts, see `callback_outages`.
 
 With ``on_error="skip"``, the failure is logged instead, and the window or timer is deleted. If the
 failed callback has sent or written anything, the transaction is aborted and repeated without that
