@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.engine.clients.size_limit_inheritance import RECORD_BYTES_MAX
 from onceflow.engine.clients.topic_correction import try_set_topic_config
@@ -202,11 +202,14 @@ class QueueRoom:
         return format_alter_command(self.sender.topic_creator.brokers, self._topic, wanted)
 
     def _report(self, partition: Partition, offset: int, size_bytes: int, error: str) -> None:
-        log.error(
-            LogEvent.LATE_RECORD_TOO_LARGE if self.late_topic else LogEvent.DEAD_LETTER_TOO_LARGE,
-            topic=partition.topic,
-            partition=partition.number,
-            offset=offset,
-            error=f"the {self._subject} needs up to {size_bytes} bytes; {error}",
-            action=self._format_command(size_bytes),
-        )
+        keys: dict[str, Any] = {
+            "topic": partition.topic,
+            "partition": partition.number,
+            "offset": offset,
+            "error": f"the {self._subject} needs up to {size_bytes} bytes; {error}",
+            "action": self._format_command(size_bytes),
+        }
+        if self.late_topic:
+            log.error(LogEvent.LATE_RECORD_TOO_LARGE, **keys)
+        else:
+            log.error(LogEvent.DEAD_LETTER_TOO_LARGE, **keys)
