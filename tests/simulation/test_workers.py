@@ -151,17 +151,18 @@ def test_an_outage_costs_no_record_and_a_bad_record_is_no_outage(seeds: int):
     assert {each.seed: each.problems for each in outcomes if each.problems} == {}
 
 
-FAILING_CALLBACKS = {
+FAILING_CALLS = {
     11100038: "the retries of a call repeat the call before it, which uses up the quota",
     11100132: "the next bad timer aborts the dead letter of the first",
     11100099: "a callback hangs",
     11100203: "a function in its sink= hangs",
+    11200155: "after a crash, a record that hangs takes every turn to retry",
 }
 
 
-def test_a_failing_callback_neither_stops_the_worker_nor_undoes_other_calls():
-    outcomes = run_requests({"seed": e, "scenario": "service_failures"} for e in FAILING_CALLBACKS)
-    assert {FAILING_CALLBACKS[each.seed]: each.problems for each in outcomes if each.problems} == {}
+def test_a_failing_call_neither_stops_the_worker_nor_holds_up_other_calls():
+    outcomes = run_requests({"seed": e, "scenario": "service_failures"} for e in FAILING_CALLS)
+    assert {FAILING_CALLS[each.seed]: each.problems for each in outcomes if each.problems} == {}
 
 
 @pytest.mark.parametrize(

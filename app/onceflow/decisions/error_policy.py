@@ -839,7 +839,8 @@ class FailurePolicy:
 
         Before the worker retries a record that may crash the process, it commits an increased
         attempt count in Kafka's offset metadata. From then on, any crash is blamed on that record,
-        even if another record caused it. So the ranges with such a committed count come first.
+        even if another record caused it. So the ranges with such a committed count come first,
+        unless they wait for a service: their retries never end, and would starve all others.
 
         Apart from that, ranges with fewer failed attempts come first.
         """
@@ -847,7 +848,7 @@ class FailurePolicy:
         return sorted(
             firsts,
             key=lambda first: (
-                first[1].recorded is _IsAttemptCountCommitted.NO,
+                first[1].recorded is _IsAttemptCountCommitted.NO or first[1].transient_failures > 0,
                 sum(first[1].attempts.values()) + first[1].transient_failures,
                 first[0],
             ),
