@@ -35,6 +35,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, StrEnum, auto
+from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct, field
@@ -135,6 +136,9 @@ def is_sampled_for_retries(offset: int) -> bool:
 UNLIMITED_RETRIES: Final = 2**63
 """The ``retries_max`` of an agent with ``on_error="wait"``, which retries forever."""
 
+
+_JITTER: Final = 0.2
+"""By how much a delay may differ in either direction, as in Kafka's clients."""
 
 _TEST_BACKOFF_S: Final = 0.01
 
@@ -636,9 +640,12 @@ class FailurePolicy:
     def plan_retry(self, failure: RecordFailure, tried: int) -> AbortAndRetry:
         """Return the decision to retry, with the delay after the failure number ``tried``."""
         options = self.get_options(failure.agent)
-        if options.outage_failures_max and self.is_transient(failure):
+        is_waiting = self.is_transient(failure)
+        if options.outage_failures_max and is_waiting:
             return AbortAndRetry(after_s=_TEST_BACKOFF_S)
-        return AbortAndRetry(after_s=max(compute_backoff_s(options, tried), failure.retry_after_s))
+        call = (failure.partition, failure.offset) if is_waiting else None
+        backoff_s = compute_backoff_s(options, tried, call)
+        return AbortAndRetry(after_s=max(backoff_s, failure.retry_after_s))
 
     def forget_transient_failures(self, committed: Mapping[Partition, Offset]) -> None:
         """Forget the transient errors of records that are committed, or no longer owned."""
@@ -900,8 +907,17 @@ def without_retries(options: FailureOptions) -> FailureOptions:
     return replace(options, retries_max=0)
 
 
-def compute_backoff_s(options: FailureOptions, tried: int) -> float:
-    return min(options.backoff_s * 2 ** min(tried - 1, 32), options.backoff_s_max)
+def compute_backoff_s(options: FailureOptions, tried: int, waiting_call: object = None) -> float:
+    """Return the delay after the failure number ``tried``.
+
+    The longest delay has jitter for a call that waits for a service. In a fixed order, a bad
+    record could take the quota just before a healthy one in every round, and so get it blamed.
+    """
+    backoff_s = options.backoff_s * 2 ** min(tried - 1, 32)
+    if backoff_s < options.backoff_s_max or waiting_call is None:
+        return min(backoff_s, options.backoff_s_max)
+    share = sha256(repr((waiting_call, tried)).encode()).digest()[0] / 255
+    return options.backoff_s_max * (1 + _JITTER * (2 * share - 1))
 
 
 STOP_ADVICE = (

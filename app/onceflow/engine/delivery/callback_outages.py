@@ -48,7 +48,8 @@ class CallbackOutages:
         failures = before + 1 if env.monotonic() < ends_s else 1
         after_s = 0.0
         if context.mode.outage_failures_max is None:
-            backoff_s = compute_backoff_s(resolve_failure_options(context.settings), failures)
+            options = resolve_failure_options(context.settings)
+            backoff_s = compute_backoff_s(options, failures, place)
             after_s = max(backoff_s, read_retry_after_s(error))
         elif failures > context.mode.outage_failures_max:
             return False
