@@ -158,6 +158,7 @@ FAILING_CALLS = {
     11100203: "a function in its sink= hangs",
     11200155: "after a crash, a record that hangs takes every turn to retry",
     11300054: "without jitter, a bad record always takes the quota before a healthy one",
+    11400968: "the retries of callbacks that hang leave no time for a commit",
 }
 
 

@@ -79,6 +79,7 @@ class CallbackPauser(EpochListener):
         self._failed_tables: dict[str, int] = {}
         """The tables with a failure in this transaction, and their partition counts."""
         self._yields: dict[str, _Yield] = {}
+        self._turns_end_s = float("-inf")
         self._markers = EndOffsetTracker(self.clients)
         self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
 
@@ -129,17 +130,25 @@ class CallbackPauser(EpochListener):
     def pause_callback(self, batch: CallbackBatch, for_s: float) -> None:
         """Pause a callback for a backoff. The caller must abort the transaction.
 
-        A slow attempt holds up the whole worker. So the pause has room for such an attempt of each
-        paused task, and as long again for the other work.
+        A slow attempt holds up the whole worker. So retries take turns, and leave as much time
+        between them for other work.
         """
         table = batch.table
-        if batch.suspended_s is not None and self.context.mode.outage_failures_max is None:
-            turns = 1 + len({each.number for each in self.paused.callbacks})
-            for_s = max(for_s, turns * (env.monotonic() - batch.suspended_s))
         self._failed_tables[table.name] = table.partition_count
         if TableCallbacks(batch.number, table.name) not in self.paused.callbacks:
             task = TaskId(table.partition_count, batch.number)
+            for_s = max(for_s, self._reserve_turn_s(batch))
             self.paused.pause_for(self.build_table_pause(task, table.name), for_s)
+
+    def _reserve_turn_s(self, batch: CallbackBatch) -> float:
+        """Return the time until the turn of a failed callback's retry."""
+        if batch.suspended_s is None or self.context.mode.outage_failures_max is not None:
+            return 0.0
+        now_s = env.monotonic()
+        attempt_s = now_s - batch.suspended_s
+        turn_s = max(now_s, self._turns_end_s) + attempt_s
+        self._turns_end_s = turn_s + attempt_s
+        return turn_s - now_s
 
     async def take_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
         """Pause the callbacks of the new tasks until they can overtake no older row."""
