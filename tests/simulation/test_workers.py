@@ -153,6 +153,7 @@ def test_an_outage_costs_no_record_and_a_bad_record_is_no_outage(seeds: int):
 
 FAILING_CALLS = {
     11100038: "the retries of a call repeat the call before it, which uses up the quota",
+    11500367: "so do the retries of a row",
     11100132: "the next bad timer aborts the dead letter of the first",
     11100099: "a callback hangs",
     11100203: "a function in its sink= hangs",

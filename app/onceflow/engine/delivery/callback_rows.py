@@ -223,7 +223,7 @@ class CallbackRowWriter(EpochListener):
                     del self._failed[batch.row_id]  # After an abort, the row may fit.
                 self._apply_failure_action(batch, record, error)
                 return
-            self.callbacks.has_new_failure = True
+            self.callbacks.note_retry(batch.callback)
 
     async def _call_functions(
         self,

@@ -213,8 +213,9 @@ class FailedCallbackTracker(EpochListener):
         try_wait: returns whether a failed callback waits for a service, and pauses it if so.
         evidence: tells when such a callback has waited for long enough.
         is_epoch_full: whether the transaction should commit before further callbacks run.
-        last_successes: by table partition, the call before one that waits. The transaction
-            commits after it, or each retry of the waiting call would abort and repeat it.
+        last_calls: this transaction's latest finished call of each table partition.
+        predecessors: by table partition, the call before one that waits. The transaction commits
+            after it, or each retry of the waiting call would abort and repeat it.
     """
 
     def __init__(self, paused: AbstractSet[tuple[int, str]]) -> None:
@@ -225,19 +226,23 @@ class FailedCallbackTracker(EpochListener):
         self.failed: set[WindowOrTimerId] = set()
         self.diverted: dict[WindowOrTimerId, BaseException] = {}
         self.evidence = CallbackEvidence()
-        self.last_successes: dict[tuple[int, str], Hashable] = {}
+        self.last_calls: dict[tuple[int, str], CallbackBatch] = {}
+        self.predecessors: dict[tuple[int, str], Hashable] = {}
         self._skipped: set[WindowOrTimerId] = set()
 
     def add(self, target: WindowOrTimerId) -> None:
         self.has_new_failure = True
         self.failed.add(target)
 
-    def note_success(self, batch: CallbackBatch) -> None:
-        """End the transaction if the next call of this table partition has failed before."""
+    def note_retry(self, batch: CallbackBatch) -> None:
+        """Have the transaction aborted, because a call or one of its rows is to be retried."""
+        self.has_new_failure = True
         place = batch.number, batch.table.name
-        if self.last_successes.get(place) == batch.identify_call():
-            del self.last_successes[place]
-            self.is_epoch_full = True
+        if (before := self.last_calls.get(place)) is not None:
+            self.predecessors[place] = before.identify_call()
+
+    def precedes_retry(self, batch: CallbackBatch) -> bool:
+        return self.predecessors.get((batch.number, batch.table.name)) == batch.identify_call()
 
     @property
     def should_commit_now(self) -> bool:
@@ -268,6 +273,10 @@ class FailedCallbackTracker(EpochListener):
         for target in self._skipped:
             self.diverted.pop(target, None)
         self._skipped.clear()
+        for place, batch in self.last_calls.items():
+            if self.predecessors and self.precedes_retry(batch):
+                del self.predecessors[place]
+        self.last_calls.clear()
         if self.evidence.observers:
             self.evidence.forget_finished_calls()
         self.ran_out_of_time = self.is_epoch_full = False
@@ -277,6 +286,7 @@ class FailedCallbackTracker(EpochListener):
         del ended
         self.has_new_failure = self.is_epoch_full = False
         self._skipped.clear()
+        self.last_calls.clear()
 
 
 class WindowAndTimerCallbackRunner:
@@ -320,8 +330,6 @@ class WindowAndTimerCallbackRunner:
         self._changed = sum([len(part.dirty) for each in closing for part in each.parts.values()])
         self._ttl_tables = [each for each in closing if each.kind.ttl_ms is not None]
         self._sources: dict[TablePartition, tuple[Partition, Any]] = {}
-        self._successes: dict[TablePartition, CallbackBatch] = {}
-        """The last successful call of each table partition."""
 
     def _choose_partition_for_callback(
         self, table: StoredTable, part: TablePartition
@@ -415,9 +423,9 @@ class WindowAndTimerCallbackRunner:
                 if failure is not None or self.gate.oversized:
                     await self._check_outcome(table, arguments, event, failure)
                 else:
-                    self._successes[part] = batch
-                    if self.skipped.last_successes:
-                        self.skipped.note_success(batch)
+                    self.skipped.last_calls[part.number, table.name] = batch
+                    if self.skipped.predecessors and self.skipped.precedes_retry(batch):
+                        self.skipped.is_epoch_full = True
             if self._ttl_tables and runs_waiting:
                 await self._expire_overwritten_entries()
             if self.gate.closed_sessions.waiting and runs_waiting:
@@ -535,9 +543,7 @@ class WindowAndTimerCallbackRunner:
                 self.skipped.evidence.forget_finished_calls()
             return
         if may_wait and not is_at_fault and self.skipped.try_wait(batch, failure):
-            self.skipped.has_new_failure = True
-            if before := self._successes.get(table.parts[batch.number]):
-                self.skipped.last_successes[batch.number, table.name] = before.identify_call()
+            self.skipped.note_retry(batch)
             return
         if self.context.settings.on_error is not OnError.SKIP:
             advice = (

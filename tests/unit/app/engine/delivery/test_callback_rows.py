@@ -153,17 +153,19 @@ async def test_slow_functions_get_the_remaining_rows_outside_the_callback(
     assert "callback_rows_deferred" in caplog.text
 
 
-async def test_the_timeout_of_a_function_names_the_sink_and_advises_no_skip(tmp_path, caplog):
-    hangs = [True]
+@pytest.mark.parametrize(("hangs", "dead_letters"), [(1, 0), (2, 1)])
+async def test_a_function_that_hangs_fails_only_its_row(tmp_path, hangs, dead_letters):
+    attempts = []
 
     async def notify(row):
-        if row == {"word": "x"} and hangs:
-            hangs.clear()
-            await asyncio.Event().wait()
+        if row == {"word": "x"}:
+            attempts.append(row)
+            if len(attempts) <= hangs:
+                await asyncio.Event().wait()
 
-    assert await run(build_app([notify], "x", record_timeout_s=1), tmp_path) == []
-    assert "a function in its sink= may be waiting" in caplog.text
-    assert "on_error='skip'" not in caplog.text
+    letters = await run(build_app([notify], "x", record_timeout_s=1, retries_max=1), tmp_path)
+    assert len(letters) == dead_letters
+    assert len(attempts) == 2
 
 
 async def test_a_replayed_row_reaches_the_sink(tmp_path, path):
