@@ -135,6 +135,8 @@ async def test_no_record_overtakes_callbacks_for_a_commit(tmp_path, monkeypatch,
         async with TopologyDriver(app, tmp_path) as driver:
             for at_s in times_s:
                 await driver.feed("orders", at_s, key="a", timestamp=START_S + at_s)
+            if is_lasting:  # A commit of the driver could come first, and let the reader catch up.
+                await until(lambda: get_runtime(app).context.diagnostics.found)
             await driver.finish()
     assert [int(each.value) for each in driver.outputs("alarms")] == times_s * (not is_lasting)
     assert len(attempts) > 1
