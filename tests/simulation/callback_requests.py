@@ -52,7 +52,13 @@ def _feed(simulation, pause_s):
 
 
 def _run(simulation, seed, behavior):
+    def note_stall(record):
+        if record.getMessage().startswith("stands_still"):
+            simulation.report_problem("stall", "the worker waits and alerts")
+
     rng = Random(seed)
+    if behavior == "hangs":
+        simulation.on_log.append(note_stall)
     for topic in ("orders", "requests", "results"):
         simulation.kafka.create_topic(topic, 2)
     workers = rng.choice((1, 2)) if behavior == "reads" else 1

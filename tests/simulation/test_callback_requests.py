@@ -1,7 +1,5 @@
 """A callback may ask an agent of its own application, which must only read."""
 
-import re
-
 import pytest
 
 from onceflow.simulation.runner import run_in_subprocesses
@@ -16,13 +14,13 @@ def test_every_timer_gets_its_reply_and_counts_once(seeds):
         assert found == {"results": [*range(0, 2 * ORDERS, 2)], "problems": []}, request
 
 
-def test_an_answering_agent_that_writes_or_hangs_stops_the_worker_with_the_cause():
-    # After an abort, the request may hang as an ordinary record before the callback runs again.
-    causes = {
-        "writes": "A write to table counts happened while",
-        "hangs": "callback|record_timeout_s",
-    }
-    requests = [(seed, behavior) for seed in range(2) for behavior in causes]
-    for request, found in run_in_subprocesses(TARGET, requests):
+@pytest.mark.parametrize(
+    ("behavior", "outcome"),
+    [("writes", "A write to table counts happened while"), ("hangs", "waits and alerts")],
+)
+def test_an_answering_agent_that_writes_stops_the_worker_and_one_that_hangs_is_awaited(
+    behavior, outcome
+):
+    for request, found in run_in_subprocesses(TARGET, [(seed, behavior) for seed in range(2)]):
         assert found["results"] == [], request
-        assert re.search(causes[request[1]], found["problems"][0]), request
+        assert outcome in found["problems"][0], request
