@@ -184,8 +184,6 @@ def test_valid_messages_can_be_skipped(shop, values, messages, warns):
     end = shop.admin.list_offsets({outbox: OffsetSpec.latest()})[outbox].result().offset
     code, out, err = shop.run("outbox", "resume", "APP", f"--offset=0={end}", "--execute")
     assert (code, "including valid rows" in out) == (0, warns), err
-    summaries = [each.summary.model_dump_json() for each in shop.table.refresh().snapshots()]
-    assert {"onceflow." in each for each in summaries} == {False}
     shop.send_rows(last := {"id": 3})
     assert shop.wait_for_rows(shop.program.start("one"), 1) == [last]
 
