@@ -22,6 +22,7 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
+from onceflow.cli.accept_option import complete_accept_options
 from onceflow.cli.console_output import print_message, print_text
 from onceflow.errors import InvariantViolation, OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
@@ -157,7 +158,9 @@ class _LazyCommandGroup(TyperGroup):
 
             advice = advise_on_unknown_name(args[0], COMMANDS, "'onceflow --help'")
             ctx.fail(f"No such command {args[0]!r}. {advice}")
-        return super().resolve_command(ctx, args)
+        # The names that a simulation accepts are the user's own.
+        completed = args if args[0] == "simulate" else complete_accept_options(args)
+        return super().resolve_command(ctx, completed)
 
     def format_commands(self, ctx: object, formatter: Any) -> None:  # noqa: ARG002
         width = max(len(name) for names in _HELP_SECTIONS.values() for name in names)

@@ -1,0 +1,53 @@
+"""The harms that a command can compute before it acts, and the rule that refuses them.
+
+A harm is a wrong result or a loss that the command itself would cause. A command that finds one
+changes nothing, unless the user names it with ``--accept``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from enum import StrEnum, auto
+
+
+class HarmName(StrEnum):
+    """The names that ``--accept`` takes."""
+
+    LOST_INPUT = auto()
+    """State would be rebuilt without records that its input no longer has."""
+    REPEATED_INPUT = auto()
+    """Records would be applied to state that already includes them."""
+    SKIPPED_INPUT = auto()
+    """Records would never be processed."""
+    REPEATED_ROWS = auto()
+    """A sink without a key would get rows again."""
+
+    SUPERSEDED = auto()
+    """A replayed record would replace a newer value of its key."""
+    LATE = auto()
+    """A replayed record would miss its window, which has closed."""
+
+    LOST_DEAD_LETTERS = auto()
+    """Dead letters that were not replayed would be deleted, or could not be replayed any more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Harm:
+    """One harm. ``text`` says in full sentences what would happen, and how to avoid it."""
+
+    name: HarmName
+    text: str
+
+    def format_refusal(self) -> str:
+        return f"{self.text} If that is intended, add --accept {self.name}."
+
+
+def list_refusals(harms: Iterable[Harm], accepted: Collection[str]) -> list[str]:
+    """Return a refusal for each harm whose name the user has not accepted."""
+    return [harm.format_refusal() for harm in harms if harm.name not in accepted]
+
+
+def list_accepted_harms(harms: Iterable[Harm], accepted: Collection[str]) -> list[str]:
+    """Return a line for each harm that the command will cause, because the user has accepted it."""
+    return [f"Accepted {harm.name}: {harm.text}" for harm in harms if harm.name in accepted]
