@@ -7,7 +7,7 @@ raise.
 Terminals execute some control characters. These characters are escaped as in JSON, such as
 ``\u001b`` for the escape character. The escaped text is therefore also valid inside JSON.
 
-The module also formats and parses timestamps and durations.
+The module also formats timestamps and durations, and parses durations.
 """
 
 from __future__ import annotations
@@ -55,9 +55,6 @@ _SURROGATES: Final = re.compile("[\ud800-\udfff]")
 _LINE_ESCAPES: Final = str.maketrans({"\n": r"\n", "\t": r"\t"})
 
 
-_NUMBER: Final = re.compile(r"[0-9]{1,18}")
-"""Matches a timestamp in milliseconds that fits into Kafka's 64 bits."""
-
 _SPAN: Final = re.compile(r"([0-9]{1,18})([smhd])")
 _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
@@ -92,16 +89,6 @@ def format_timestamp(unix_s: float) -> str:
         return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%d %H:%M:%S")
     except OSError, OverflowError, ValueError:
         return f"{unix_s:g} s"
-
-
-def parse_timestamp_ms(text: str) -> int:
-    """Parse Unix milliseconds, or an ISO 8601 time with a time zone."""
-    if _NUMBER.fullmatch(text):
-        return int(text)
-    found = datetime.fromisoformat(text)
-    if found.tzinfo is None:
-        raise ValueError("the time has no time zone")
-    return round(found.timestamp() * 1000)
 
 
 def read_span_ms(text: str) -> int | None:

@@ -333,7 +333,7 @@ def test_parquet_needs_the_unit_of_an_integer(tmp_path, number, unit, expected, 
         sink.open(SCOPE)
         if expected is None:
             for _ in range(2):
-                with pytest.raises(SerializationError, match=r"time_unit=\{'c': 's'\}"):
+                with pytest.raises(SerializationError, match="set the sink's time_unit="):
                     sink.encode(row)
         else:
             Writer(sink).write(row)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.console_output import print_message, print_result
+from onceflow.cli.console_output import format_utc_time, print_message, print_result
 from onceflow.cli.shared_options import (
     ByOption,
     ExecuteOption,
@@ -33,19 +33,8 @@ if TYPE_CHECKING:
     from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterId, DeadLetterQueue
     from onceflow.operate.dlq.redrive import PlannedRedrive
 
-_UNIX_SECONDS_RANGE = range(10**9, 10**10)
-"""The range of numbers that look like a Unix time in seconds rather than in milliseconds.
-
-``dlq replay --time`` expects milliseconds, so it rejects a number in this range. Read as
-milliseconds, such a number would be a time in 1970.
-"""
-
 _FUTURE_MS_MAX = 366 * 86_400_000
-"""How far in the future the value of ``dlq replay --time`` may be, in milliseconds.
-
-A later value is probably a mistake: a timestamp in the wrong unit, or a date written as plain
-digits.
-"""
+"""How far in the future the value of ``dlq replay --time`` may be, in milliseconds."""
 
 app = typer.Typer(
     description="List, inspect, replay and discard dead-letter records.\n\nThe dead-letter queue "
@@ -432,17 +421,14 @@ def _describe_missing(ids: Iterable[str]) -> str:
 
 
 def _check_replay_time_plausible(time_ms: int | None) -> None:
-    """Raise `ConfigError` if the ``--time`` of ``dlq replay`` is probably not in milliseconds.
+    """Raise `ConfigError` if the ``--time`` of ``dlq replay`` is far in the future.
 
-    Typical mistakes are a Unix time in seconds, and a date written as plain digits. A dead-letter
-    record can be replayed only once, so a wrong time could not be corrected later.
+    A dead-letter record can be replayed only once, so a wrong time could not be corrected later.
     """
-    if time_ms is not None and (
-        time_ms in _UNIX_SECONDS_RANGE or time_ms > now_ms() + _FUTURE_MS_MAX
-    ):
+    if time_ms is not None and time_ms > now_ms() + _FUTURE_MS_MAX:
         raise ConfigError(
-            f"--time is {time_ms} ms since 1970, which is in 1970 or far in the future. Nothing "
-            "was sent. Use 'now', an age such as 2h, or ISO 8601 with a time zone."
+            f"--time is {format_utc_time(time_ms)}, which is far in the future. Nothing was sent. "
+            "Use 'now', an age such as 2h, or ISO 8601 with a time zone."
         )
 
 

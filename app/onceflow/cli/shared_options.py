@@ -110,7 +110,7 @@ def now_ms() -> int:
     return int(time.time() * 1000)
 
 
-TIMESTAMP_FORMATS = "now, 2026-01-31T15:00:00Z, milliseconds since 1970, or an age (15m, 2h, 3d)"
+TIMESTAMP_FORMATS = "now, 2026-01-31T15:00:00Z, a Unix time, or an age (15m, 2h, 3d)"
 """Help text that lists the time formats that `parse_time_argument` accepts."""
 
 
@@ -119,12 +119,19 @@ def parse_time_argument(text: str) -> int:
     ago_ms = text_sanitizing.read_span_ms("0s" if text == "now" else text)
     if ago_ms is not None:
         return max(0, now_ms() - ago_ms)
+    return parse_fixed_time_argument(text, TIMESTAMP_FORMATS)
+
+
+def parse_fixed_time_argument(text: str, formats: str) -> int:
+    """Parse a time that is not relative to now. An error recommends ``formats``."""
+    from onceflow.columns.timestamp_parsing import parse_requested_time
+
     try:
-        return text_sanitizing.parse_timestamp_ms(text)
-    except ValueError:
+        # Kafka takes a negative time for the start or the end of a partition.
+        return max(0, parse_requested_time(text, now_ms()))
+    except ValueError as error:
         raise ConfigError(
-            f"{text!r} is not a valid time. Nothing was changed. Use 'now', ISO 8601 with a time "
-            "zone (2026-01-31T15:00:00Z), milliseconds since 1970, or an age (15m, 2h, 3d)."
+            f"{text!r} is not a valid time: {error}. Nothing was changed. Use {formats}."
         ) from None
 
 

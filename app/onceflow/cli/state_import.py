@@ -18,12 +18,13 @@ from onceflow.cli.shared_options import (
     OutputOption,
     now_ms,
     parse_argument_with_regex,
+    parse_fixed_time_argument,
     with_dataclass_options,
 )
 from onceflow.cli.target_app_options import AppPath, BrokerOption
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 from onceflow.errors import ConfigError
-from onceflow.text_sanitizing import parse_timestamp_ms
+from onceflow.text_sanitizing import read_span_ms
 
 if TYPE_CHECKING:
     from onceflow.operate.state_import.start_offsets import ExportEnd
@@ -206,15 +207,16 @@ class ImportCliOptions:
         offsets = dict(map(parse_partition_offset, self.offsets or ()))
         if self.to is None or self.to in ("kept", "earliest"):
             return ExportEnd(ResetStartPosition(self.to) if self.to else None, None, offsets)
-        try:
-            time_ms = parse_timestamp_ms(self.to)
-        except ValueError:
-            time_ms = 0
+        formats = (
+            "the time of the export, such as 2026-01-31T15:00:00Z or a Unix time, or 'kept' or "
+            "'earliest'"
+        )
+        is_relative = self.to in ("now", "latest") or read_span_ms(self.to) is not None
+        time_ms = 0 if is_relative else parse_fixed_time_argument(self.to, formats)
         if not is_plausible_time(time_ms) or time_ms > now_ms():
             raise ConfigError(
                 f"--to {self.to} is not a fixed time in the past, so it could skip records that "
-                "came after the export. Nothing was changed. Give the time of the export with its "
-                "zone, such as 2026-01-31T15:00:00Z, or 'kept' or 'earliest'."
+                f"came after the export. Nothing was changed. Use {formats}."
             )
         return ExportEnd(ResetStartPosition.TIME, time_ms, offsets)
 

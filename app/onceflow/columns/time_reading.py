@@ -8,9 +8,9 @@ that names the sink's argument that resolves it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
@@ -18,7 +18,6 @@ from typing import Any, Final, cast
 
 from onceflow.columns.timestamp_parsing import (
     AmbiguousLocalTimeError,
-    is_plausible_time,
     load_time_zone,
     local_time_to_utc,
     parse_timestamp_text,
@@ -61,15 +60,8 @@ _SPELLINGS: Final = [
 _NUMBER: Final = re.compile(r"-?\d+(?:\.\d*)?(?:[eE]\+?\d\d?)?", re.ASCII)
 _YEAR_LAST: Final = re.compile(r"\d\d?[-/.]\d\d?[-/.][1-9]\d{3}(?!\d)")
 _BELOW_MICROSECONDS: Final = re.compile(r"([.,]\d{6})(\d+)")
+_FORMAT_EXAMPLE: Final = "'%d/%m/%Y %H:%M'"
 _YEAR_DIRECTIVE: Final = re.compile("%[YyGcx]")
-_TEXT_PARTS: Final = re.compile(
-    r"(?:\d{1,4}(?P<mark>[-/.])\d\d?[-/.]\d{1,4}(?P<gap>T|,? )?)?"
-    r"(?P<clock>\d\d?:\d\d(?:(?P<S>:)\d\d(?:(?P<f>[.,])\d+)?)?"
-    r"(?:(?P<p> ?)[AaPp][Mm])?(?:(?P<z> ?)(?:Z|[+-][\d:]+))?)?"
-)
-"""A group that is named after a directive holds the separator before that directive."""
-_TIME_OF_DAY_MS_MIN: Final = 86_400
-"""A unit that gives an earlier time of day is not suggested, because a coarser one fits too."""
 
 
 class TimeKind(Enum):
@@ -157,7 +149,7 @@ def _check_pattern(pattern: str) -> None:
             return
     raise ConfigError(
         f"time_format={pattern!r} is not valid. No records were processed. Use the directives of "
-        "datetime.strptime other than %Z, as in '%d/%m/%Y %H:%M'. A date needs a year."
+        f"datetime.strptime other than %Z, as in {_FORMAT_EXAMPLE}. A date needs a year."
     )
 
 
@@ -237,13 +229,10 @@ class TimeReader:
             raise UnknownSpellingError(
                 f"it matches neither time_format={self.pattern!r} nor ISO 8601"
             )
+        advice = f"set the sink's time_format= to its strptime format, as in {_FORMAT_EXAMPLE}"
         if _YEAR_LAST.match(text):
-            raise ValueError(
-                _LazyMessage("the order of day and month is unknown", self._advise_for_text, text)
-            )
-        raise UnknownSpellingError(
-            _LazyMessage("it is not in ISO 8601 form", self._advise_for_text, text)
-        )
+            raise ValueError(f"the order of day and month is unknown; {advice}")
+        raise UnknownSpellingError(f"it is not in ISO 8601 form; {advice}")
 
     def _match_pattern(self, text: str) -> date | time | None:
         if self.pattern is None:
@@ -267,7 +256,8 @@ class TimeReader:
             return written
         if self.unit is None:
             raise ValueError(
-                _LazyMessage("the unit of the number is unknown", self._advise_for_number, number)
+                "the unit of the number is unknown; set the sink's time_unit= "
+                f"({', '.join(UNIT_NS)}), or time_format= if it is a date written as digits"
             )
         try:
             span = timedelta(microseconds=_count_nanoseconds(number, self.unit) // 1000)
@@ -323,67 +313,9 @@ class TimeReader:
         if self.kind is _INSTANT:
             raise ValueError(
                 "it has no time zone; set the sink's time_zone= to the IANA zone in which it was "
-                f"written: {self._describe('time_zone', 'UTC', found.replace(tzinfo=UTC))}"
+                "written, such as 'UTC' or 'Europe/Berlin'"
             )
         return found
-
-    def _advise_for_text(self, text: str) -> str:
-        return _join_advice("time_format= to its strptime format", [*self._try_patterns(text)])
-
-    def _advise_for_number(self, number: float | Decimal | str) -> str:
-        readings = [*self._try_patterns(str(number))]
-        for unit in UNIT_NS:
-            with suppress(ValueError, ArithmeticError):
-                found = replace(self, unit=unit)._parse_number(number)  # noqa: SLF001 - a copy
-                ms = _count_nanoseconds(number, unit) // 10**6
-                is_likely = (
-                    ms >= _TIME_OF_DAY_MS_MIN if self.kind is _TIME else is_plausible_time(ms)
-                )
-                if is_likely and (unit != "d" or self.kind in {_DATE, TimeKind.UNTYPED}):
-                    readings.append(self._describe("time_unit", unit, found))
-        return _join_advice(f"time_unit= ({', '.join(UNIT_NS)}) or time_format=", readings)
-
-    def _try_patterns(self, text: str) -> Iterator[str]:
-        for pattern in _guess_patterns(text, has_date=self.kind is not _TIME):
-            if found := replace(self, pattern=pattern)._match_pattern(text):  # noqa: SLF001
-                yield self._describe("time_format", pattern, found)
-
-    def _describe(self, argument: str, setting: str, found: date | time) -> str:
-        return f"{argument}={{{self.path!r}: {setting!r}}} reads it as {found}"
-
-
-@dataclass(slots=True)
-class _LazyMessage:
-    """Computes its advice only if it is shown. The PostgreSQL sink may catch an error per row."""
-
-    problem: str
-    advise: Callable[[Any], str]
-    value: object
-
-    def __repr__(self) -> str:
-        return f"{self.problem}; {self.advise(self.value)}"
-
-
-def _join_advice(arguments: str, readings: list[str]) -> str:
-    return f"set the sink's {arguments}" + (f": {'; '.join(readings)}" if readings else "")
-
-
-def _guess_patterns(text: str, *, has_date: bool) -> list[str]:
-    """Return formats to suggest for a text. They need not match it."""
-    if text.isdigit():
-        pattern = {8: "%Y%m%d", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}.get(len(text))
-        return [pattern] if pattern and has_date and text.startswith(("19", "20")) else []
-    parts = _TEXT_PARTS.fullmatch(text)
-    if parts is None or bool(parts["mark"]) != has_date:
-        return []
-    clock = ""
-    if parts["clock"]:
-        clock = (parts["gap"] or "") + ("%H:%M" if parts["p"] is None else "%I:%M")
-        clock += "".join(f"{parts[each]}%{each}" for each in "Sfpz" if parts[each] is not None)
-    if not has_date:
-        return [clock] if clock else []
-    orders = ("dmY", "mdY", "Ymd", "dmy", "mdy", "ymd")
-    return [parts["mark"].join(f"%{each}" for each in order) + clock for order in orders]
 
 
 # Looking up a member of an enum would take a large part of the time per value.

@@ -1,4 +1,4 @@
-"""Converts the timestamps found in records to milliseconds since 1970.
+"""Converts the times in records, options and HTTP queries to milliseconds since 1970.
 
 These forms are accepted:
 
@@ -97,6 +97,15 @@ XML Schema allows this form. `datetime` would misread the offset as a time of da
 
 _DATE_LENGTH: Final = len("2026-01-31")
 
+_MILLISECONDS = re.compile(r"([0-9]{1,18})(ms)?")
+"""Matches a number that fits into Kafka's 64 bits, and its optional unit."""
+
+_YEAR, _MONTH, _DAY = r"(19[7-9]\d|2[01]\d\d)", r"(0[1-9]|1[0-2])", r"(0[1-9]|[12]\d|3[01])"
+_CALENDAR_DIGITS = re.compile(
+    rf"{_YEAR}({_MONTH}{_DAY}?)?|[2-9]\d{_MONTH}{_DAY}|({_DAY}{_MONTH}|{_MONTH}{_DAY}){_YEAR}"
+)
+"""Matches the small numbers that can be a year, a month or a day, such as ``202601``."""
+
 
 class AmbiguousLocalTimeError(ValueError):
     """A local time lies in a change of the clocks."""
@@ -159,6 +168,41 @@ def parse_timestamp_ms(
         message = f"{timestamp!r:.60} is not a valid time"
         raise ValueError(message)  # noqa: TRY004 - what is wrong is the record, not the program
     return _date_to_ms(timestamp, zone, sent_ms)
+
+
+def parse_requested_time(text: str, now_ms: int | None = None) -> int:
+    """Convert the time in an option or an HTTP query to milliseconds since 1970.
+
+    The text is read as in a record, with ``now_ms`` as its Kafka timestamp, but it needs a time
+    zone. A whole number is milliseconds if it ends with ``ms``, or if it is too small or too large
+    for a record's time, as 0 is.
+
+    Raises:
+        ValueError: The text is no time, or has no single reading. The message names the cause.
+    """
+    text = text.strip()
+    if number := _MILLISECONDS.fullmatch(text):
+        if _CALENDAR_DIGITS.fullmatch(text):
+            raise ValueError(
+                "it may be a date without a time zone, or milliseconds in 1970; for the latter, "
+                f"write {text}ms"
+            )
+        ms = int(number[1])
+        is_date = _parse_digits_as_date(text, _DATE_YEARS) is not None
+        is_far = ms >= PLAUSIBLE_UNTIL_MS and _infer_unit(ms) is None and not is_date
+        if number[2] or ms < UNIT_INFERABLE_MIN or is_far:
+            return ms
+    if text.startswith("-"):
+        raise ValueError("it is negative")
+    zone = UnknownZone()
+    try:
+        ms = parse_timestamp_ms(text, None, zone, now_ms)
+    except ValueError as error:
+        # The advice after the semicolon is about the arguments of a topic.
+        raise ValueError(str(error).partition("; ")[0]) from None
+    if zone.uses:
+        raise ValueError(f"it means {zone.example}, but has no time zone")
+    return ms
 
 
 def _protobuf_to_datetime(timestamp: Any) -> object:
@@ -354,7 +398,11 @@ def is_long_numeric_string(text: str) -> bool:
 def _parse_numeric_timestamp(timestamp: float | str) -> float:
     if not isinstance(timestamp, str):
         return timestamp
-    return float(timestamp) if "." in timestamp else int(timestamp)
+    whole, point, fraction = timestamp.partition(".")
+    if not point:
+        return int(whole)
+    # With all its digits, the float of 1769871600.999999999 would be that of the next second.
+    return float(timestamp if whole.startswith("-") else f"{whole}.{fraction[:3]}")
 
 
 def _number_to_ms(number: float, unit: str) -> int:

@@ -17,6 +17,7 @@ import aiohttp
 import orjson
 from yarl import URL
 
+from onceflow.columns.timestamp_parsing import parse_requested_time
 from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.errors import ConfigError, Unanswered
 from onceflow.http.access_control import QUERY_PATH
@@ -27,9 +28,11 @@ from onceflow.limits import (
     STATE_WAIT_S_MAX,
 )
 from onceflow.public_names import get_public_name
-from onceflow.text_sanitizing import parse_timestamp_ms
 
 _BUSY = 503
+
+_MS_DIGITS = 13
+"""A number of this length has no other reading than milliseconds since 1970."""
 
 
 class InputPosition(NamedTuple):
@@ -115,12 +118,16 @@ class StateQuery(NamedTuple):
     @classmethod
     def parse(cls, table: str, key: str | None, query: Mapping[str, str]) -> StateQuery:
         """Parse the parameters of an HTTP request; lists are comma-separated."""
-        unknown = sorted(query.keys() - _PARAM_PARSERS.keys())
+        unknown = sorted(query.keys() - _PARAMS)
         if unknown:
-            known = ", ".join(sorted(_PARAM_PARSERS.keys() - {"owner", "encoded", "equal_to"}))
+            known = ", ".join(sorted(_PARAMS - {"owner", "encoded", "equal_to"}))
             raise Unanswered(400, f"Unknown query parameter. Supported parameters: {known}.")
         fields: dict[str, Any] = {}
         for name, text in query.items():
+            if name in _TIME_PARAMS:
+                time_ms = _parse_time_param(name, text, is_forwarded="owner" in query)
+                fields |= dict.fromkeys(_TIME_PARAMS[name], time_ms)
+                continue
             try:
                 fields |= _PARAM_PARSERS[name](text)
             except ValueError:
@@ -133,9 +140,9 @@ class StateQuery(NamedTuple):
         params = {
             "prefix": self.prefix,
             "read": self.read.value,
-            "at": self.at_ms,
-            "from": self.from_ms,
-            "to": self.to_ms,
+            "at": self._format_time(self.at_ms),
+            "from": self._format_time(self.from_ms),
+            "to": self._format_time(self.to_ms),
             "after": ",".join(map(str, self.after)),
             "wait": self.wait_s,
             "limit": self.limit,
@@ -151,10 +158,22 @@ class StateQuery(NamedTuple):
         )
         return f"{QUERY_PATH}{quote(self.table, safe='')}{key}?{query}"
 
+    def _format_time(self, time_ms: int | None) -> int | str | None:
+        """Add the unit to a time for which the receiver could infer another one."""
+        is_clear = time_ms is None or self.owner or (len(str(time_ms)) == _MS_DIGITS)
+        return time_ms if is_clear else f"{time_ms}ms"
 
-def _parse_window_param(text: str) -> dict[str, Any]:
-    timestamp_ms = parse_timestamp_ms(text)
-    return {"from_ms": timestamp_ms, "to_ms": timestamp_ms}
+
+def _parse_time_param(name: str, text: str, *, is_forwarded: bool) -> int:
+    """Parse a time. In a forwarded query, a worker has already converted it to milliseconds."""
+    try:
+        return int(text) if is_forwarded else parse_requested_time(text)
+    except ValueError as error:
+        raise Unanswered(
+            400,
+            f"Invalid value for query parameter {name}=: {error!s:.200}. Use a Unix time, or a "
+            "time with a zone, such as 2026-01-31T15:00:00Z (write + as %2B).",
+        ) from None
 
 
 def _parse_wait_param(text: str) -> dict[str, Any]:
@@ -174,10 +193,6 @@ def _parse_limit_param(text: str) -> dict[str, Any]:
 _PARAM_PARSERS: dict[str, Callable[[str], dict[str, Any]]] = {
     "prefix": lambda text: {"prefix": text},
     "read": lambda text: {"read": ReadConsistency(text)},
-    "at": lambda text: {"at_ms": parse_timestamp_ms(text)},
-    "window": _parse_window_param,
-    "from": lambda text: {"from_ms": parse_timestamp_ms(text)},
-    "to": lambda text: {"to_ms": parse_timestamp_ms(text)},
     # Without records in its inputs, a partition has no position to hand back.
     "after": lambda text: {"after": tuple(map(InputPosition.parse, filter(None, text.split(","))))},
     "wait": _parse_wait_param,
@@ -190,12 +205,17 @@ _PARAM_PARSERS: dict[str, Callable[[str], dict[str, Any]]] = {
 }
 """Maps each URL parameter to a function that converts it to `StateQuery` fields."""
 
+_TIME_PARAMS = {
+    "at": ["at_ms"],
+    "window": ["from_ms", "to_ms"],
+    "from": ["from_ms"],
+    "to": ["to_ms"],
+}
+"""Maps each URL parameter that is a time to the `StateQuery` fields that it sets."""
+
+_PARAMS = _PARAM_PARSERS.keys() | _TIME_PARAMS.keys()
+
 _PARAM_FORMATS = {
-    **dict.fromkeys(
-        ("at", "window", "from", "to"),
-        "milliseconds since 1970, or a time with a zone, such as 2026-01-31T15:00:00Z (write + as "
-        "%2B)",
-    ),
     "read": f"one of {', '.join(each.value for each in ReadConsistency)}",
     "after": "TOPIC:PARTITION:OFFSET, or several with commas",
     "wait": f"seconds from 0 to {STATE_WAIT_S_MAX:g}",

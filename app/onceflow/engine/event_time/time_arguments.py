@@ -6,10 +6,8 @@
 from __future__ import annotations
 
 import math
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
-
-from faust.utils import iso8601
+from datetime import UTC, date, datetime, time
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.columns.timestamp_parsing import (
     PLAUSIBLE_UNTIL_MS,
@@ -18,6 +16,7 @@ from onceflow.columns.timestamp_parsing import (
     is_long_numeric_string,
     is_plausible_time,
     parse_timestamp_ms,
+    parse_timestamp_text,
 )
 from onceflow.decisions.event_time.time_guesses import GuessTally, GuessVerdict
 from onceflow.engine.execution.record_event import RecordEvent, current_record
@@ -46,10 +45,12 @@ def _parse(value: Any) -> tuple[float, bool]:
     ValueError. Any other value that is not a time gives NaN.
     """
     if isinstance(value, str):
+        value = value.strip()
         if is_long_numeric_string(value):
             zone = UnknownZone()
             return parse_timestamp_ms(value, None, zone) / 1000, bool(zone.uses)
-        value = iso8601.parse(value)
+        found = cast("date", parse_timestamp_text(value))
+        value = found if isinstance(found, datetime) else datetime.combine(found, time.min)
     if isinstance(value, datetime):
         is_local = value.utcoffset() is None
         return (value.replace(tzinfo=UTC) if is_local else value).timestamp(), is_local

@@ -1,12 +1,10 @@
-"""A setting that an error suggests gives the time that the error shows."""
+"""An ambiguous time is rejected, and the error names the sink's argument that resolves it."""
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
-from onceflow.columns.time_reading import TimeKind, TimeOptions, TimeReader
+from onceflow.columns.time_reading import TimeKind, TimeReader
 from onceflow.errors import SerializationError
 from onceflow.sinks.postgresql.time_encoding import create_time_formatter
 
@@ -14,27 +12,21 @@ AT = "2026-09-21 14:13:20+00:00"
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "expected"),
+    ("kind", "value", "argument"),
     [
-        *[("INSTANT", 1_790_000_000 * 1000**n, [AT]) for n in range(4)],
-        *[("INSTANT", each, [AT]) for each in ("1790000000.0", AT[:19])],
-        *[("INSTANT", each, []) for each in (5, -1, 20_000, float("nan"), 1e300, "soon", "")],
-        ("DATE", 20_000, ["2024-10-04"]),
-        ("DATE", 20260131, ["2026-01-31"]),
-        ("DATE", "01/02/26", ["2026-02-01", "2026-01-02", "2001-02-26"]),
-        ("LOCAL", "01.02.2026 12:00", ["2026-02-01 12:00:00", "2026-01-02 12:00:00"]),
-        ("INSTANT", "9/21/2026, 2:13:20.0 PM +0000", [AT]),
-        *[("TIME", each, ["13:30:00"]) for each in (48_600, 48_600_000, "1:30 PM")],
+        *[("INSTANT", each, "unit") for each in (1_790_000_000, "1790000000.0", 5, float("nan"))],
+        ("INSTANT", AT[:19], "zone"),
+        *[("INSTANT", each, "format") for each in ("soon", "", "9/21/2026, 2:13:20.0 PM +0000")],
+        ("DATE", 20_000, "unit"),
+        *[("DATE", each, "format") for each in (20260131, "01/02/26")],
+        ("LOCAL", "01.02.2026 12:00", "format"),
+        ("TIME", 48_600, "unit"),
+        ("TIME", "1:30 PM", "format"),
     ],
 )
-def test_suggested_settings_give_the_times_shown(kind, value, expected):
-    with pytest.raises(ValueError, match="set the sink's time_") as caught:
+def test_the_error_names_the_missing_argument(kind, value, argument):
+    with pytest.raises(ValueError, match=f"set the sink's .*time_{argument}="):
         TimeReader("at", TimeKind[kind]).read(value)
-    advice = re.findall(r"time_(\w+)=\{'at': '(.+?)'\} reads it as ([^;]+)", str(caught.value))
-    assert [shown for *_, shown in advice] == expected
-    for argument, setting, shown in advice:
-        options = TimeOptions(**{argument.replace("format", "pattern"): {"at": setting}})
-        assert str(options.create_reader("at", TimeKind[kind]).read(value)) == shown
 
 
 @pytest.mark.parametrize(
