@@ -52,9 +52,9 @@ def import_before_the_first_start(shop):
     shop.pay()
     topics = {*shop.kafka.topics()}
     shop.run(command, 4)
-    for moving in ("latest", "15m", "2999-01-01T00:00:00Z", exported_ms // 1000):
+    for moving in ("latest", "15m", "2999-01-01T00:00:00Z", 6000):
         assert "not a fixed time" in shop.run(f"{command} --to {moving}", 2)
-    shop.run(f"{command.removesuffix('--execute')} --to {exported_ms} -o json")
+    shop.run(f"{command.removesuffix('--execute')} --to {exported_ms // 1000} -o json")
     assert json.loads(shop.output)["entries"]["added"] == len(CARDS)
     assert {*shop.kafka.topics()} == topics
     for _ in range(2):
