@@ -435,7 +435,7 @@ def test_a_duplicate_of_a_committed_row_names_the_yield(sink_of, sql):
         ("CREATE TABLE t (id int UNIQUE DEFERRABLE)", {"key": ["id"]}, "ADD PRIMARY KEY"),
         ("CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY)", {"key": "id"}, "BY DEFAULT"),
         ("CREATE TABLE t (id text)", {"create_table": {"id": "int"}}, "is text, whereas .* int"),
-        ("CREATE TABLE t (n int)", {"create_table": {"id": "int"}}, "lacks columns"),
+        ("CREATE TABLE t (n int)", {"create_table": {"id": "int"}}, "lacks the column 'id'"),
         ("", {"create_table": {"id": "nonsense"}}, "cannot create a table"),
     ],
 )

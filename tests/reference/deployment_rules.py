@@ -13,7 +13,7 @@ END_OF_PROSE = "<!-- Edit only the text above this line. -->"
 def pages() -> dict[str, str]:
     prose = (DOCS / PAGE).read_text("utf-8").partition(END_OF_PROSE)[0]
     parts = [prose + END_OF_PROSE]
-    for method in [each for each in Method if each is not Method.FIRST_START]:
+    for method in [each for each in Method if any(each is rule.method for rule in RULES.values())]:
         rows = ["| Kind | Change | Effect | Accept |", "|---|---|---|---|"]
         rows += [
             f"| `{kind}` | {rule.change} | {rule.effect} "

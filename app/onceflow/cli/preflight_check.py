@@ -139,6 +139,8 @@ def print_deployment_plan(plan: DeploymentPlan) -> None:
         if step.command:
             code = "old" if step.code is Code.RUNNING else "new"
             lines.append(f"     $ {shlex.join(step.command)}  # with the {code} code")
+        if step.sql:
+            lines.append(f"     {step.sql};")
     if plan.unknown:
         lines += ["The plan cannot know:", *[f"  - {each}" for each in plan.unknown]]
     for line in lines:

@@ -30,6 +30,7 @@ from typing import Any, Final, NamedTuple
 
 from onceflow.columns.arrow_times import drop_table_nanoseconds
 from onceflow.columns.time_reading import NO_TIME_OPTIONS, TimeKind, TimeOptions, TimeReader
+from onceflow.decisions.deployment.sink_tables import TableAlteration
 from onceflow.environment import env, token_hex
 from onceflow.errors import (
     ConfigError,
@@ -75,6 +76,7 @@ from onceflow.sinks.sql_table import (
 )
 from onceflow.sinks.sqlite_mount import check_mount
 from onceflow.sinks.sqlite_values import INTEGER_MAX, to_sqlite_value
+from onceflow.sinks.table_alterations import build_mismatch_error, plan_added_column
 
 _TEXT_DIGITS: Final = 15
 """The number of significant digits that SQLite keeps when it converts a float to text."""
@@ -558,14 +560,22 @@ class SQLite(SqlOutbox):
     def _check_table(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
         columns = self._fetch_columns(connection)
         have = {column.name: column.type_name for column in columns}
+        alterations: list[TableAlteration] = []
         for name, kind in (self._create_table or {}).items():
             wanted = kind.split()[0].upper() if kind.split() else ""
-            if name not in have or wanted != (have[name].upper().split() or [""])[0]:
-                raise self._build_table_config_error(
-                    f"exists, but its column {name!r} is {have.get(name, 'missing')!r}, whereas "
-                    f"create_table declares {kind!r}. Alter the table, or change create_table."
+            if name not in have:
+                table = quote_identifier(self._table)
+                alterations.append(plan_added_column(table, name, kind, quote_identifier))
+            elif wanted != (have[name].upper().split() or [""])[0]:
+                problem = (
+                    f"has a column {name!r} that is {have[name]!r}, whereas create_table declares "
+                    f"{kind!r} (SQLite cannot alter a type: copy the rows to a new table, and give "
+                    "it this name)"
                 )
-        self._check_upsert_key(connection, columns)
+                alterations.append(TableAlteration(problem, ""))
+        self._check_upsert_key(connection, columns, alterations)
+        if alterations:
+            raise build_mismatch_error(self._label, alterations)
         every = OutboxRowGroup(tuple(have), is_delete=False, rows=[])
         try:
             connection.execute(
@@ -576,9 +586,15 @@ class SQLite(SqlOutbox):
         return columns
 
     def _check_upsert_key(
-        self, connection: sqlite3.Connection, columns: Sequence[SqliteColumn]
+        self,
+        connection: sqlite3.Connection,
+        columns: Sequence[SqliteColumn],
+        others: Sequence[TableAlteration] = (),
     ) -> tuple[str, ...]:
-        """Check that the key has a unique index, and return that index's collations."""
+        """Check that the key has a unique index, and return that index's collations.
+
+        The error also lists the ``others``, which the table needs first.
+        """
         if not self._key:
             return ()
         indexes = connection.execute(
@@ -591,15 +607,19 @@ class SQLite(SqlOutbox):
             if set(collations) == set(self._key):
                 return tuple(collations[name] for name in self._key)
         listed = ", ".join(map(quote_identifier, self._key))
-        raise self._build_table_config_error(
-            f"has no primary key or unique index on exactly ({listed}), which upserts "
-            f"require. Run CREATE UNIQUE INDEX ... ON {quote_identifier(self._table)} ({listed})."
+        index = quote_identifier("_".join([self._table, *self._key, "key"]))
+        missing = TableAlteration(
+            f"has no primary key or unique index on exactly ({listed}), which upserts require",
+            f"CREATE UNIQUE INDEX {index} ON {quote_identifier(self._table)} ({listed})",
         )
+        raise build_mismatch_error(self._label, [*others, missing])
+
+    @property
+    def _label(self) -> str:
+        return f"table {self._table} in {self._path}"
 
     def _build_table_config_error(self, problem: str) -> ConfigError:
-        return ConfigError(
-            f"table {self._table} in {self._path} {problem} No records were processed."
-        )
+        return ConfigError(f"{self._label} {problem} No records were processed.")
 
     def _get_connection(self) -> sqlite3.Connection:
         if self._connection is None:

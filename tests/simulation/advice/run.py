@@ -13,6 +13,7 @@ from simulation.advice import (  # noqa: F401
     keys,
     markers,
     offsets,
+    plans,
     refusals,
     repeats,
     rescales,

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
+from typing import Final
 
 from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
+
+_ADDITIONS: Final = frozenset({ChangeKind.SINK_COLUMN_ADDED})
+_REPLACEMENTS: Final = frozenset({ChangeKind.SINK_TABLE_CHANGED, ChangeKind.OUTBOX_TABLE_CHANGED})
+"""The alterations after which a sink's table may reject the rows of the running version."""
+_ALTERATIONS: Final = _ADDITIONS | _REPLACEMENTS
 
 
 class Action(StrEnum):
@@ -22,6 +28,7 @@ class Action(StrEnum):
     START_WORKERS = auto()
     RESTART_WORKERS = auto()
     DELETE_TOPIC = auto()
+    ALTER_TABLE = auto()
 
 
 class Code(StrEnum):
@@ -40,6 +47,7 @@ class Step:
         code: The version that the command imports, or whose workers the step concerns.
         app_arguments: The arguments that the step sets in the ``App`` of the new code.
         topic: The topic that the step deletes.
+        sink, sql: The sink whose table the step alters, and the statement that does it.
     """
 
     action: Action
@@ -49,6 +57,8 @@ class Step:
     app_arguments: Mapping[str, object] = field(default_factory=dict[str, object])
     topic: str | None = None
     is_optional: bool = False
+    sink: str | None = None
+    sql: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +101,9 @@ class Situation:
         options: The options that each command needs, such as ``--broker``.
         has_run: Whether the application has committed anything.
         is_running: Whether any worker has not released its partitions.
+        is_killed: Whether those workers have left the consumer group.
+        has_failed: Whether an error has stopped the running version, whose code may then be
+            unable to run again.
         is_refused: Whether an error about misplaced keys has stopped the running version, which
             therefore cannot take part in a blue/green upgrade.
         ignored: The setting ``ignore_diagnostics`` of the new code.
@@ -113,6 +126,8 @@ class Situation:
     is_upgrade: bool = False
     prefix: Sequence[str] = ()
     is_refused: bool = False
+    is_killed: bool = False
+    has_failed: bool = False
 
     def build_command(self, name: str, *arguments: str) -> list[str]:
         return [*self.prefix, "onceflow", *name.split(), self.app_path, *arguments, *self.options]
@@ -136,22 +151,86 @@ def plan_deployment(
 ) -> DeploymentPlan:
     if not situation.has_run:
         start = Step(Action.START_WORKERS, "Start the workers.", situation.build_command("worker"))
-        return DeploymentPlan(Method.FIRST_START, (), [start], unknown)
+        steps = [*_iter_alter_steps(changes, _ALTERATIONS), start]
+        return DeploymentPlan(Method.FIRST_START, (), steps, unknown)
     method = Method.REBUILD if situation.is_upgrade else choose_method(changes, situation.ignored)
-    if method is Method.REBUILD:
-        steps = [*(_iter_reset_steps if situation.is_refused else _iter_upgrade_steps)(situation)]
-    else:
+    after_failure = None
+    if needs_reset(method, changes, situation):
+        method = after_failure = Method.REBUILD
+        steps = [*_iter_reset_steps(changes, situation)]
+    elif not _needs_old_workers(method, changes, situation):
+        if situation.has_failed and method is Method.DRAIN_FIRST:
+            method = after_failure = Method.STOP_AND_START
         steps = [*_iter_restart_steps(method, changes, situation)]
-    described = dict.fromkeys(_describe_change(each, situation.ignored) for each in changes)
+    else:
+        steps = [*_iter_steps_with_old_workers(method, changes, situation)]
+        if situation.has_failed:
+            method = after_failure = Method.CORRECT_FIRST
+    described = dict.fromkeys(
+        _describe_change(e, situation.ignored, after_failure) for e in changes
+    )
     return DeploymentPlan(method, [*described], steps, unknown)
 
 
-def _describe_change(change: Change, ignored: Sequence[str]) -> PlannedChange:
+def needs_reset(method: Method, changes: Sequence[Change], situation: Situation) -> bool:
+    """Return whether misplaced keys leave state or records that no code can process any more."""
+    removed = {e.topic for e in changes if e.kind is ChangeKind.INTERNAL_TOPIC_REMOVED}
+    is_stuck = any(e.kind is ChangeKind.RECORDS_LEFT_BEHIND and e.topic in removed for e in changes)
+    return situation.is_refused and (method is Method.REBUILD or is_stuck)
+
+
+def _needs_old_workers(method: Method, changes: Sequence[Change], situation: Situation) -> bool:
+    """Return whether the running version has to process, deliver or commit something first."""
+    found = {each.kind for each in changes}
+    backlogs = {ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.PARTITIONS_ADDED}
+    has_backlog = not backlogs.isdisjoint(found)
+    may_get_backlog = situation.is_running and not situation.has_failed
+    return (
+        method is Method.REBUILD
+        or (method is Method.DRAIN_FIRST and (has_backlog or may_get_backlog))
+        or (situation.is_running and ChangeKind.TWO_PHASE_SINK_REMOVED in found)
+    )
+
+
+def _iter_steps_with_old_workers(
+    method: Method, changes: Sequence[Change], situation: Situation
+) -> Iterator[Step]:
+    if situation.has_failed:
+        yield Step(
+            Action.EDIT_CODE,
+            "An error has stopped the running version, which has to run once more before these "
+            "changes. Remove the cause that its log names. If that is in the code, make only this "
+            "correction, in the old code.",
+            code=Code.RUNNING,
+        )
+    if situation.has_failed or situation.is_killed or not situation.is_running:
+        text = "Start the workers of the running version again."
+        yield Step(Action.START_WORKERS, text, situation.build_command("worker"), Code.RUNNING)
+    if method is Method.REBUILD:
+        yield from _iter_upgrade_steps(changes, situation)
+    else:
+        running = replace(situation, is_running=True, has_failed=False)
+        yield from _iter_restart_steps(method, changes, running)
+
+
+def _iter_alter_steps(changes: Sequence[Change], wanted: Collection[ChangeKind]) -> Iterator[Step]:
+    for each in changes:
+        if each.kind in wanted:
+            text = f"Alter the table: {each.detail}."
+            yield Step(Action.ALTER_TABLE, text, sink=each.subject, sql=each.new[0] or None)
+
+
+def _describe_change(
+    change: Change, ignored: Sequence[str], after_failure: Method | None
+) -> PlannedChange:
+    """``after_failure`` replaces a drain, if an error has stopped the running version."""
     method, text = get_method(change, ignored), f"{change.detail}. {change.rule.effect}"
     if method is not change.rule.method:
         text += " ignore_diagnostics accepts that."
     elif change.selector:
         text += f" To accept that, add {change.selector!r} to ignore_diagnostics."
+    if method is Method.DRAIN_FIRST:
+        method = after_failure or method
     return PlannedChange(change.kind, change.subject, method, text)
 
 
@@ -179,16 +258,16 @@ def _iter_restart_steps(
             Code.RUNNING,
         )
     start = situation.build_command("worker")
-    backlogs = (ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.PARTITIONS_ADDED)
-    has_backlog = any(each.kind in backlogs for each in changes)
-    if method is Method.DRAIN_FIRST and (situation.is_running or has_backlog):
+    if method is Method.DRAIN_FIRST and situation.is_running:
         yield from _iter_drain_steps(changes, situation)
     elif method is Method.ROLLING_RESTART and situation.is_running:
+        yield from _iter_alter_steps(changes, _ALTERATIONS)
         text = "Restart the workers one at a time with the new code. Wait until each is ready."
         yield Step(Action.RESTART_WORKERS, text, start)
     else:
-        if situation.is_running:
+        if situation.is_running or situation.has_failed:
             yield _STOP_WORKERS
+        yield from _iter_alter_steps(changes, _ALTERATIONS)
         yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
     for each in changes:
         if each.kind is ChangeKind.TABLE_REMOVED:
@@ -211,9 +290,6 @@ _STOP_WORKERS = Step(
 def _iter_drain_steps(changes: Sequence[Change], situation: Situation) -> Iterator[Step]:
     start, drained = situation.build_command("worker"), ("lag", "--require-drained")
     yield Step(Action.STOP_PRODUCERS, "Stop the producers of the input topics.")
-    if not situation.is_running:
-        text = "Start the workers of the running version again."
-        yield Step(Action.START_WORKERS, text, start, Code.RUNNING)
     yield Step(
         Action.WAIT,
         "Repeat this command until it succeeds. Then no record or row is on its way.",
@@ -234,11 +310,12 @@ def _iter_drain_steps(changes: Sequence[Change], situation: Situation) -> Iterat
         command = situation.build_command("rescale", target, "--producers-stopped", "--execute")
         text = f"Add the partitions, and move the state. {_WHILE_MEMBERS_REMAIN}"
         yield Step(Action.WAIT, text, command, Code.RUNNING)
+    yield from _iter_alter_steps(changes, _ALTERATIONS)
     yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
     yield Step(Action.START_PRODUCERS, "Start the producers.")
 
 
-def _iter_reset_steps(situation: Situation) -> Iterator[Step]:
+def _iter_reset_steps(changes: Sequence[Change], situation: Situation) -> Iterator[Step]:
     yield _STOP_WORKERS
     yield Step(
         Action.WAIT,
@@ -247,18 +324,25 @@ def _iter_reset_steps(situation: Situation) -> Iterator[Step]:
         f"again. {_WHILE_MEMBERS_REMAIN}",
         situation.build_command("reset", "--execute"),
     )
+    yield from _iter_alter_steps(changes, _ALTERATIONS)
     start = situation.build_command("worker")
     yield Step(Action.START_WORKERS, "Start the workers with the new code.", start)
 
 
-def _iter_upgrade_steps(situation: Situation) -> Iterator[Step]:
+def _iter_upgrade_steps(changes: Sequence[Change], situation: Situation) -> Iterator[Step]:
     if situation.upgrade:
         text = "Make the new code the next version of a blue/green upgrade."
         yield _build_edit_step(text, situation.upgrade)
     start = situation.build_command("worker")
-    if not situation.is_running:
-        text = "Start the workers of the running version again."
-        yield Step(Action.START_WORKERS, text, start, Code.RUNNING)
+    replaced = sorted({each.subject for each in changes if each.kind in _REPLACEMENTS})
+    for sink in replaced:
+        yield Step(
+            Action.EDIT_CODE,
+            f"Give the sink {sink} a new table, or deploy its change separately: both versions "
+            "open their sinks, and no table suits both declarations.",
+            sink=sink,
+        )
+    yield from _iter_alter_steps([e for e in changes if e.subject not in replaced], _ADDITIONS)
     yield Step(Action.START_WORKERS, "Start workers with the new code next to the old ones.", start)
     yield Step(
         Action.RUN,

@@ -18,6 +18,8 @@ class Method(StrEnum):
     STOP_AND_START = auto()
     DRAIN_FIRST = auto()
     REBUILD = auto()
+    CORRECT_FIRST = auto()
+    """The changes need old workers, which an error has stopped. No rule has this method."""
 
     @property
     def label(self) -> str:
@@ -44,6 +46,7 @@ class ChangeKind(StrEnum):
     FIELD_ADDED = auto()
     FIELD_REMOVED = auto()
     RECORDS_ABANDONED = auto()
+    SINK_COLUMN_ADDED = auto()
 
     TOPIC_ADDED = auto()
     INPUT_REMOVED = auto()
@@ -51,7 +54,9 @@ class ChangeKind(StrEnum):
     FIELD_ALIASED = auto()
     REQUIRED_FIELD_REMOVED = auto()
     CLASS_ADDED = auto()
+    SINK_TABLE_CHANGED = auto()
 
+    OUTBOX_TABLE_CHANGED = auto()
     INTERNAL_TOPIC_REMOVED = auto()
     OUTBOX_SINK_REMOVED = auto()
     RECORDS_LEFT_BEHIND = auto()
@@ -97,7 +102,8 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         Method.ROLLING_RESTART,
         "Remove, rename or move an agent",
         "An agent's default name consists of its module and function, and its internal topics are "
-        "named after it. The argument name= keeps a name.",
+        "named after it. The argument name= keeps a name. In a blue/green upgrade, renamed= says "
+        "which agent continues which.",
     ),
     ChangeKind.SINK_ADDED: Rule(
         Method.ROLLING_RESTART,
@@ -154,6 +160,11 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "Nothing processes them. Declare the part again under its former name, or delete the "
         "topic to discard them.",
     ),
+    ChangeKind.SINK_COLUMN_ADDED: Rule(
+        Method.ROLLING_RESTART,
+        "Add a column that is optional or has a default to the create_table= of a sink",
+        "New workers do not start until the table has it. Old workers can go on writing.",
+    ),
     ChangeKind.TOPIC_ADDED: Rule(
         Method.STOP_AND_START, "Add an input topic, a group_by() or a join", _SPLIT
     ),
@@ -183,6 +194,17 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "An old worker that lacks the class exits with code 2, or fails the record, when it reads "
         "such an entry.",
         _UNSAFE,
+    ),
+    ChangeKind.SINK_TABLE_CHANGED: Rule(
+        Method.STOP_AND_START,
+        "Change the key or a column's type of a two-phase-commit sink, or add a required column",
+        "New workers do not start until the table is altered. It may then reject the old rows.",
+    ),
+    ChangeKind.OUTBOX_TABLE_CHANGED: Rule(
+        Method.DRAIN_FIRST,
+        "Change the key or a column's type of an outbox sink, or add a required column",
+        "New workers do not start until the table is altered. It may then reject the old rows, "
+        "also those that wait in the outbox.",
     ),
     ChangeKind.INTERNAL_TOPIC_REMOVED: Rule(
         Method.DRAIN_FIRST,

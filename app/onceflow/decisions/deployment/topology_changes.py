@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
 
 from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.upgrade.table_manifest import ProgramDefinition, TopicUse
@@ -27,17 +28,41 @@ def list_changed_topics(before: ProgramDefinition, now: ProgramDefinition, app_i
     return changed - (before.topics.keys() & now.topics.keys())
 
 
+def match_moved_agents(before: Collection[str], now: Collection[str]) -> dict[str, str]:
+    """Map new names of agents to old ones, where only the module in the name has changed."""
+    removed, added = sorted({*before} - {*now}), sorted({*now} - {*before})
+    pairs = [
+        (new, old)
+        for new in added
+        for old in removed
+        if new.rpartition(".")[2] == old.rpartition(".")[2]
+    ]
+    counts = Counter(name for pair in pairs for name in pair)
+    return {new: old for new, old in pairs if counts[new] == counts[old] == 1}
+
+
+def _describe_move(new: str, old: str) -> str:
+    return (
+        f'{old} seems to have moved to {new}. Keep its name with name="{old}" in app.agent(), or '
+        f'pass renamed="{new}={old}" in a blue/green upgrade'
+    )
+
+
 def compare_agents(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:
     for name in sorted({*now.agents} - {*before.agents}):
         yield Change(ChangeKind.AGENT_ADDED, name, "the agent is new")
+    moved = match_moved_agents(before.agents, now.agents)
+    details = {old: _describe_move(new, old) for new, old in moved.items()}
     for name in sorted({*before.agents} - {*now.agents}):
-        yield Change(ChangeKind.AGENT_REMOVED, name, "the new code has no agent of this name")
+        detail = details.get(name, "the new code has no agent of this name")
+        yield Change(ChangeKind.AGENT_REMOVED, name, detail)
 
 
 def compare_topics(
     before: ProgramDefinition, now: ProgramDefinition, app_id: str, counts: Mapping[str, int]
 ) -> Iterator[Change]:
     """Compare the subscriptions. ``counts`` has the partition counts of both versions' topics."""
+    moved = match_moved_agents(before.agents, now.agents)
     for name in sorted(list_changed_topics(before, now, app_id)):
         is_added = name in now.topics
         own, other = (now, before) if is_added else (before, now)
@@ -51,7 +76,11 @@ def compare_topics(
             kind = ChangeKind.SEPARATE_TOPIC_CHANGED
         else:
             kind = ChangeKind.TOPIC_ADDED if is_added else ChangeKind.INPUT_REMOVED
-        yield Change(kind, name, f"{detail} reads this topic", name)
+        detail += " reads this topic"
+        for new, old in moved.items():
+            if use is not TopicUse.INPUT and name.removeprefix(f"{app_id}-").startswith(f"{old}-"):
+                detail += f" ({_describe_move(new, old)})"
+        yield Change(kind, name, detail, name)
 
 
 def compare_sinks(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:

@@ -13,7 +13,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import (
+    CommitMarker,
+    PartitionReleaseState,
+    parse_marker,
+)
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.deployment import topology_changes
 from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
@@ -213,16 +217,29 @@ class DeploymentReview:
         refused = rejection.refused if rejection else ""
         return bool(refused) and refused in await self._find_owners()
 
+    async def has_failed(self) -> bool:
+        """Return whether an error has stopped the running version, and no worker goes on.
+
+        A worker releases its partitions before it exits for ``on_error="stop"``.
+        """
+        exited = {each for listed in self._metadata.scan(kinds.EXITS).values() for each in listed}
+        if owners := await self._find_owners():
+            return owners <= exited or await self.is_refused()
+        return any(each.incarnation in exited for each in await self._read_markers())
+
     async def _find_owners(self) -> set[str]:
         """Return the incarnations that have not released their partitions."""
+        markers = await self._read_markers()
+        return {e.incarnation for e in markers if e.released is not PartitionReleaseState.RELEASED}
+
+    async def _read_markers(self) -> list[CommitMarker]:
         clients = self._components.clients
         partitions = [
             e for e in await clients.admin.list_partitions() if e.topic in self.before.topics
         ]
         latest = OffsetReadConsistency.LATEST
         committed = await clients.read_offsets(partitions, latest) if partitions else {}
-        markers = filter(None, [at.marker for at in committed.values()])
-        return {e.incarnation for e in markers if e.released is not PartitionReleaseState.RELEASED}
+        return [at.marker for at in committed.values() if at.marker]
 
     async def has_records(self, changelog: str) -> bool:
         admin = self._components.clients.admin
@@ -269,5 +286,5 @@ async def _find_cause(review: DeploymentReview, change: Change) -> str:
     if change.rule.method is Method.DRAIN_FIRST:
         for each in await review.find_unread_records([change.topic]):
             return each.detail
-    is_running = await review.is_running() and not await review.is_refused()
+    is_running = await review.is_running() and not await review.has_failed()
     return "workers of the previous version still run, or were killed" if is_running else ""

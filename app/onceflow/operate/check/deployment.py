@@ -14,10 +14,12 @@ from onceflow.decisions.deployment.plan import (
     Situation,
     choose_method,
     get_method,
+    needs_reset,
     plan_deployment,
 )
 from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
 from onceflow.decisions.deployment.state_changes import compare_partition_count, compare_state
+from onceflow.decisions.deployment.topology_changes import match_moved_agents
 from onceflow.decisions.upgrade.standby_planning import (
     ShadowDataflow,
     UpgradeVersionPair,
@@ -47,6 +49,11 @@ _CODE_IS_UNKNOWN: Final = (
     "rebuild those tables ('onceflow docs blue-green')."
 )
 
+_SINKS_ARE_UNKNOWN: Final = (
+    "Whether the tables of the sinks suit the new code. With --sinks, the plan includes any ALTER "
+    "TABLE that they need."
+)
+
 _RESET_IS_UNKNOWN: Final = (
     "Whether the input still has every record that the tables depend on. Run the reset without "
     "--execute first: it warns if not."
@@ -61,11 +68,13 @@ class PlanRequest:
         app_path: ``MODULE:APP``.
         options: The options that the commands of the plan repeat.
         requires_rolling_restart: Whether any other method is a failure.
+        sink_changes: What the tables of the sinks need; None if sinks were left unopened.
     """
 
     app_path: str = "MODULE:APP"
     options: Sequence[str] = ()
     requires_rolling_restart: bool = False
+    sink_changes: Sequence[Change] | None = ()
 
 
 def report_plan(plan: DeploymentPlan | None, request: PlanRequest, error: str) -> Finding:
@@ -94,10 +103,13 @@ async def build_deployment_plan(
     """Plan the deployment of this code, or raise the `InputBeforeRescaleError` of a worker."""
     runtime.clients.admin.timeout_s = timeout_s
     try:
-        return await _build_plan(runtime, request)
+        plan = await _build_plan(runtime, request)
     finally:
         await runtime.clients.stop()
         runtime.clients.discard_closed_admin_client()
+    if request.sink_changes is None:
+        return replace(plan, unknown=[*plan.unknown, _SINKS_ARE_UNKNOWN])
+    return plan
 
 
 async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> DeploymentPlan:
@@ -107,18 +119,20 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
         situation = replace(situation, prefix=("env", f"{SUFFIX_VARIABLE}={suffix}"))
     metadata = await _read_metadata(runtime, runtime.offset_backup)
     review = DeploymentReview(runtime, metadata)
+    altered = request.sink_changes or ()
     if not review.known and settings.predecessor:
-        return await _plan_declared_upgrade(runtime, situation)
+        return await _plan_declared_upgrade(runtime, situation, altered)
     if not review.known and suffix:
         await _check_input(runtime, review.new.tables)
     if not (review.known or review.running.agents or any(e.topic for e in review.state_changes)):
-        return plan_deployment((), replace(situation, has_run=False), ())
-    is_running, is_refused = await review.is_running(), await review.is_refused()
-    changes = await review.find_topology_changes()
+        return plan_deployment(altered, replace(situation, has_run=False), ())
+    situation = await _add_state_of_workers(runtime, review, situation)
+    may_write = situation.is_running and not situation.has_failed
+    changes = [*await review.find_topology_changes(), *altered]
     changes += [
         each
         for each in (*review.state_changes, *await _compare_partition_counts(runtime, review))
-        if (is_running and not is_refused) or not each.topic or await review.has_records(each.topic)
+        if may_write or not each.topic or await review.has_records(each.topic)
     ]
     changes += await review.find_unread_records(_list_unread_topics(runtime, review, changes))
     removed = sorted({each.subject for each in changes if each.kind is ChangeKind.TABLE_REMOVED})
@@ -129,16 +143,14 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(wall_ms() / 1000))
     situation = replace(
         situation,
-        is_running=is_running,
-        is_refused=is_refused,
         errors=errors if settings.strict else (),
         savepoint=f"savepoints/{runtime.app.conf.id}-{now}",
     )
     unknown = [*_iter_unknown(review, changes)]
-    is_rebuild = choose_method(changes, situation.ignored) is Method.REBUILD
-    if is_rebuild and is_refused:
+    method = choose_method(changes, situation.ignored)
+    if needs_reset(method, changes, situation):
         unknown.append(_RESET_IS_UNKNOWN)
-    elif is_rebuild:
+    elif method is Method.REBUILD:
         rebuilt = [
             each for each in changes if get_method(each, situation.ignored) is Method.REBUILD
         ]
@@ -150,12 +162,26 @@ async def _build_plan(runtime: EngineComponents, request: PlanRequest) -> Deploy
         }
         if rebuild or settings.rebuild:
             upgrade["rebuild"] = rebuild
+        renamed |= match_moved_agents(review.before.agents, review.program.agents)
         pairs = ",".join(f"{new}={old}" for new, old in renamed.items() if new != old)
         if pairs or settings.renamed:
             upgrade["renamed"] = pairs or None
         situation = replace(situation, upgrade=upgrade)
         unknown += _iter_unknown_of_rebuild(standby)
     return plan_deployment(changes, situation, unknown)
+
+
+async def _add_state_of_workers(
+    runtime: EngineComponents, review: DeploymentReview, situation: Situation
+) -> Situation:
+    group = await runtime.clients.features.describe_group(review.app_id)
+    return replace(
+        situation,
+        is_running=await review.is_running(),
+        is_killed=group is not None and not group.members,
+        has_failed=await review.has_failed(),
+        is_refused=await review.is_refused(),
+    )
 
 
 async def _read_metadata(runtime: EngineComponents, backup: OffsetBackup) -> MetadataRecords:
@@ -171,7 +197,9 @@ async def _check_input(runtime: EngineComponents, computed: Collection[str]) -> 
     )
 
 
-async def _plan_declared_upgrade(runtime: EngineComponents, situation: Situation) -> DeploymentPlan:
+async def _plan_declared_upgrade(
+    runtime: EngineComponents, situation: Situation, altered: Sequence[Change]
+) -> DeploymentPlan:
     """Plan the first start of code that names its predecessor in a blue/green upgrade."""
     settings = runtime.context.settings
     backup = OffsetBackup(settings.predecessor, runtime.clients, runtime.topic_creator)
@@ -190,11 +218,13 @@ async def _plan_declared_upgrade(runtime: EngineComponents, situation: Situation
     upgrade: dict[str, object] = {}
     if settings.upgrade_from and {*rebuild} - {*settings.rebuild}:
         upgrade["rebuild"] = rebuild
+    moved = match_moved_agents(review.running.agents, review.program.agents)
+    guessed |= {new: old for new, old in moved.items() if new not in renamed}
     if guessed:
         upgrade["renamed"] = ",".join(f"{new}={old}" for new, old in (renamed | guessed).items())
     situation = replace(situation, upgrade=upgrade, is_upgrade=True)
     return plan_deployment(
-        changes, situation, [_CODE_IS_UNKNOWN, *_iter_unknown_of_rebuild(standby)]
+        [*changes, *altered], situation, [_CODE_IS_UNKNOWN, *_iter_unknown_of_rebuild(standby)]
     )
 
 
@@ -213,7 +243,10 @@ async def _compare_partition_counts(
 def _list_unread_topics(
     runtime: EngineComponents, review: DeploymentReview, changes: Sequence[Change]
 ) -> set[str]:
-    """Return the internal topics and outboxes of this or an earlier version that no code reads."""
+    """Return the internal topics and outboxes of this or an earlier version that no code reads.
+
+    The outbox of a table that must be altered counts too: the table may reject its rows.
+    """
     metadata, program = runtime.offset_backup.store.snapshot, review.program
     removals = (ChangeKind.INTERNAL_TOPIC_REMOVED, ChangeKind.OUTBOX_SINK_REMOVED)
     found = {each.topic for each in metadata.scan(kinds.OUTBOX_CHECKPOINT)}
@@ -222,6 +255,8 @@ def _list_unread_topics(
         read -= {*review.running.repartition_topics}
         found |= {each for each in read if may_be_internal_topic(each, f"{runtime.app.conf.id}-")}
     found -= {*program.topics, *program.sinks.values()}
+    altered = {each.subject for each in changes if each.kind is ChangeKind.OUTBOX_TABLE_CHANGED}
+    found |= {topic for name, topic in review.before.sinks.items() if name in altered}
     return found | {each.topic for each in changes if each.kind in removals}
 
 
@@ -280,7 +315,8 @@ def _iter_unknown(review: DeploymentReview, changes: Sequence[Change]) -> Iterat
     for name in review.opaque_agents:
         yield (
             f"The topics that agent {name} reads through group_by() or through(). If one of them "
-            "is new or renamed, drain first."
+            "is renamed, the records that wait in it are never processed: keep its name, or make "
+            "sure that 'onceflow lag MODULE:APP' shows none after the old workers have stopped."
         )
     kinds_found = {each.kind for each in changes}
     if {ChangeKind.TOPIC_ADDED, ChangeKind.INPUT_REMOVED} <= kinds_found and review.new.tables:

@@ -24,6 +24,8 @@ from typing import Any, cast
 from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.decisions.deployment.plan import DeploymentPlan
+from onceflow.decisions.deployment.rules import Change
+from onceflow.decisions.deployment.sink_tables import SinkAlterations, TableMismatchError
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -239,11 +241,17 @@ async def check_coordinator_health(settings: Settings, timeout_s: float) -> Find
 
 
 async def _check_sink_opens(
-    sink: Any, label: str, scope: Scope, timeout_s: float, runtime: EngineRuntime | None = None
+    sink: Any,
+    label: str,
+    scope: Scope,
+    timeout_s: float,
+    runtime: EngineRuntime | None = None,
+    changes: list[Change] | None = None,
 ) -> Finding:
     """Check that a sink can be opened. Opening a sink creates its missing database tables.
 
     With ``runtime``, also compare the target of an outbox sink with its earlier deliveries.
+    ``changes`` receives the alterations that the sink's table needs.
     """
     report = CheckFindingFactory("sinks", sink.name)
     if isinstance(sink, Files):
@@ -261,6 +269,11 @@ async def _check_sink_opens(
         found = await check_outbox_history(runtime, sink, has_target=False) if runtime else None
         return found or await asyncio.to_thread(_check_table_creation, missing, label, report)
     except OnceflowError as error:
+        if isinstance(error, TableMismatchError) and changes is not None:
+            is_outbox = isinstance(sink, OutboxSink)
+            changes += SinkAlterations(
+                sink.name, label, is_outbox, error.alterations
+            ).iter_changes()
         return report.from_error(error)
     finding = report.ok(f"{label}: opened and closed successfully")
     if isinstance(sink, Iceberg):
@@ -343,6 +356,8 @@ class _PreflightCheckRunner:
     request: PlanRequest
     plan: DeploymentPlan | None = None
     plan_error: str = "an earlier check failed"
+    can_plan: bool = False
+    sink_changes: list[Change] = field(default_factory=list[Change])
     findings: list[Finding] = field(default_factory=list[Finding])
     traces: list[str] = field(default_factory=list[str])
 
@@ -366,6 +381,7 @@ class _PreflightCheckRunner:
         self.findings += check_memory_budget(self.target.settings, self.target.runtime, brokers)
         await self._check_local_machine(cluster_id)
         if self.topology is not None:
+            await self._plan_deployment(self.topology)
             self.findings.append(report_plan(self.plan, self.request, self.plan_error))
         return CheckReport(
             None if self.topology is None else self.topology.app,
@@ -484,13 +500,21 @@ class _PreflightCheckRunner:
         if any(each.level is FindingLevel.FAILURE for each in first_start):
             self.plan_error = "the stored data needs an upgrade step first"
             return facts
+        self.can_plan = True
+        return facts
+
+    async def _plan_deployment(self, topology: Topology) -> None:
+        if not self.can_plan:
+            return
+        runtime = cast("EngineComponents", self.target.runtime)
+        is_unknown = topology.sinks and OptionalPreflightCheck.SINKS not in self.attempts
+        request = replace(self.request, sink_changes=None if is_unknown else self.sink_changes)
         try:
-            self.plan = await build_deployment_plan(runtime, self.request, self.timeout_s)
+            self.plan = await build_deployment_plan(runtime, request, self.timeout_s)
         except InputBeforeRescaleError as error:
             self.findings.append(CheckFindingFactory("co-partitioning").from_error(error))
         except OnceflowError as error:
             self.plan_error = str(error)
-        return facts
 
     # -- test transaction --
 
@@ -606,7 +630,7 @@ class _PreflightCheckRunner:
             for sink in self._list_sinks():
                 runtime = self.target.runtime if isinstance(sink, OutboxSink) else None
                 opened = await _check_sink_opens(
-                    sink, label[sink.name], scope, self.timeout_s, runtime
+                    sink, label[sink.name], scope, self.timeout_s, runtime, self.sink_changes
                 )
                 self.findings.append(opened)
 

@@ -8,9 +8,10 @@ This module also creates the marker table, which records each worker instance's 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from onceflow.decisions.deployment.sink_tables import TableAlteration
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.sinks.mysql.row_encoding import (
     MySQLColumn,
@@ -21,6 +22,7 @@ from onceflow.sinks.mysql.row_encoding import (
 )
 from onceflow.sinks.mysql.session import MySQLError, MySQLSession, format_error
 from onceflow.sinks.row_conversion import format_column_definitions
+from onceflow.sinks.table_alterations import build_mismatch_error, plan_added_column
 
 MARKERS: Final = "onceflow_markers"
 """The name of the table that records the last commit of each worker instance.
@@ -163,6 +165,8 @@ class MySQLTableValidator:
         self._session = session
         self._table = table
         self._key = tuple(key)
+        self._label = f"table {table} in MySQL ({session.where})"
+        self._alterations: list[TableAlteration] = []
         database, dot, name = table.partition(".")
         schema = quote_string(database) if dot else "DATABASE()"
         self._where = (
@@ -173,10 +177,11 @@ class MySQLTableValidator:
         )
 
     def _build_table_config_error(self, problem: str) -> ConfigError:
-        return ConfigError(
-            f"table {self._table} in MySQL ({self._session.where}) {problem} No records were "
-            "processed."
-        )
+        return ConfigError(f"{self._label} {problem} No records were processed.")
+
+    def _demand_alteration(self, problem: str, clause: str) -> None:
+        statement = f"ALTER TABLE {quote_table_name(self._table)} {clause}"
+        self._alterations.append(TableAlteration(problem, statement))
 
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[MySQLColumn]:
         """Check the sink's table, and return the columns that the sink may write.
@@ -185,12 +190,11 @@ class MySQLTableValidator:
         """
         found = self._fetch_column_rows()
         self._check_privileges(found)
-        columns = self._build_columns(found)
         if wanted is not None:
             self._check_declared_column_types(
                 {each[0]: (each[1], each[2]) for each in found}, wanted
             )
-        return columns
+        return self._build_columns(found, wanted or ())
 
     def fetch_columns(self) -> list[MySQLColumn]:
         """Return the writable columns, with only the checks on which correct writes depend."""
@@ -211,11 +215,17 @@ class MySQLTableValidator:
         )
         return [each for each in found if not any(word in each[5].upper() for word in _GENERATED)]
 
-    def _build_columns(self, found: Sequence[tuple[Any, ...]]) -> list[MySQLColumn]:
+    def _build_columns(
+        self, found: Sequence[tuple[Any, ...]], declared: Iterable[str] = ()
+    ) -> list[MySQLColumn]:
         auto_increment = {
             name for name, *_, extra, _, _, _ in found if "auto_increment" in extra.lower()
         }
-        excluded = self._check_upsert_key({each[0] for each in found}, auto_increment)
+        excluded = self._check_upsert_key(
+            {each[0] for each in found}.union(declared), auto_increment
+        )
+        if self._alterations:
+            raise build_mismatch_error(self._label, self._alterations)
         columns: list[MySQLColumn] = []
         for name, data_type, type_name, nullable, default, _, decimals, _, padded_to in found:
             is_required = nullable == "NO" and default is None and name not in auto_increment
@@ -245,12 +255,14 @@ class MySQLTableValidator:
                 "sink create it with create_table={column: type, ...}."
             )
         [(table_type, engine)] = found
-        if table_type != "BASE TABLE" or engine != "InnoDB":
-            raise self._build_table_config_error(
-                f"is a {table_type} with the engine {engine}, but only ordinary InnoDB tables "
-                f"support two-phase commit. Run ALTER TABLE {quote_table_name(self._table)} "
-                "ENGINE=InnoDB, or use another table."
-            )
+        problem = (
+            f"is a {table_type} with the engine {engine}, but only ordinary InnoDB tables support "
+            "two-phase commit"
+        )
+        if table_type != "BASE TABLE":
+            raise self._build_table_config_error(f"{problem}. Use another table.")
+        if engine != "InnoDB":
+            self._demand_alteration(problem, "ENGINE=InnoDB")
 
     def _check_privileges(self, columns: Sequence[tuple[Any, ...]]) -> None:
         wanted = {"insert", "select", "update"} if self._key else {"insert"}
@@ -301,17 +313,21 @@ class MySQLTableValidator:
             indexes.setdefault(index, set()).add(whole)
         key, listed = set(self._key), ", ".join(map(quote_identifier, self._key))
         if key not in indexes.values():
-            raise self._build_table_config_error(
-                f"has no primary key or unique index on exactly ({listed}), which upserts "
-                f"require. Run ALTER TABLE {quote_table_name(self._table)} ADD PRIMARY KEY "
-                f"({listed})."
+            clause = "ADD PRIMARY KEY"
+            if indexes.get("PRIMARY", set()) & auto_increment:
+                clause = "ADD UNIQUE"
+            elif indexes.pop("PRIMARY", None):
+                clause = "DROP PRIMARY KEY, ADD PRIMARY KEY"
+            self._demand_alteration(
+                f"has no primary key or unique index on exactly ({listed}), which upserts require",
+                f"{clause} ({listed})",
             )
         for index, columns in indexes.items():
             if columns != key and not columns & auto_increment:
-                raise self._build_table_config_error(
-                    f"has another unique index, {index}. A MySQL upsert updates the row that "
-                    "conflicts in any unique index, so it could overwrite a row with a different "
-                    "key. Drop the index, or use a table without it."
+                self._demand_alteration(
+                    f"has another unique index, {index}, so an upsert could overwrite a row with "
+                    "a different key",
+                    f"DROP INDEX {quote_identifier(index)}",
                 )
         return auto_increment - key
 
@@ -320,19 +336,20 @@ class MySQLTableValidator:
     ) -> None:
         for name, definition in wanted.items():
             if name not in have:
-                raise self._build_table_config_error(
-                    f"exists, but lacks the column {name!r} that create_table declares. Add the "
-                    "column, or change create_table."
-                )
+                table = quote_table_name(self._table)
+                added = plan_added_column(table, name, definition, quote_identifier)
+                self._alterations.append(added)
+                continue
             word = definition.replace("(", " ").split()[0].lower()
             data_type, type_name = have[name]
             if _SYNONYMS.get(word, word) not in {
                 data_type.lower(),
                 _normalize_longtext_to_json(data_type),
             }:
-                raise self._build_table_config_error(
-                    f"exists, but its column {name!r} is {_to_str(type_name)}, whereas "
-                    f"create_table declares {definition}. Alter the table, or change create_table."
+                self._demand_alteration(
+                    f"has a column {name!r} that is {_to_str(type_name)}, whereas create_table "
+                    f"declares {definition}",
+                    f"MODIFY COLUMN {quote_identifier(name)} {definition}",
                 )
 
     def ensure_marker_table(self) -> None:

@@ -282,7 +282,7 @@ def test_ignore_diagnostics_accepts_a_change_of_state_but_no_lost_rows():
     ("has_rows", "actions"),
     [
         (False, "start_workers"),
-        (True, "stop_producers start_workers wait stop_workers run start_workers start_producers"),
+        (True, "start_workers stop_producers wait stop_workers run start_workers start_producers"),
     ],
 )
 def test_a_stopped_application_is_started_again_only_to_drain_it(has_rows, actions):

@@ -200,8 +200,8 @@ def test_constraints_foreign_keys_and_triggers_reject_rows_and_name_them(path):
     [
         ({"table": "none"}, "does not exist"),
         ({"key": ["a"]}, "no primary key or unique index on exactly"),
-        ({"key": ["k"], "create_table": {"k": "BLOB"}}, "'k' is 'TEXT', whereas .* 'BLOB'"),
-        ({"create_table": {"new": "TEXT"}}, "'missing'"),
+        ({"key": ["k"], "create_table": {"k": "BLOB"}}, "'k' that is 'TEXT', whereas .* 'BLOB'"),
+        ({"create_table": {"new": "TEXT"}}, 'ADD COLUMN "new" TEXT;'),
         ({"table": "view"}, "cannot be written"),
     ],
     ids=str,

@@ -1,0 +1,175 @@
+"""The plans of ``onceflow check`` after a crash, for a sink's table, and for a moved module."""
+
+from __future__ import annotations
+
+import json
+import re
+import sqlite3
+from contextlib import closing
+from functools import partial
+
+from onceflow.sinks import SQLite
+from simulation.advice.keys import CHECK, expect_counts, order, prepare, read_refusal
+from simulation.advice.shop import CARDS, balances, fail, follows, get_record_key, topic
+
+
+def read_plan(shop, *options):
+    """Return the plan, and the actions of its required steps."""
+    shop.try_to_run(" ".join([CHECK, *options]))
+    plan = json.loads(shop.output)["plan"]
+    return plan, [each["action"] for each in plan["steps"] if not each["is_optional"]]
+
+
+def regrouped(app, *, name="shop.book", table="balance", has_bug=False, group="card"):
+    balance, totals = app.Table(table, default=int), topic(app, "totals")
+    payments = topic(app, "payments")
+
+    async def book(stream):
+        async for event in stream.events():
+            if has_bug:
+                fail(event)
+            balance[event.key] += event.value
+            await totals.send(key=event.key, value=balance[event.key])
+
+    app.agent(app.group_by(payments, get_record_key, name=group), name=name, on_error="stop")(book)
+
+
+def crash(shop, declare):
+    shop.simulation.is_expected_exit = lambda _: True
+    shop.deploy(declare)
+    shop.start()
+    shop.pay()
+    shop.wait(lambda: shop.worker.process is None, 200)
+    shop.sleep(12)
+
+
+def stop_at_a_payment(app):
+    balances(app, accepts=fail, on_error="stop")
+    unused = app.group_by(topic(app, "deposits"), get_record_key, name="card")
+
+    @app.agent(unused, name="audit")
+    async def audit(stream):
+        async for _ in stream:
+            pass
+
+
+@follows()
+def crashed_version_has_nothing_to_drain(shop):
+    crash(shop, stop_at_a_payment)
+    shop.deploy(balances)
+    plan, actions = read_plan(shop)
+    assert (plan["method"], actions) == ("stop_and_start", ["stop_workers", "start_workers"]), plan
+    assert not re.search("drain.first", shop.output)
+    shop.work()
+
+
+@follows()
+def crashed_version_has_a_backlog(shop):
+    crash(shop, partial(regrouped, has_bug=True))
+    shop.deploy(partial(regrouped, group="other"))
+    plan, actions = read_plan(shop)
+    assert (plan["method"], actions[:2]) == ("correct_first", ["edit_code", "start_workers"]), plan
+    assert not re.search("drain.first", shop.output)
+    shop.deploy(regrouped)
+    shop.start()
+    shop.run("lag MODULE:APP --require-drained")
+    shop.stop()
+    shop.deploy(partial(regrouped, group="other"))
+    shop.work()
+
+
+@follows()
+def killed_version_is_started_for_its_drain(shop):
+    shop.deploy(regrouped)
+    shop.start()
+    shop.expect_exact()
+    shop.worker.kill()
+    shop.sleep(15)
+    shop.deploy(partial(regrouped, group="other"))
+    plan, actions = read_plan(shop)
+    assert (plan["method"], actions[:2]) == ("drain_first", ["start_workers", "stop_producers"])
+
+
+@follows()
+def group_by_with_the_wrong_key_is_replaced(shop):
+    def declare(app, key, name):
+        counts, totals = app.Table("counts", default=int), topic(app, "totals")
+
+        @app.agent(app.group_by(topic(app, "orders"), key, name=name), name="count")
+        async def count(stream):
+            async for card in stream:
+                counts[card] += 1
+                await totals.send(key=card, value=counts[card])
+
+    prepare(shop, partial(declare, key=lambda card: card[::-1], name="reversed"))
+    order(shop)
+    shop.start()
+    read_refusal(shop, "table_key_")
+    shop.deploy(partial(declare, key=str, name="card"))
+    plan, actions = read_plan(shop)
+    assert (plan["method"], actions) == ("rebuild", ["stop_workers", "wait", "start_workers"]), plan
+    assert "drain_first" not in shop.output
+    shop.run("reset MODULE:APP --execute")
+    expect_counts(shop, 1)
+
+
+@follows()
+def moved_module_gets_its_former_name(shop):
+    shop.deploy(regrouped)
+    shop.work()
+    shop.deploy(partial(regrouped, name="billing.book", table="sums"))
+    plan, _ = read_plan(shop)
+    [edit] = [each for each in plan["steps"] if each["action"] == "edit_code"]
+    assert edit["app_arguments"]["renamed"] == "sums=balance,billing.book=shop.book", plan
+    assert 'name="shop.book"' in json.dumps(plan).replace('\\"', '"')
+    arguments = edit["app_arguments"]
+    shop.deploy(partial(regrouped, name="billing.book", table="sums"), **arguments)
+    shop.deploy(regrouped)
+    old = shop.start()
+    shop.start(shop.add_machine(arguments["version"]))
+    shop.run("upgrade cutover MODULE:APP --execute")
+    shop.stop(old)
+    shop.expect_exact()
+
+
+@follows()
+def sink_table_is_altered_by_the_plan(shop):
+    path = shop.simulation.directory / "rows.db"
+
+    def deploy(key=(), **columns):
+        def declare(app):
+            declared = {"card": "TEXT", **columns}
+            sink = SQLite(str(path), table="cards", name="cards", key=key, create_table=declared)
+
+            @app.agent(topic(app, "payments"), sink=[sink], name="copy")
+            async def copy(stream):
+                async for card, cents in stream.items():
+                    yield {"card": card} | dict.fromkeys(columns, cents)
+
+        shop.deploy(declare)
+
+    def query(*statements):
+        with closing(sqlite3.connect(path)) as database, database:
+            return [database.execute(each).fetchall() for each in statements][-1]
+
+    deploy()
+    shop.start()
+    shop.pay()
+    deploy(cents="INTEGER", tax="INTEGER")
+    assert "With --sinks" in read_plan(shop)[0]["unknown"][-1]
+    plan, actions = read_plan(shop, "--sinks")
+    assert actions == ["alter_table", "alter_table", "restart_workers"], plan
+    shop.try_to_run("check MODULE:APP --no-probe --sinks")
+    assert 'ALTER TABLE "cards" ADD COLUMN "tax" INTEGER;' in shop.output.partition("Steps:")[2]
+
+    deploy(["card"], cents="INTEGER")
+    plan, actions = read_plan(shop, "--sinks")
+    assert plan["method"] == "drain_first"
+    assert actions[-5:] == ["run", "alter_table", "alter_table", "start_workers", "start_producers"]
+    shop.stop()
+    query(*[each["sql"] for each in plan["steps"] if each["sql"]])
+    shop.run(f"{CHECK} --sinks")
+    shop.start()
+    shop.pay()
+    shop.sleep(5)
+    assert sorted(query("SELECT card, cents FROM cards")) == [(e, 100) for e in sorted(CARDS)]
