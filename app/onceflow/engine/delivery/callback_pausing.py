@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from onceflow.decisions.dataflow import AGENT, Part
+from onceflow.decisions.retry_turns import RetryTurns
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.delivery.callback_routes import OutboxBarrier
 from onceflow.engine.delivery.paused_partitions import Pause, TableCallbacks
@@ -79,7 +80,7 @@ class CallbackPauser(EpochListener):
         self._failed_tables: dict[str, int] = {}
         """The tables with a failure in this transaction, and their partition counts."""
         self._yields: dict[str, _Yield] = {}
-        self._turns_end_s = float("-inf")
+        self._turns = RetryTurns()
         self._markers = EndOffsetTracker(self.clients)
         self._poller = OnDemandPoller(self.context, self.inbox, self._poll_offsets, _POLL_S)
 
@@ -145,10 +146,7 @@ class CallbackPauser(EpochListener):
         if batch.suspended_s is None or self.context.mode.outage_failures_max is not None:
             return 0.0
         now_s = env.monotonic()
-        attempt_s = now_s - batch.suspended_s
-        turn_s = max(now_s, self._turns_end_s) + attempt_s
-        self._turns_end_s = turn_s + attempt_s
-        return turn_s - now_s
+        return self._turns.reserve(batch.table.name, now_s - batch.suspended_s, now_s)
 
     async def take_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
         """Pause the callbacks of the new tasks until they can overtake no older row."""
