@@ -28,6 +28,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--seeds", type=int, default=100, help="the number of seeds")
     add("--only", type=int, nargs="+", metavar="SEED", help="run these seeds instead")
     add("--jobs", "--processes", type=int, default=os.cpu_count() or 1)
+    add("--careless", action="store_true", help="the operator reads no plan and no advice")
     add("--keep-going", action="store_true", help="list all failing seeds")
     add("--log", action="store_true", help="run the first seed, and print its design and events")
     return parser.parse_args(arguments)
@@ -49,7 +50,8 @@ def main(arguments: list[str]) -> int:
     seeds = options.only or range(options.first, options.first + (options.log or options.seeds))
     if options.log:
         print(draw_design(seeds[0]).describe(), flush=True)
-    requests = ({"seed": each, "is_verbose": options.log} for each in seeds)
+    shared = {"is_verbose": options.log, "is_careless": options.careless}
+    requests = ({"seed": each, **shared} for each in seeds)
     totals, failed = Counter(), dict[str, list[int]]()
     with closing(run_requests(requests, OPERATIONS_TARGET, jobs=options.jobs)) as outcomes:
         for outcome in outcomes:
@@ -60,7 +62,8 @@ def main(arguments: list[str]) -> int:
                 failed.setdefault(kind, []).append(outcome.seed)
                 totals.update(failed=1)
                 if not options.keep_going:
-                    print(f"Repeat it: make sim ENGINE=operations SEED={outcome.seed} ARGS=--log")
+                    flags = "'--log --careless'" if options.careless else "--log"
+                    print(f"Repeat it: make sim ENGINE=operations SEED={outcome.seed} ARGS={flags}")
                     break
             if totals["seeds"] % _PROGRESS_SEEDS == 0:
                 print(

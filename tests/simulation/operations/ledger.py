@@ -61,7 +61,10 @@ class Ledger:
 
     def pay(self, count: int, payment_format: int = 0) -> None:
         """Send a payment to each of ``count`` accounts."""
-        for account in self._random.sample(ACCOUNTS, count):
+        self.pay_each(self._random.sample(ACCOUNTS, count), payment_format)
+
+    def pay_each(self, accounts: list[str], payment_format: int = 0) -> None:
+        for account in accounts:
             number, cents = len(self.payments), self._random.randrange(1, 1_000_000)
             payment = {"number": number, "account": account, "cents": cents}
             self.payments.append(payment := payment | {"format": payment_format})
@@ -136,6 +139,12 @@ class Ledger:
             rows = Counter(map(_to_pair, database.rows))
             require(rows <= entries, "row without an entry", name, rows - entries)
             require(rows == entries or not is_complete, "row lost", name, entries - rows)
+
+    def check_payments_have_one_row(self) -> None:
+        for name, database in self._databases.items():
+            counts = Counter(each["number"] for each in database.rows)
+            repeated = [number for number, count in counts.items() if count > 1]
+            require(not repeated, "rows repeated without consent", name, repeated)
 
     def check_table(self, changelog: str) -> None:
         """Require that the changelog has each balance, and has it in only one partition."""

@@ -24,6 +24,9 @@ FINAL_REFUSALS = (
 )
 """Advice which means that the operation cannot be done."""
 
+_ACCEPTABLE = ("repeated_rows", "superseded")
+"""The consumers of the sinks discard repeated rows, and a sum does not depend on order."""
+
 
 class Savepoint(NamedTuple):
     location: Path
@@ -47,7 +50,7 @@ class Operator:
         procedures: dict[str, Callable[[Step], object]] = {
             "deployment": lambda _: self._deploy_fix(),
             "rescale": lambda _: self._rescale(),
-            "restore": lambda step: self._restore(self._savepoints[step.saved_at]),
+            "restore": lambda step: self._restore(self._savepoints.get(step.saved_at)),
             "replay": lambda _: self._replay(is_fixed=self._chance(0.8)),
             "reset": lambda _: self._reset(),
             "import": lambda _: self._import(),
@@ -132,9 +135,9 @@ class Operator:
         if needs_stop and not self._chance(0.1):  # Otherwise the operator forgets it.
             site.stop()
         self._count_attempt(name)
-        if "--execute" in line and self._chance(0.1):
+        if "--execute" in line and self._chance(0.3):
             prepare()
-            site.run(line.replace(" --execute", ""), version)
+            line = _accept_harms(line, site.run(line.replace(" --execute", ""), version))
         for attempt in range(_ATTEMPTS_MAX):
             prepare()
             was_running = site.active.is_running
@@ -167,6 +170,8 @@ class Operator:
     def _follow_advice(self, line: str, result: Result, followed: set[str]) -> str:
         """Remove one cause of a failed command, and return the command to run next."""
         site, error = self._site, result.error
+        if (accepting := _accept_harms(line, result)) != line:
+            return accepting
         if "upgrade finish" in error and site.other and "upgrade finish" not in line:
             self._finish_upgrade()
         elif "dlq replay" in error and "--sent-back-skipped" not in error and "dlq" not in followed:
@@ -214,10 +219,13 @@ class Operator:
     def _has_dead_letters(self, version: Version) -> bool:
         return bool(self._site.kafka.records(f"{version.code.app_id}-dead-letter"))
 
+    def _draw_partition_count(self) -> int:
+        before = self._site.kafka.topics()[INPUT]
+        return before * 2 if before < 3 and self._chance(0.6) else before + 1
+
     def _rescale(self) -> None:
         site = self._site
-        before = site.kafka.topics()[INPUT]
-        count = before * 2 if before < 3 and self._chance(0.6) else before + 1
+        count = self._draw_partition_count()
         is_live = self._chance(0.5)
         options = f"--settle {_SETTLE_S}" if is_live else "--producers-stopped"
         # The table has too few entries for the command to verify their keys.
@@ -242,11 +250,13 @@ class Operator:
         location = site.simulation.directory / f"savepoint-{index}"
         if self._chance(0.2):
             site.stop()
-        self._execute("savepoint", f"savepoint create MODULE:APP {location} --timeout 1")
-        self._savepoints[index] = Savepoint(location, self._ledger.books)
+        if self._execute("savepoint", f"savepoint create MODULE:APP {location} --timeout 1"):
+            self._savepoints[index] = Savepoint(location, self._ledger.books)
         site.start()
 
-    def _restore(self, savepoint: Savepoint) -> None:
+    def _restore(self, savepoint: Savepoint | None) -> None:
+        if savepoint is None:
+            return
         line = f"savepoint restore MODULE:APP {savepoint.location} --execute"
         if result := self._execute("restore", line, needs_stop=True):
             repeated = [
@@ -256,11 +266,13 @@ class Operator:
             ]
             self._reprocess(result, savepoint.books, repeated)
 
+    def _format_reset(self) -> str:
+        return "--keep-tables --to kept" if self._chance(0.25) else ""
+
     def _reset(self) -> None:
-        if self._chance(0.25):
-            line = "reset MODULE:APP --keep-tables --to kept --execute"
-            self._execute("reset", line, needs_stop=True)
-        elif result := self._execute("reset", "reset MODULE:APP --execute", needs_stop=True):
+        options = self._format_reset()
+        result = self._execute("reset", f"reset MODULE:APP {options} --execute", needs_stop=True)
+        if result and "--keep-tables" not in options:
             repeated = [(each, range(self._find_end(each))) for each in range(OUTPUT_PARTITIONS)]
             self._reprocess(result, Books(), repeated)
 
@@ -277,12 +289,16 @@ class Operator:
             site.settle()
             self._deploy(skipped_copies="")
 
+    def _format_import(self) -> str:
+        return "--partitioner murmur2 --to kept"
+
     def _import(self) -> None:
         """Correct some balances, from an export of the entries that consumers have read."""
         site, ledger = self._site, self._ledger
         path = site.simulation.directory / "export.csv"
         existing = self._random.choice(("merge", "replace"))
-        accounts = ACCOUNTS if existing == "replace" else self._random.sample(ACCOUNTS, 5)
+        every = sorted({each["account"] for each in ledger.payments})
+        accounts = every if existing == "replace" else self._random.sample(ACCOUNTS, 5)
         amounts = {each: self._random.randrange(1, 1000) for each in accounts}
 
         def export() -> None:
@@ -291,7 +307,7 @@ class Operator:
             path.write_text("\n".join(["account,cents", *rows]))
 
         line = f"state import MODULE:APP {TABLE} {path} --key account --existing {existing}"
-        line += " --partitioner murmur2 --to kept --execute"
+        line += f" {self._format_import()} --execute"
         if self._execute("import", line, needs_stop=True, prepare=export):
             ledger.correct(amounts)
 
@@ -299,6 +315,8 @@ class Operator:
         site = self._site
         if site.other and site.other.code.version < site.active.code.version:
             self._finish_upgrade()
+            if site.other:
+                return
         if not site.other:
             self._newest_version += 1
             code = site.active.code
@@ -311,7 +329,9 @@ class Operator:
     def _roll_back(self) -> None:
         if self._site.other is None:  # The advice of another command was to finish the upgrade.
             self._cut_over()
-        self._switch("rollback", self._site.active)
+        site = self._site
+        if site.other.code.version < site.active.code.version:
+            self._switch("rollback", site.active)
 
     def _switch(self, name: str, newer: Version) -> None:
         """Exchange the roles of the two versions."""
@@ -320,16 +340,23 @@ class Operator:
         # A cutover waits 30 s for a sink or a pending record, which is slow to simulate.
         if not self._chance(0.03):
             self._scheduler.call_later(self._random.uniform(0, 2), site.surroundings.end_outages)
-        self._execute(name, f"upgrade {name} MODULE:APP --wait 20 --execute", newer)
-        site.active, site.other = site.other, site.active
+        if self._execute(name, f"upgrade {name} MODULE:APP --wait 20 --execute", newer):
+            site.active, site.other = site.other, site.active
         if not self._chance(0.1):
             site.stop(*site.other.workers)
 
     def _finish_upgrade(self) -> None:
         site = self._site
         site.stop(*site.other.workers)
-        self._execute("finish", "upgrade finish MODULE:APP --execute")
-        site.other = None
+        if self._execute("finish", "upgrade finish MODULE:APP --execute"):
+            site.other = None
+
+
+def _accept_harms(line: str, result: Result) -> str:
+    """Add the flags that a command has named, for the harms that do not matter to the wallet."""
+    flags = [f"--accept {each}" for each in _ACCEPTABLE]
+    printed = result.messages + str(result.document)
+    return " ".join([line, *(each for each in flags if each in printed and each not in line)])
 
 
 def _read_copies_to_skip(error: str) -> str:

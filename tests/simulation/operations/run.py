@@ -16,6 +16,7 @@ import onceflow
 from onceflow import cli
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
+from simulation.operations.careless import CarelessOperator
 from simulation.operations.design import Design, draw_design
 from simulation.operations.faults import FAULTS
 from simulation.operations.installation import Installation
@@ -33,7 +34,8 @@ def run_request(request: dict) -> dict:
 
     def operate() -> None:
         try:
-            Operator(Installation(simulation, design, patch)).perform_all()
+            operator = CarelessOperator if request.get("is_careless") else Operator
+            operator(Installation(simulation, design, patch)).perform_all()
         except ViolationError as error:
             if error.args not in simulation.problems:
                 simulation.report_problem(*error.args)
