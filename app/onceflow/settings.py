@@ -486,7 +486,8 @@ class Settings(BaseModel):
 
     ignore_diagnostics: tuple[str, ...] = ()
     """The diagnostics to silence, each as "name", or as "name:subject" for one table, topic or
-    agent. A list, or one string with commas between the entries."""
+    agent. A refused deployment prints an entry for only that change. A list, or one string with
+    commas between the entries."""
 
     log_format: LogFormat = LogFormat.AUTO
     """Format of log lines: "json", "console" (for people), or "auto", which is "console" on a

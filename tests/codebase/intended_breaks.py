@@ -12,6 +12,7 @@ _EVENTS = (
     "compatibility_kept",
     "entry_overwritten",
     "entry_used_as_value",
+    "added_table_missing",
     "field_removed",
     "global_lookup_stale",
     "expiry_undid_write",

@@ -17,7 +17,7 @@ def pages() -> dict[str, str]:
         rows = ["| Kind | Change | Effect | Accept |", "|---|---|---|---|"]
         rows += [
             f"| `{kind}` | {rule.change} | {rule.effect} "
-            f"| {rule.diagnostic and f'`{rule.diagnostic}:TABLE`'} |"
+            f"| {rule.diagnostic and f'`{rule.diagnostic}`'} |"
             for kind, rule in RULES.items()
             if rule.method is method
         ]

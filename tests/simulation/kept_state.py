@@ -30,9 +30,9 @@ TABLES = {
 }
 
 
-class _StrictRun(Run):
+class _TableRun(Run):
     def make_app(self):
-        app = onceflow.App("shop", topic_partitions=self.count, strict=True)
+        app = onceflow.App("shop", topic_partitions=self.count)
         table = TABLES[self.declarations[0]](partial(app.Table, "t", default=int))
 
         @app.agent(app.topic("in", key_type=str, value_serializer="json"), name="count")
@@ -59,7 +59,7 @@ class _StrictRun(Run):
 
 
 def _deploy(simulation, old, *steps):
-    run, codes, (*commands, new) = _StrictRun(simulation, rescales=True), set(), steps
+    run, codes, (*commands, new) = _TableRun(simulation, rescales=True), set(), steps
     simulation.is_expected_exit = lambda ended: not codes.add(ended.code)
     run.start(old)
     run.send(["a"], 1)

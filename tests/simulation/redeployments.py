@@ -159,7 +159,7 @@ def _deploy(simulation, steps):
         if declare is RESET:
             simulation.run_command(partial(_reset, upgrade.makers[1]))
             continue
-        upgrade.start(1, declare, {"strict": True})
+        upgrade.start(1, declare, {})
         upgrade.send(("ann", 1))
         upgrade.send(("ann", {"net": 1, "gross": 2}), topic="deposits")
         worker = upgrade.workers[1]
@@ -172,7 +172,7 @@ def _deploy(simulation, steps):
 
 
 def play(name: str) -> tuple:
-    """Return the diagnostics, the exit codes of failures, and the output of strict deployments."""
+    """Return the diagnostics, the exit codes of failures, and the output of the deployments."""
     with temporary_run_directory() as directory:
         simulation = Simulation(0, directory)
         return simulation.run(partial(_deploy, simulation, DEPLOYMENTS[name]))

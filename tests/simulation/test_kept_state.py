@@ -5,7 +5,6 @@ import pytest
 from onceflow.simulation.runner import run_in_subprocesses
 
 REFUSED = ["definition_changed"], ["state_reinterpreted"], True
-ADVISED = ["definition_changed"], ["unsafe_deployment"], False
 SAFE = [], [], False
 EXPECTED = {
     "Berlin restore Tokyo": REFUSED,
@@ -15,9 +14,9 @@ EXPECTED = {
     "Berlin emptied Tokyo restore Berlin": SAFE,
     "Berlin emptied Tokyo restore Tokyo": REFUSED,
     "minutes rescale hours": REFUSED,
-    "minutes restore hours": ADVISED,
-    "sessions kept longer": ADVISED,
-    "plain restore text": ADVISED,
+    "minutes restore hours": REFUSED,
+    "sessions kept longer": REFUSED,
+    "plain restore text": REFUSED,
 }
 
 

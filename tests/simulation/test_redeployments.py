@@ -1,4 +1,4 @@
-"""A strict application does not start if it would abandon or reinterpret its state."""
+"""An application does not start if it would abandon or reinterpret its state."""
 
 from onceflow.simulation.runner import run_in_subprocesses
 
@@ -26,7 +26,7 @@ EXPECTED = {
             "nested",
         )
     },
-    "rollback, timers": (["added_table_missing", "history_skipped"], [], [None] * 4),
+    "rollback, timers": (["state_abandoned", "history_skipped"], [2], [None] * 3),
     "removed timers": (["state_abandoned"], [2], [None]),
     "rollback, replaced": KEPT,
     "rollback, replaced in key order": KEPT,
@@ -36,6 +36,6 @@ EXPECTED = {
 }
 
 
-def test_changed_declarations_keep_the_state_or_are_reported():
+def test_changed_declarations_keep_the_state_or_are_refused():
     results = run_in_subprocesses("simulation.redeployments:play", EXPECTED)
     assert {name: tuple(found) for name, found in results} == EXPECTED

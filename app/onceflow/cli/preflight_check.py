@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections import Counter
 from typing import TYPE_CHECKING, Annotated
 
@@ -126,21 +125,13 @@ def print_check_report(report: CheckReport) -> None:
 
 
 def print_deployment_plan(plan: DeploymentPlan) -> None:
-    from onceflow.decisions.deployment.plan import Code
     from onceflow.decisions.deployment.rules import Method
 
     lines = ["", f"Deployment plan: {plan.label}"]
     if plan.method is not Method.FIRST_START:
         lines.append("Changes:" if plan.changes else _NO_CHANGE)
     lines += [f"  {e.kind} ({e.subject}), {e.method.label}: {e.description}" for e in plan.changes]
-    lines.append("Steps:")
-    for number, step in enumerate(plan.steps, start=1):
-        lines.append(f"  {number}. {'Optional: ' * step.is_optional}{step.description}")
-        if step.command:
-            code = "old" if step.code is Code.RUNNING else "new"
-            lines.append(f"     $ {shlex.join(step.command)}  # with the {code} code")
-        if step.sql:
-            lines.append(f"     {step.sql};")
+    lines += ["Steps:", *plan.format_steps()]
     if plan.unknown:
         lines += ["The plan cannot know:", *[f"  - {each}" for each in plan.unknown]]
     for line in lines:

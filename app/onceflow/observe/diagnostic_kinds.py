@@ -485,22 +485,21 @@ class DiagnosticKind(StrEnum):
 
     STATE_ABANDONED = _row(
         "state_abandoned",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Restore the name, or rename it in a blue/green upgrade with ``renamed=``. If the state "
-        "is obsolete, silence the diagnostic. Delete the changelog topic only after all workers "
-        "with the old code have stopped.",
+        "is obsolete, add the printed entry to ``ignore_diagnostics``. Delete the changelog topic "
+        "only after all workers with the old code have stopped.",
     )
     """The previous deployment stored state under a name that the program no longer declares. A
-    renamed table, aggregate or join starts empty, and renamed timers never fire."""
+    renamed table, aggregate or join would start empty, and renamed timers would never fire."""
 
     UNSAFE_DEPLOYMENT = _row(
         "unsafe_deployment",
-        Severity.ADVICE,
-        "Return to the previous code, run ``onceflow check`` on the new code, and follow its plan.",
+        Severity.ERROR,
+        "Follow the deployment plan, which the error and ``onceflow check`` print.",
     )
-    """The worker starts with a change that needs more than a rolling restart, and its method was
-    not followed: old workers still run, records or rows wait for a removed part, or a table has
-    state that the new code does not find."""
+    """The program has a change that needs more than a rolling restart, and its method was not
+    followed: old workers still run, or a table has state that the new code would not find."""
 
     COPY_IS_STANDBY = _row(
         "copy_is_standby",
@@ -513,16 +512,6 @@ class DiagnosticKind(StrEnum):
     """A copy (``--into``) has ``upgrade_from=`` or ``after=``, so it is the standby of a blue/green
     upgrade, and emits nothing. A cutover ends the original's output, and only the topics and sinks
     with the suffix get output from then on."""
-
-    ADDED_TABLE_MISSING = _row(
-        "added_table_missing",
-        Severity.ADVICE,
-        "None during a rolling restart or a rollback. Otherwise declare the table again, or "
-        "delete its changelog topic once no worker has the table.",
-    )
-    """The program has exactly the tables from before the last deployment that added some, as old
-    code has during a rolling restart or after a rollback. The added state stays, but is not
-    updated, and its windows and timers do not fire."""
 
     PATTERN_TOPIC_REJECTED = _row(
         "pattern_topic_rejected",
@@ -553,22 +542,22 @@ class DiagnosticKind(StrEnum):
 
     STATE_REINTERPRETED = _row(
         "state_reinterpreted",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Restore the definition, or compute the state from the input again, with ``rebuild=`` in "
         "a blue/green upgrade or with 'onceflow reset'.",
     )
     """Stored state was written under another definition, such as another window size, key class,
     field type, serializer or followed topic, or another ``key``, ``value`` or ``timestamp`` of an
-    aggregate. Results are partial, or mix old and new values."""
+    aggregate. Results would be partial, or mix old and new values."""
 
     FIELD_RENAMED = _row(
         "field_renamed",
-        Severity.SUSPICION,
+        Severity.ERROR,
         "Restore the name, make it an alias of the new field, or declare both fields and move the "
         "value in the agent.",
     )
     """The class of a table's values has lost one field and gained another. If that is a rename, the
-    new field does not get the stored value."""
+    new field would not get the stored value."""
 
     FIELD_DROPPED = _row(
         "field_dropped",
@@ -593,9 +582,10 @@ class DiagnosticKind(StrEnum):
 
     RECORDS_LEFT_BEHIND = _row(
         "records_left_behind",
-        Severity.SUSPICION,
-        "Restore the previous name (for a ``group_by()``, also the name of its agent), or read "
-        "the topic with an agent. See 'onceflow docs deploying-changes'.",
+        Severity.ERROR,
+        "Restore the previous name (for a ``group_by()``, also the name of its agent), and drain "
+        "the application before you change it. See 'onceflow docs deploying-changes'.",
     )
-    """An internal topic has unprocessed records, but no agent consumes the topic any more. The
-    cause is that an agent, a ``group_by()`` or a join was renamed or removed."""
+    """Records or rows wait in an internal topic or an outbox that the program no longer reads, or
+    old workers can still add some. The cause is that an agent, a ``group_by()``, a join or an
+    outbox sink was renamed or removed."""

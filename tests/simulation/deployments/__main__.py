@@ -1,4 +1,4 @@
-"""Deploys generated code changes by following their plans: make sim ENGINE=deployments.
+"""Deploys generated code changes with and without their plans: make sim ENGINE=deployments.
 
 The exit code is 0 only if no seed failed and, in a large sweep, the control failed for every kind
 of change whose plan asks for more than a rolling restart.
@@ -33,7 +33,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         metavar="NAME",
         help="make this change; at most twice",
     )
-    add("--control", action="store_true", help="restart workers one by one, without any plan")
+    add("--operator", choices=("plan", "careless", "control"), help="run only this one")
     add("--jobs", type=int, default=os.cpu_count() or 1)
     add("--keep-going", action="store_true", help="list all failing seeds")
     add("--log", action="store_true", help="run the first seed, and print its code, plan and log")
@@ -54,7 +54,7 @@ def main(arguments: list[str]) -> int:
     options, tally, totals = parse(arguments), Tally(), Counter()
     if options.log:
         print_design(options.first, options.kind)
-    request = {"kinds": options.kind, "is_control": options.control, "is_verbose": options.log}
+    request = {"kinds": options.kind, "operator": options.operator, "is_verbose": options.log}
     seeds = range(options.first, options.first + (1 if options.log else options.seeds))
     outcomes = run_requests((request | {"seed": e} for e in seeds), TARGET, jobs=options.jobs)
     with closing(outcomes), suppress(KeyboardInterrupt):  # An interrupted sweep has a table too.

@@ -1,4 +1,4 @@
-"""An operator who knows nothing about a change, and follows the JSON of its plan."""
+"""Two operators who know nothing about a change: one follows its plan, and one just deploys."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import shlex
 
 from onceflow.simulation.worker import SimulatedWorker
-from simulation.deployments.surroundings import APP, Site
+from simulation.deployments.surroundings import APP, REFUSALS, Site
 
 CONTROL_PLAN = {
     "method": "rolling_restart",
@@ -123,6 +123,50 @@ class Operator:
             raise StepFailed("step takes too long", f"a worker did not {what}")
         if problems:
             raise StepFailed(*problems.pop(0))
+
+
+class CarelessOperator(Operator):
+    """Reads no plan and no warning, and returns to the old code if a worker does not start."""
+
+    def deploy(self, method: str) -> bool:
+        """Restart the workers with the new code, and return whether they have accepted it."""
+        machines = self._list_old_machines()
+        groups = [[each] for each in machines] if method == "rolling_restart" else [machines]
+        for group in groups:
+            self._stop(group)
+            if self._try_new_code(group):
+                continue
+            if group is not groups[0]:
+                raise StepFailed("refused halfway", "another worker already runs the new code")
+            self._site.codes |= dict.fromkeys(group, "old")
+            self._start(group)
+            return False
+        return True
+
+    def _try_new_code(self, workers: list[SimulatedWorker]) -> bool:
+        site, known = self._site, {each: len(each.exits) for each in workers}
+        footprint, refused = site.describe_footprint(), {}
+
+        def has_decided(worker: SimulatedWorker) -> bool:
+            for ended in worker.exits[known[worker] :]:
+                if ended.code in REFUSALS and worker not in refused:
+                    refused[worker] = ended
+                    worker.shut_down()
+            return worker.process is None if worker in refused else _is_ready(worker)
+
+        site.codes |= dict.fromkeys(workers, "new")
+        site.may_refuse = True
+        for each in workers:
+            each.start()
+        self._expect(lambda: all([*map(has_decided, workers)]), "become ready or refuse")
+        site.may_refuse = False
+        errors = " ".join(str(each.error) for each in refused.values())
+        self._log(errors or "the new code is accepted")
+        if refused and len(refused) < len(workers):
+            raise StepFailed("refused halfway", errors)
+        if refused and site.describe_footprint() != footprint:
+            raise StepFailed("refused too late", errors)
+        return not refused
 
 
 def _is_ready(worker: SimulatedWorker) -> bool:

@@ -149,6 +149,7 @@ class Design:
     Attributes:
         on_stop: The setting. With "leave", partitions move between old and new code in a restart.
         trouble_s: For how long after `onceflow check` the agents are slow, or the sinks are down.
+        careless_method: How the operator who reads no plan deploys.
     """
 
     kinds: list[str]
@@ -157,10 +158,20 @@ class Design:
     is_strict: bool
     on_stop: str
     trouble_s: float
+    careless_method: str
 
     @property
     def method_max(self) -> str:
         return max((KINDS[each].method_max for each in self.kinds), key=METHODS.index)
+
+    @property
+    def may_be_refused(self) -> bool:
+        """Whether the careless method is too cheap, or a table is dropped, which needs consent."""
+        drops_table = any(
+            old.state and old.is_present and not new.is_present
+            for old, new in zip(self.old, self.new, strict=True)
+        )
+        return drops_table or METHODS.index(self.method_max) > METHODS.index(self.careless_method)
 
     @property
     def tried_kinds(self) -> list[str]:
@@ -203,7 +214,7 @@ def draw_design(seed: int, kinds: list[str] | None = None) -> Design:
     }
     if trouble_s and lost:  # The outage lasts longer than a stopping worker waits for its sink.
         trouble_s = 22 if "two_phase" in lost else 15
-    return Design(kinds, old, new, is_strict, on_stop, trouble_s)
+    return Design(kinds, old, new, is_strict, on_stop, trouble_s, random.choice((ROLLING, STOP)))
 
 
 def _is_one_deployment(one: Kind, other: Kind) -> bool:

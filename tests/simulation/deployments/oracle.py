@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from simulation.deployments.program import COUNTERS, WINDOWS, Part
@@ -63,6 +63,14 @@ def find_problems(old: list[Part], new: list[Part], seen: Observation) -> Proble
             yield from _check_windows(before, after, seen)
         else:
             yield from _check_records(before, after, seen)
+
+
+def find_problems_after_refusal(old: list[Part], seen: Observation) -> Problems:
+    """The old code alone gives all results, as if nobody had tried to deploy."""
+    if handled := seen.find_handled("new"):
+        yield "refused code has run", f"it has handled {sorted(handled)}"
+    parts = [each for each in old if each.is_present]
+    yield from find_problems(parts, parts, replace(seen, deployed=len(seen.payments)))
 
 
 def _check_once(subject: str, found: list[int], wanted) -> Problems:

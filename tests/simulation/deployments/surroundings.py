@@ -11,6 +11,8 @@ from itertools import count
 from types import ModuleType
 
 from harness.commands.command_line import run_command
+from onceflow.engine.clients.offset_backup import offset_backup_topic_name
+from onceflow.engine.metadata import kinds
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit
@@ -34,6 +36,7 @@ SLOW_CALL_S = 0.8
 """Each of two partitions gets a record every 0.5 s, so an agent with such calls falls behind."""
 
 _UNREACHABLE = 3
+REFUSALS = 2, 4
 
 
 class Service:
@@ -53,6 +56,7 @@ class Site:
     Attributes:
         arguments: What the operator has added to ``App(...)`` in the new code.
         codes: The code, "old" or "new", that is installed on each machine.
+        may_refuse: Whether a starting worker may refuse its code.
     """
 
     def __init__(self, simulation: Simulation, design: Design, patch) -> None:
@@ -61,6 +65,7 @@ class Site:
         self.codes: dict[SimulatedWorker, str] = {}
         self.payments: list[Payment] = []
         self.is_producing = True
+        self.may_refuse = False
         self._service = Service()
         self._databases = {
             e.name: SimulatedDatabase(simulation.scheduler, e.name) for e in design.old
@@ -142,7 +147,15 @@ class Site:
     def _is_documented_exit(self, ended: WorkerExit) -> bool:
         """A worker does not start while a sink is down. Its supervisor starts it again."""
         is_down = self.simulation.scheduler.now < self._outage_until_s + 1
-        return ended.code == _UNREACHABLE and ended.was_starting and is_down
+        is_refusal = self.may_refuse and ended.code in REFUSALS
+        return is_refusal or (ended.code == _UNREACHABLE and ended.was_starting and is_down)
+
+    def describe_footprint(self) -> tuple:
+        """Return what a refused deployment must leave as it is: the topics and the manifest."""
+        key = kinds.MANIFEST.encode(None, None).key
+        *_, last = [e for e in self.kafka.records(offset_backup_topic_name("shop")) if e.key == key]
+        manifest = json.loads(json.loads(last.value)["marker"])
+        return sorted(self.kafka.topics()), manifest["tables"], manifest["program"]
 
     def _produce(self) -> None:
         """Send a payment of each account every second, and their receipts a second later."""

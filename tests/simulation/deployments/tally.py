@@ -1,4 +1,4 @@
-"""Counts, for each kind of change, the methods of its plans and the failures of its control."""
+"""Counts, for each kind of change, its plans, its refusals and the failures of its control."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Tally:
         ]
 
     def format_table(self) -> str:
-        lines = [f"{'change':<34} seeds  {'method of the plan':<26} control failed"]
+        lines = [f"{'change':<34} seeds  {'planned method':<26} refused  control failed"]
         for kind in filter(self._counts.__contains__, KINDS):
             counts = self._counts[kind]
             methods, failures = _select(counts, "method."), _select(counts, "control.")
@@ -38,6 +38,7 @@ class Tally:
             causes = f" ({', '.join(sorted(failures))})" if failures else ""
             lines.append(
                 f"{kind:<34} {counts['seeds']:>5}  {planned:<26} "
+                f"{counts['careless.refused']:>7}  "
                 f"{sum(failures.values())} of {counts['trials']}{causes}"
             )
         return "\n".join(lines)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
@@ -91,6 +92,16 @@ class DeploymentPlan:
         is_declared = self.method is Method.REBUILD and not is_needed
         return "blue/green upgrade" if is_declared else self.method.label
 
+    def format_steps(self) -> Iterator[str]:
+        """Yield the steps as numbered lines, each followed by its command."""
+        for number, step in enumerate(self.steps, start=1):
+            yield f"  {number}. {'Optional: ' * step.is_optional}{step.description}"
+            if step.command:
+                code = "old" if step.code is Code.RUNNING else "new"
+                yield f"     $ {shlex.join(step.command)}  # with the {code} code"
+            if step.sql:
+                yield f"     {step.sql};"
+
 
 @dataclass(frozen=True, slots=True)
 class Situation:
@@ -107,7 +118,6 @@ class Situation:
         is_refused: Whether an error about misplaced keys has stopped the running version, which
             therefore cannot take part in a blue/green upgrade.
         ignored: The setting ``ignore_diagnostics`` of the new code.
-        errors: The diagnostics that would stop a strict worker, and that the user intends.
         savepoint: A location for a savepoint.
         upgrade: The arguments that the new code lacks to be the next version of a blue/green
             upgrade.
@@ -120,7 +130,6 @@ class Situation:
     has_run: bool = True
     is_running: bool = True
     ignored: Sequence[str] = ()
-    errors: Sequence[str] = ()
     savepoint: str = ""
     upgrade: Mapping[str, object] = field(default_factory=dict[str, object])
     is_upgrade: bool = False
@@ -135,15 +144,17 @@ class Situation:
 
 def get_method(change: Change, ignored: Sequence[str]) -> Method:
     """Return what a change needs, unless ``ignore_diagnostics`` accepts its effect."""
-    is_accepted = change.selector and not {change.selector, change.rule.diagnostic}.isdisjoint(
-        ignored
-    )
-    return Method.ROLLING_RESTART if is_accepted else change.rule.method
+    return change.rule.accepted_method if change.is_accepted(ignored) else change.rule.method
 
 
 def choose_method(changes: Sequence[Change], ignored: Sequence[str]) -> Method:
     methods = [Method.ROLLING_RESTART, *[get_method(each, ignored) for each in changes]]
     return max(methods, key=[*Method].index)
+
+
+def list_entries(changes: Sequence[Change], ignored: Sequence[str]) -> list[str]:
+    """Return the value of ``ignore_diagnostics`` that also accepts these changes, if it can."""
+    return [*dict.fromkeys([*ignored, *filter(None, [each.selector for each in changes])])]
 
 
 def plan_deployment(
@@ -175,13 +186,18 @@ def plan_deployment(
 def needs_reset(method: Method, changes: Sequence[Change], situation: Situation) -> bool:
     """Return whether misplaced keys leave state or records that no code can process any more."""
     removed = {e.topic for e in changes if e.kind is ChangeKind.INTERNAL_TOPIC_REMOVED}
-    is_stuck = any(e.kind is ChangeKind.RECORDS_LEFT_BEHIND and e.topic in removed for e in changes)
+    is_stuck = any(
+        e.kind is ChangeKind.RECORDS_LEFT_BEHIND
+        and e.topic in removed
+        and not e.is_accepted(situation.ignored)
+        for e in changes
+    )
     return situation.is_refused and (method is Method.REBUILD or is_stuck)
 
 
 def _needs_old_workers(method: Method, changes: Sequence[Change], situation: Situation) -> bool:
     """Return whether the running version has to process, deliver or commit something first."""
-    found = {each.kind for each in changes}
+    found = {each.kind for each in changes if not each.is_accepted(situation.ignored)}
     backlogs = {ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.PARTITIONS_ADDED}
     has_backlog = not backlogs.isdisjoint(found)
     may_get_backlog = situation.is_running and not situation.has_failed
@@ -225,7 +241,7 @@ def _describe_change(
 ) -> PlannedChange:
     """``after_failure`` replaces a drain, if an error has stopped the running version."""
     method, text = get_method(change, ignored), f"{change.detail}. {change.rule.effect}"
-    if method is not change.rule.method:
+    if change.is_accepted(ignored):
         text += " ignore_diagnostics accepts that."
     elif change.selector:
         text += f" To accept that, add {change.selector!r} to ignore_diagnostics."
@@ -237,10 +253,13 @@ def _describe_change(
 def _iter_restart_steps(
     method: Method, changes: Sequence[Change], situation: Situation
 ) -> Iterator[Step]:
-    if situation.errors:
+    losses = [
+        e for e in changes if e.rule.needs_acceptance and not e.is_accepted(situation.ignored)
+    ]
+    if losses:
         yield _build_edit_step(
-            "Confirm that the state may be abandoned, or the strict workers do not start.",
-            {"ignore_diagnostics": [*situation.ignored, *situation.errors]},
+            "If this loss is intended, state that, or the workers do not start.",
+            {"ignore_diagnostics": list_entries(losses, situation.ignored)},
         )
     yield Step(
         Action.RUN,

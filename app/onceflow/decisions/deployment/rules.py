@@ -5,9 +5,10 @@ The reference page ``deployment-rules`` is generated from `RULES`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import StrEnum, auto
 from typing import Final, NamedTuple
+from zlib import crc32
 
 
 class Method(StrEnum):
@@ -79,18 +80,27 @@ class Rule(NamedTuple):
         change: The edit of the code, for the manual.
         effect: What the edit does in a rolling restart, and any cheaper alternative.
         diagnostic: The name under which ``ignore_diagnostics`` accepts the effect; "" if it cannot.
+            If the method is a rolling restart, no method avoids the effect, so it must be accepted.
+        accepted_method: What the change still needs once its effect is accepted.
     """
 
     method: Method
     change: str
     effect: str
     diagnostic: str = ""
+    accepted_method: Method = Method.ROLLING_RESTART
+
+    @property
+    def needs_acceptance(self) -> bool:
+        return self.method.is_rolling and bool(self.diagnostic)
 
 
 _SPLIT: Final = (
     "Kafka would assign co-partitioned topics to different workers, which then exit with code 2."
 )
 _UNSAFE: Final = "unsafe_deployment"
+_ABANDONED: Final = "state_abandoned"
+_LEFT_BEHIND: Final = "records_left_behind"
 
 RULES: Final[Mapping[ChangeKind, Rule]] = {
     ChangeKind.AGENT_ADDED: Rule(
@@ -131,6 +141,7 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "Remove a table, an aggregate, timers or a join",
         "Its state is abandoned: open windows are not emitted, and pending timers never fire. "
         "After a rollback, it lacks the updates from the time in between.",
+        _ABANDONED,
     ),
     ChangeKind.RETENTION_CHANGED: Rule(
         Method.ROLLING_RESTART,
@@ -159,6 +170,7 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "Records or rows wait for a part that an earlier deployment removed",
         "Nothing processes them. Declare the part again under its former name, or delete the "
         "topic to discard them.",
+        _LEFT_BEHIND,
     ),
     ChangeKind.SINK_COLUMN_ADDED: Rule(
         Method.ROLLING_RESTART,
@@ -212,16 +224,20 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "application both writes and reads",
         "The records on their way through the topic would never be processed. A part that keeps "
         "its name, and its agent's, needs no drain.",
+        _LEFT_BEHIND,
+        Method.STOP_AND_START,
     ),
     ChangeKind.OUTBOX_SINK_REMOVED: Rule(
         Method.DRAIN_FIRST,
         "Remove or rename an outbox sink",
         "The rows in its outbox would never be delivered. The argument name= keeps a name.",
+        _LEFT_BEHIND,
     ),
     ChangeKind.RECORDS_LEFT_BEHIND: Rule(
         Method.DRAIN_FIRST,
         "Remove a part for which records or rows wait now",
         "Only the running version can process them.",
+        _LEFT_BEHIND,
     ),
     ChangeKind.PARTITIONS_ADDED: Rule(
         Method.DRAIN_FIRST,
@@ -234,7 +250,7 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         Method.REBUILD,
         "Rename a table, an aggregate, timers or a join",
         "Under the new name, it would start empty, and pending timers would never fire.",
-        "state_abandoned",
+        _ABANDONED,
     ),
     ChangeKind.DEFINITION_CHANGED: Rule(
         Method.REBUILD,
@@ -312,7 +328,26 @@ class Change(NamedTuple):
         return self.kind is ChangeKind.TABLE_RENAMED and not self.new
 
     @property
+    def diagnostic_subject(self) -> str:
+        """The table or topic that the change harms."""
+        if self.rule.diagnostic == _LEFT_BEHIND:
+            return self.topic
+        return self.old[0] if self.kind is ChangeKind.TABLE_RENAMED else self.subject
+
+    @property
     def selector(self) -> str:
-        """The entry of ``ignore_diagnostics`` that accepts the effect; "" if none does."""
-        name = self.old[0] if self.kind is ChangeKind.TABLE_RENAMED else self.subject
-        return self.rule.diagnostic and f"{self.rule.diagnostic}:{name}"
+        """The entry of ``ignore_diagnostics`` that accepts the effect; "" if none does.
+
+        If the subject stays in the code, it can change again. The entry then ends with a checksum
+        of this change, so that it does not accept the next one.
+        """
+        name = self.rule.diagnostic
+        if name in {"", _ABANDONED, _LEFT_BEHIND}:
+            return name and f"{name}:{self.diagnostic_subject}"
+        return f"{name}:{self.subject}@{crc32(f'{self.kind} {self.detail}'.encode()):08x}"
+
+    def is_accepted(self, ignored: Collection[str]) -> bool:
+        """Return whether ``ignore_diagnostics`` lists this change, its subject, or all subjects."""
+        name = self.rule.diagnostic
+        entries = {name, f"{name}:{self.diagnostic_subject}", self.selector}
+        return bool(name) and not entries.isdisjoint(ignored)

@@ -155,7 +155,7 @@ class ProgramDefinition(Struct, frozen=True):
         topics: The topics that it reads.
         sinks: Maps each sink to its outbox topic, or to "" if it uses two-phase commit.
         sink_labels: Describes each sink for people, as a sink's default name is a hash.
-        last_added: The changelogs of the tables that were added last; see `list_last_added`.
+        last_added: Always empty. The stored format has this field.
     """
 
     agents: tuple[str, ...]
@@ -204,24 +204,6 @@ class Manifest(Struct, frozen=True):
     edges: tuple[StoredEdge, ...] = ()
     release: str = ""
     program: ProgramDefinition | None = None
-
-
-def list_last_added(stored: Manifest, tables: Mapping[str, TableDefinition]) -> tuple[str, ...]:
-    """Return the changelogs that the latest change of the set of tables has added.
-
-    A first deployment adds none, nor does one that also removes a table.
-    """
-    before, now = ({e.changelog for e in each.values()} for each in (stored.tables, tables))
-    if before == now:
-        return stored.program.last_added if stored.program else ()
-    return tuple(sorted(now - before)) if stored.agents and before < now else ()
-
-
-def is_rollback_of_added_tables(stored: Manifest, tables: Mapping[str, TableDefinition]) -> bool:
-    """Return whether ``tables`` are exactly those from before the last addition."""
-    before, now = ({e.changelog for e in each.values()} for each in (stored.tables, tables))
-    added = {*(stored.program.last_added if stored.program else ())}
-    return bool(added) and now == before - added
 
 
 class TableTreatment(StrEnum):

@@ -1,12 +1,12 @@
 """Compares a program with the manifest of the previous deployment.
 
-``onceflow check`` plans a deployment from the changes, and a starting worker reports the unsafe
+``onceflow check`` plans a deployment from the changes, and a starting worker refuses the harmful
 ones. The start of an unchanged program sends no request for it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from onceflow.decisions.commit.offset_metadata_codec import (
-    CommitMarker,
+    CommittedOffset,
     PartitionReleaseState,
     parse_marker,
 )
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.deployment import topology_changes
-from onceflow.decisions.deployment.rules import Change, ChangeKind, Method
+from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.deployment.state_changes import (
     TableVersion,
     compare_state,
@@ -41,20 +41,22 @@ from onceflow.engine.metadata.upgrade_records import (
     find_manifest,
     infer_manifest,
 )
-from onceflow.engine.runtime.topology_description import may_be_internal_topic
+from onceflow.engine.runtime.topology_description import (
+    may_be_internal_topic,
+    select_written_topics,
+)
 from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.upgrade.manifest import build_table_definitions
 from onceflow.engine.upgrade.program_definition import describe_program
-from onceflow.errors import ConfigError, OnceflowError
+from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, PATTERN_SUFFIX, Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
 if TYPE_CHECKING:
     from onceflow.engine.metadata.store import MetadataRecords
     from onceflow.engine.runtime.component_wiring import EngineComponents
 
-_SINK_CHANGES: Final = (ChangeKind.TWO_PHASE_SINK_REMOVED, ChangeKind.OUTBOX_SINK_REMOVED)
+_REMOVALS: Final = (ChangeKind.INTERNAL_TOPIC_REMOVED, ChangeKind.OUTBOX_SINK_REMOVED)
 
 
 def map_pending_topics(topics: Iterable[str]) -> dict[str, str]:
@@ -69,6 +71,7 @@ class DeploymentReview:
     Attributes:
         known: The topics that the application uses. A reset forgets them, but not the manifest.
         left: The changelogs whose state a reset, restore or import has left for the next start.
+        stored: The main record of the manifest, if there is one.
         running: The stored manifest. If there is none, it is inferred from the topics.
     """
 
@@ -79,6 +82,7 @@ class DeploymentReview:
         self._components, self._metadata = components, metadata
         self.app_id = app_id or str(components.app.conf.id)
         self.known = metadata.scan(kinds.TOPIC)
+        self.stored = metadata.get(kinds.MANIFEST)
         self.running = find_manifest(metadata) or infer_manifest(self.app_id, self.known)
         stored = describe_stored_tables(metadata)
         self.left = {each.changelog for each in stored.tables.values()} - self.known.keys()
@@ -193,9 +197,40 @@ class DeploymentReview:
         existing = await self._components.clients.admin.describe_topics(self.program.topics)
         return counts | {name: each.partition_count for name, each in existing.items()}
 
-    async def find_unread_records(self, topics: Iterable[str]) -> list[Change]:
+    @property
+    def has_run(self) -> bool:
+        """Whether a worker has claimed partitions, or a command has left state."""
+        return bool(self.known or self.running.agents or any(e.topic for e in self.state_changes))
+
+    async def find_changes(self, altered: Sequence[Change] = ()) -> list[Change]:
+        """Return all changes, and what waits for a part that the new code lacks.
+
+        ``altered`` has what the tables of sinks need. Such a table may reject the rows that wait.
+        """
+        changes = [*await self.find_topology_changes(), *altered, *self.state_changes]
+        sinks = {each.subject for each in altered if each.kind is ChangeKind.OUTBOX_TABLE_CHANGED}
+        topics = {topic for name, topic in self.before.sinks.items() if name in sinks}
+        topics |= {each.topic for each in changes if each.kind in _REMOVALS}
+        return changes + await self._find_unread_records(topics | self._list_abandoned_topics())
+
+    async def drop_changes_of_empty_tables(self, changes: Iterable[Change]) -> list[Change]:
+        tables = {each.changelog for each in self.running.tables.values()}
+        return [e for e in changes if e.topic not in tables or await self.has_records(e.topic)]
+
+    def _list_abandoned_topics(self) -> set[str]:
+        """Return the internal topics and outboxes that only an earlier deployment has read."""
+        found = {each.topic for each in self._metadata.scan(kinds.OUTBOX_CHECKPOINT)}
+        if not self.opaque_agents:
+            read = {each.topic for each in self._metadata.scan(kinds.POSITION)}
+            read -= {*self.before.topics, *self.running.repartition_topics}
+            read -= self._components.topic_creator.plans.keys()
+            found |= select_written_topics(read, self.app_id, self._metadata)
+        return found - {*self.program.topics, *self.program.sinks.values()}
+
+    async def _find_unread_records(self, topics: set[str]) -> list[Change]:
         """Return what waits in ``topics``, which the new code does not read."""
-        unread = await count_unread_records(self._components.clients, self._metadata, {*topics})
+        clients = self._components.clients
+        unread = await count_unread_records(clients, self._metadata, topics, is_cautious=True)
         read = {*self.before.topics, *self.before.sinks.values()}
         return [
             Change(
@@ -222,24 +257,55 @@ class DeploymentReview:
 
         A worker releases its partitions before it exits for ``on_error="stop"``.
         """
-        exited = {each for listed in self._metadata.scan(kinds.EXITS).values() for each in listed}
         if owners := await self._find_owners():
-            return owners <= exited or await self.is_refused()
-        return any(each.incarnation in exited for each in await self._read_markers())
+            return owners <= self._exited or await self.is_refused()
+        offsets = await self._read_marked_offsets()
+        return any(at.marker and at.marker.incarnation in self._exited for at in offsets.values())
+
+    @cached_property
+    def _exited(self) -> set[str]:
+        return {each for listed in self._metadata.scan(kinds.EXITS).values() for each in listed}
+
+    async def find_peer_offsets(self, worker_id: str | None) -> dict[Partition, CommittedOffset]:
+        """Return the offsets of the partitions that running workers own, apart from this worker.
+
+        A killed worker counts as running until its session has expired.
+        """
+        owned = {
+            partition: at
+            for partition, at in (await self._read_unreleased_offsets()).items()
+            if at.marker and at.marker.incarnation not in self._exited
+        }
+        if not owned:
+            return {}
+        group = await self._components.clients.features.describe_group(self.app_id)
+        if group is None:
+            return owned
+        others = [e for e in group.members if not worker_id or e.instance_id != worker_id]
+        # Assignments are not visible during a rebalance.
+        has_owner = any(not e.partitions or owned.keys() & {*e.partitions} for e in others)
+        return owned if has_owner else {}
 
     async def _find_owners(self) -> set[str]:
         """Return the incarnations that have not released their partitions."""
-        markers = await self._read_markers()
-        return {e.incarnation for e in markers if e.released is not PartitionReleaseState.RELEASED}
+        offsets = await self._read_unreleased_offsets()
+        return {at.marker.incarnation for at in offsets.values() if at.marker}
 
-    async def _read_markers(self) -> list[CommitMarker]:
+    async def _read_unreleased_offsets(self) -> dict[Partition, CommittedOffset]:
+        return {
+            partition: at
+            for partition, at in (await self._read_marked_offsets()).items()
+            if at.marker and at.marker.released is not PartitionReleaseState.RELEASED
+        }
+
+    async def _read_marked_offsets(self) -> dict[Partition, CommittedOffset]:
         clients = self._components.clients
         partitions = [
             e for e in await clients.admin.list_partitions() if e.topic in self.before.topics
         ]
         latest = OffsetReadConsistency.LATEST
         committed = await clients.read_offsets(partitions, latest) if partitions else {}
-        return [at.marker for at in committed.values() if at.marker]
+        return {partition: at for partition, at in committed.items() if at.marker}
 
     async def has_records(self, changelog: str) -> bool:
         admin = self._components.clients.admin
@@ -249,42 +315,3 @@ class DeploymentReview:
             partitions = [Partition(changelog, number) for number in numbers]
             return bool(partitions) and any((await admin.fetch_end_offsets(partitions)).values())
         return True
-
-
-async def report_unsafe_changes(components: EngineComponents, review: DeploymentReview) -> None:
-    """Report the changes whose method was not followed, unless another diagnostic covers them."""
-    if not (review.known or review.left) or review.running == Manifest():
-        return
-    with suppress(OnceflowError):  # Advice stops nothing. The next request reports the cause.
-        changes = [
-            e
-            for e in review.state_changes
-            if e.rule.diagnostic == str(DiagnosticKind.UNSAFE_DEPLOYMENT)
-        ]
-        if (
-            review.known and review.running.program is not None
-        ):  # An inferred program has stale topics.
-            changes += await review.find_topology_changes()
-        for change in [each for each in changes if not each.rule.method.is_rolling]:
-            if cause := await _find_cause(review, change):
-                is_topic = change.subject == change.topic
-                key = "sink" if change.kind in _SINK_CHANGES else "topic" if is_topic else "table"
-                components.context.diagnostics.report(
-                    DiagnosticKind.UNSAFE_DEPLOYMENT,
-                    meaning=f"{change.detail}, and {cause}. {change.rule.effect.removesuffix('.')}",
-                    action="return to the previous code, run 'onceflow check' on the new code, "
-                    f"and follow its plan ({change.rule.method.label})",
-                    code=None,
-                    **{key: change.subject},
-                )
-
-
-async def _find_cause(review: DeploymentReview, change: Change) -> str:
-    """Say why a change does harm now; "" if it does none."""
-    if change.rule.method is Method.REBUILD:
-        return "the table has state" if await review.has_records(change.topic) else ""
-    if change.rule.method is Method.DRAIN_FIRST:
-        for each in await review.find_unread_records([change.topic]):
-            return each.detail
-    is_running = await review.is_running() and not await review.has_failed()
-    return "workers of the previous version still run, or were killed" if is_running else ""

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.dataflow import AGENT, Access
-from onceflow.decisions.deployment.rules import Change, ChangeKind
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, STANDALONE_ROLE
-from onceflow.decisions.upgrade.table_manifest import is_rollback_of_added_tables
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.upgrade_records import find_role
-from onceflow.engine.runtime.deployment_review import DeploymentReview, map_pending_topics
+from onceflow.engine.runtime.deployment_review import map_pending_topics
 from onceflow.engine.runtime.unread_records import has_unprocessed_records
 from onceflow.engine.stores.key_mismatch_warnings import report_partition_counts
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
@@ -26,20 +23,9 @@ from onceflow.errors import ConfigError
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.output_name_suffix import add_name_suffix
-from onceflow.serialization.tables.unknown_fields import report_renamed_fields
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.component_wiring import EngineComponents
-
-_REPORTED_CHANGES: Final = frozenset(
-    {
-        ChangeKind.TABLE_REMOVED,
-        ChangeKind.TABLE_RENAMED,
-        ChangeKind.DEFINITION_CHANGED,
-        ChangeKind.FIELD_RENAMED,
-    }
-)
-"""The changes that have diagnostics of their own."""
 
 
 def check_declarations(components: EngineComponents) -> None:
@@ -176,37 +162,15 @@ def check_standby_copy(components: EngineComponents) -> None:
         )
 
 
-async def check_stored_state(components: EngineComponents) -> DeploymentReview:
-    """Report the state that the program abandons or reinterprets, and return the comparison.
-
-    The offset backup must have been read.
-    """
-    review = DeploymentReview(components, components.offset_backup.store.snapshot)
-    stored = {e.changelog: e for e in review.running.tables.values() if e.changelog in review.known}
-    if not (stored or review.left):
-        return review
-    for table in components.state_registry.list_tables():
-        before = stored.get(str(table.changelog_topic_name))
-        if before and not before.fields and review.new.tables[table.name].fields:
-            table.unknown_fields.detects_renames = await review.has_records(before.changelog)
-    is_rollback = is_rollback_of_added_tables(review.running, review.new.tables)
-    for change in review.state_changes:
-        if change.kind in _REPORTED_CHANGES and await review.has_records(change.topic):
-            is_undone = is_rollback and change.kind is ChangeKind.TABLE_REMOVED
-            report = _report_rollback if is_undone else _report_change
-            if change.topic in review.left and not (is_undone or _has_other_grid(review, change)):
-                report = _advise_of_change
-            report(components.context.diagnostics, change)
-    return review
-
-
 async def check_pending_records(components: EngineComponents) -> None:
     """Refuse to leave records behind in the pending topic of a former key-ordered agent."""
     own = components.context.topology.repartition_topics
+    diagnostics = components.context.diagnostics
     known = components.offset_backup.store.scan(kinds.TOPIC)
     for topic, marks in map_pending_topics(known).items():
         is_removed = marks in known and topic not in own
-        if is_removed and await has_unprocessed_records(components.clients, [topic]):
+        is_wanted = not diagnostics.is_silenced(DiagnosticKind.RECORDS_LEFT_BEHIND, topic)
+        if is_removed and is_wanted and await has_unprocessed_records(components.clients, [topic]):
             raise ConfigError(
                 f"{topic} has unfinished records, but their agent was renamed or no longer runs "
                 'concurrently with in_order="key". No records were processed. Run the previous '
@@ -214,67 +178,3 @@ async def check_pending_records(components: EngineComponents) -> None:
                 "them. See "
                 "'onceflow docs key-order#finish-pending-records'."
             )
-
-
-def _has_other_grid(review: DeploymentReview, change: Change) -> bool:
-    """Return whether a changed definition has, or had, calendar windows or an offset."""
-    return change.kind is ChangeKind.DEFINITION_CHANGED and any(
-        not re.fullmatch(r"\d+ ms", table.traits.get("window step", "0 ms"))
-        for manifest in (review.running, review.new)
-        for table in manifest.tables.values()
-        if table.changelog == change.topic
-    )
-
-
-def _advise_of_change(diagnostics: DiagnosticReporter, change: Change) -> None:
-    """Advise of a difference between the code and the state that a command has left."""
-    name = change.old[0] if change.kind is ChangeKind.TABLE_RENAMED else change.subject
-    if diagnostics.is_wanted(
-        DiagnosticKind(change.rule.diagnostic or DiagnosticKind.STATE_ABANDONED), name
-    ):
-        diagnostics.report(
-            DiagnosticKind.UNSAFE_DEPLOYMENT,
-            table=change.subject,
-            meaning=f"the code does not match the state that a reset, restore or import has left "
-            f"({change.detail}). {change.rule.effect.removesuffix('.')}",
-            action="stop the workers, restore the state again, and start the code that wrote it. "
-            "Then run 'onceflow check' on the new code, and follow its plan",
-        )
-
-
-def _report_rollback(diagnostics: DiagnosticReporter, change: Change) -> None:
-    if diagnostics.is_wanted(DiagnosticKind.STATE_ABANDONED, change.subject):
-        diagnostics.report(
-            DiagnosticKind.ADDED_TABLE_MISSING,
-            table=change.subject,
-            meaning=f"a later deployment added {change.subject}, which this code lacks. Its state "
-            f"stays in {change.topic}, but misses this code's records, and none of its windows or "
-            "timers fire",
-        )
-
-
-def _report_change(diagnostics: DiagnosticReporter, change: Change) -> None:
-    if change.kind is ChangeKind.FIELD_RENAMED:
-        report_renamed_fields(diagnostics, change.subject, change.old, change.new)
-    elif change.kind is ChangeKind.DEFINITION_CHANGED:
-        diagnostics.report(
-            DiagnosticKind.STATE_REINTERPRETED,
-            table=change.subject,
-            meaning=f"the definition does not match the stored state ({change.detail}), so results "
-            "are partial, or mix old and new values",
-        )
-    else:
-        name, kind = change.old
-        effect = (
-            "Its pending timers never fire"
-            if "timers" in kind
-            else "Under a new name, it starts empty"
-        )
-        diagnostics.report(
-            DiagnosticKind.STATE_ABANDONED,
-            table=name,
-            meaning=f"{change.topic} holds state that the application no longer declares. {effect}",
-            action=f"restore the name {name}, or rename it in a blue/green upgrade with "
-            f'renamed="NEW={name}". If the state is obsolete, add "state_abandoned:{name}" to '
-            "ignore_diagnostics, and delete the topic only after all old workers have stopped",
-        )

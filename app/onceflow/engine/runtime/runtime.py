@@ -33,7 +33,7 @@ from onceflow.engine.queries.query_service import QueryService
 from onceflow.engine.queries.table_lookup import look_up_key
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
-from onceflow.engine.runtime.deployment_review import report_unsafe_changes
+from onceflow.engine.runtime.deployment_refusal import refuse_harmful_deployment
 from onceflow.engine.runtime.final_lists import FinalListReleaser
 from onceflow.engine.runtime.first_start import check_first_start
 from onceflow.engine.runtime.key_order_rollout import (
@@ -45,7 +45,6 @@ from onceflow.engine.runtime.program_checks import (
     check_partition_counts,
     check_pending_records,
     check_standby_copy,
-    check_stored_state,
 )
 from onceflow.engine.runtime.repartition_topic_names import (
     check_repartition_names,
@@ -58,7 +57,7 @@ from onceflow.engine.runtime.stop_at_end_of_input import BoundedRunDriver
 from onceflow.engine.runtime.topic_advice import report_topic_advice
 from onceflow.engine.runtime.topology_description import (
     find_blocked_input_topics,
-    warn_of_orphaned_records,
+    report_orphaned_records,
 )
 from onceflow.engine.runtime.wait_chain import LongWaitReporter
 from onceflow.engine.stores.table_lookup import LookupClient
@@ -271,10 +270,11 @@ class EngineRuntime(EngineComponents):
         await self.rejected_start.release_unused_topics(self.growth)
         await self.growth.check_declared_inputs()
         await self._align_group_by_topics()
-        await check_pending_records(self)
-        await report_unsafe_changes(self, await check_stored_state(self))
+        retry = self.clients.retry_transient_errors
+        await retry(lambda: check_pending_records(self))
+        await retry(lambda: refuse_harmful_deployment(self))
         check_standby_copy(self)
-        await report_topic_advice(self)
+        await retry(lambda: report_topic_advice(self))
         self.context.diagnostics.raise_if_refused()
 
     async def _align_group_by_topics(self) -> None:
@@ -662,7 +662,7 @@ class EngineRuntime(EngineComponents):
         """Delete processed records from the repartition topics, which have unlimited retention.
 
         This runs at most once per `TRIM_INTERVAL_S`. The first run that knows all input topics
-        also warns about internal topics that have unread records but no reader. Renaming an agent,
+        also reports internal topics that have unread records but no reader. Renaming an agent,
         for example, can leave such a topic behind.
         """
         now_s = env.monotonic()
@@ -674,9 +674,13 @@ class EngineRuntime(EngineComponents):
         )
         if knows_inputs and not self._has_checked_orphans:
             self._has_checked_orphans = True
-            for warn in (warn_of_orphaned_records, report_shared_topics):
-                check = asyncio.ensure_future(warn(self.context, self.clients))
-                check.add_done_callback(_log_cleanup_failure)
+            for report in (
+                report_orphaned_records(
+                    self.context, self.clients, self.offset_backup.store.snapshot
+                ),
+                report_shared_topics(self.context, self.clients),
+            ):
+                asyncio.ensure_future(report).add_done_callback(_log_cleanup_failure)
         done = {
             partition: self.intake.sorted.get_first_needed_offset(partition, offset)
             for partition, offset in self.inbox.machine.committed_offsets.items()

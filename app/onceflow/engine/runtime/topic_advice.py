@@ -12,7 +12,7 @@ from onceflow.decisions.topic_spelling import is_evident_misspelling, is_misspel
 from onceflow.engine.metadata import kinds
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.expected_edges import is_onceflow_function
-from onceflow.errors import OnceflowError
+from onceflow.errors import ConfigError
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 async def report_topic_advice(components: EngineComponents) -> None:
     """Run the checks, after the offset backup has been read, and before topics are created."""
-    with suppress(OnceflowError):  # Advice stops nothing. The next request reports the cause.
+    with suppress(ConfigError):  # A missing ACL stops no worker for the sake of advice.
         await _report_misspelt_topics(components)
         await _report_skipped_history(components)
 

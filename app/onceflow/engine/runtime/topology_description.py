@@ -28,7 +28,8 @@ from onceflow.engine.clients.topic_creation import (
 )
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
 from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
-from onceflow.engine.metadata.store import NO_METADATA
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable
@@ -585,19 +586,19 @@ def _get_dimensions(grid: WindowGrid, expires_s: float | None) -> WindowDimensio
     return ShiftedWindowDimensions(*sizes, int(grid.definition[-1]) / 1000, *calendar)
 
 
-async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients) -> None:
-    """Log a warning for each internal topic that has unread records but no reader any more.
+async def report_orphaned_records(
+    context: WorkerContext, clients: KafkaClients, metadata: MetadataRecords
+) -> None:
+    """Report each internal topic that has unread records but no reader any more.
 
-    This happens when a deployment renames or removes an agent, a join or a `group_by()`.
+    A start refuses that too, but it cannot see the topics that only running agents reveal.
     """
-    own, partitions = f"{context.app.conf.id}-", await clients.admin.list_partitions()
+    partitions = await clients.admin.list_partitions()
     # The worker subscribes to the topic of a new stream only after a delay.
     read = {*context.topology.partition_counts}.union(*[each.topics for each in context.app.topics])
-    others = {
-        partition
-        for partition in partitions
-        if partition.topic not in read and may_be_internal_topic(partition.topic, own)
-    }
+    unread = {each.topic for each in partitions} - read
+    internal = select_written_topics(unread, context.app.conf.id, metadata)
+    others = {each for each in partitions if each.topic in internal}
     if not others:
         return
     # Topics of other applications have no offset of this group.
@@ -625,6 +626,18 @@ def may_be_internal_topic(topic: str, own: str) -> bool:
     # The names of agents begin with their module.
     is_between = topic.endswith((PAIRS_SUFFIX, ROWS_SUFFIX))
     return topic.startswith(own) and (is_between or "." in topic[len(own) :])
+
+
+def select_written_topics(topics: set[str], app_id: str, metadata: MetadataRecords) -> set[str]:
+    """Return the internal topics among ``topics``, without inputs that are named like an agent."""
+    edges = [each.edge for each in metadata.scan(kinds.EDGE).values()]
+    sent = {each.target for each in edges if each.access is Access.SENDS}
+    suffixes = REPARTITION_SUFFIX, PAIRS_SUFFIX, ROWS_SUFFIX
+    return {
+        each
+        for each in topics
+        if may_be_internal_topic(each, f"{app_id}-") and (each in sent or each.endswith(suffixes))
+    }
 
 
 def find_orphaned_topics(runtime: EngineComponents, topics: Iterable[str]) -> frozenset[str]:

@@ -26,7 +26,6 @@ from onceflow.decisions.upgrade.standby_planning import (
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
     ProgramDefinition,
-    list_last_added,
     resolve_source_table_name,
 )
 from onceflow.engine.clients.topic_creation import outbox_topic_name
@@ -247,7 +246,7 @@ class ShadowPlanner:
             agents=tuple(sorted(context.app.agents)),
             repartition_topics=tuple(sorted(context.topology.repartition_topics)),
             outbox_topics=tuple(outbox_topic_name(self._app_id, name) for name in sorted(outboxes)),
-            program=replace(program, last_added=list_last_added(self._upgrade.manifest, tables)),
+            program=program,
         )
 
     def _get_peer_manifest(self, other: str, metadata: MetadataRecords) -> Manifest:

@@ -8,12 +8,12 @@ from typing import Any
 from onceflow.engine.adapter.repartition import build_concurrency_error
 from onceflow.engine.ordering.order_reports import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.engine.runtime.deployment_refusal import report_harmful_changes
 from onceflow.engine.runtime.program_checks import (
     check_declarations,
     check_partition_counts,
     check_pending_records,
     check_standby_copy,
-    check_stored_state,
 )
 from onceflow.engine.runtime.topic_advice import report_topic_advice
 from onceflow.engine.runtime.topology_description import predict_order
@@ -45,14 +45,15 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
         return [overall.from_error(error)]
     runtime.clients.admin.timeout_s = timeout_s
     try:
-        await check_stored_state(runtime)
+        await report_harmful_changes(runtime)
         await report_topic_advice(runtime)
         try:
             await check_pending_records(runtime)
         except ConfigError as error:
             findings.append(overall.from_error(error))
     except OnceflowError as error:
-        findings.append(overall.skipped(f"the stored state could not be compared: {error}"))
+        message = f"the stored state could not be compared: {error}"
+        findings.append(overall.failure(message, "Correct that, and run the check again."))
     finally:
         await runtime.clients.stop()
         runtime.clients.discard_closed_admin_client()
