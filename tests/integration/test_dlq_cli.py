@@ -166,11 +166,12 @@ def test_late_dead_letters_are_flagged_before_replay_and_count_with_a_new_timest
         for number, ms in clocks_ms.items()
     }
     commit_as_non_member(ClientConfig(shop.bootstrap), shop.app_id, at)
-    planned = shop.build_document("dlq", "replay", "APP", "--all")
+    planned = shop.build_document("dlq", "replay", "APP", "--all", code=1)
+    assert [each["standing"] for each in planned["letters"]] == ["late", "ready"]
     assert [each["late_for"] for each in planned["letters"]] == [["minute"], []]
     code, _, err = shop.run("dlq", "replay", "APP", "--all")
-    is_late = "1 record is late for closed windows of minute" in err
-    assert (code, is_late, "--time now" in err) == (0, True, True)
+    is_late = "1 record (0:0) would be late for minute" in err
+    assert (code, is_late, "--time now" in err) == (1, True, True)
     words = ("--all", "--execute", "--time", "1700000090000")
     done = shop.build_document("dlq", "replay", "APP", *words)
     assert (done["sent"], done["late"]) == (2, [])

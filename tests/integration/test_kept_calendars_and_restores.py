@@ -151,7 +151,7 @@ def test_a_restore_continues_with_its_idempotency_keys(archive):
 def test_replayed_and_discarded_dead_letters_count_once_or_never_in_the_next_version(archive):
     versions = [{"VERSION": str(n), "data": f"data/letters-{n}"} for n in (2, 3)]
     workers = [archive.start("worker letterkeep:app", **each) for each in versions]
-    archive.run("dlq replay letterkeep:app --all --execute", **versions[0])
+    archive.run("dlq replay letterkeep:app --all --execute --accept superseded", **versions[0])
     archive.wait_for("sold", 198, workers)
     workers[1].wait_log("task_restored")
     archive.run("upgrade cutover letterkeep:app --execute", **versions[1])

@@ -167,7 +167,7 @@ def test_waiting_rows_are_delivered_and_no_dead_letter_is_replayed_twice(archive
     send_numbers(archive, "claims", range(100, 120))
 
     archive.run("worker sinkkeep:app --until-end")
-    archive.run("dlq replay sinkkeep:app --all --execute")
+    archive.run("dlq replay sinkkeep:app --all --execute --accept superseded")
     archive.run("worker sinkkeep:app --until-end")
 
     for name, count in (("shipped", 150), ("returned", 250)):

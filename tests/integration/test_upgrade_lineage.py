@@ -171,7 +171,7 @@ def test_a_dead_letter_counts_once_after_its_version_was_removed(bank):
     assert "active members are" in refusal
     assert "2 records not yet replayed" in refusal
 
-    bank.run(2, f"dlq replay APP --of {bank.name} --all --execute")
+    bank.run(2, f"dlq replay APP --of {bank.name} --all --execute --accept superseded")
     bank.expect([100, 105, 95])
     bank.stop(1)
     before = bank.topics()
@@ -208,14 +208,14 @@ def test_a_failure_in_shadow_mode_is_repaired_without_output(bank):
     bank.start(1)
 
     bank.bug(2, 7).unlink()
-    bank.run(2, "dlq replay APP 0:0 --execute")
+    bank.run(2, "dlq replay APP 0:0 --execute --accept superseded")
     bank.stop(2)
     assert "1 dead-letter record can no longer" in bank.run(2, "reset APP --execute")
     assert "reprocessed" in bank.run(2, "dlq replay APP 0:1 --execute", 1)
     bank.start(2)
     bank.wait_dead_letters(2, 3)
     bank.bug(2, 8).unlink()
-    bank.run(2, "dlq replay APP --all --execute")
+    bank.run(2, "dlq replay APP --all --execute --accept superseded")
     bank.run(2, "upgrade cutover APP --execute")
     bank.pay(1)
     bank.expect([100, 107, 115, 116])

@@ -251,7 +251,7 @@ def between_the_steps_of_deduplicate(shop):
 def into_a_compacted_topic(shop):
     def replay(*flags, code):
         messages = shop.run(f"dlq replay MODULE:APP --all --output json {' '.join(flags)}", code)
-        assert "payments is compacted" in messages
+        assert "payments is compacted" in messages, messages
         return [each["standing"] for each in json.loads(shop.output)["letters"]]
 
     def find_last_values():
@@ -383,7 +383,8 @@ def after_a_growth_and_a_reset(shop, is_later):
         shop.start()
         shop.pay()
         shop.stop()
-    shop.run(REPLAY)
+        shop.run(REPLAY, 1)  # The later payments are in the keys' new partitions.
+    shop.run(REPLAY + " --accept superseded" * is_later)
     shop.start()
     shop.expect_exact()
 
@@ -391,8 +392,10 @@ def after_a_growth_and_a_reset(shop, is_later):
 @scenario()
 def after_a_growth_that_too_few_keys_show(shop):
     dead_letter_a_round(shop, plain)
-    assert "go back to their partitions" not in shop.run(REPLAY.removesuffix(" --execute"))
+    shop.run(REPLAY.removesuffix(" --execute"))
     shop.kafka.add_partitions("payments", 4)
     shop.kafka.add_partitions("shop-balance-changelog", 4)
     shop.run(f"{RESET} --to latest")
-    assert "with 2 partitions, but not with 4" in shop.run(REPLAY.removesuffix(" --execute"))
+    assert "with 2 partitions, but not with 4" in shop.run(REPLAY, 1)
+    assert "misrouted" in shop.output
+    shop.run(f"{REPLAY} --accept misrouted")

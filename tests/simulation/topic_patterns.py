@@ -21,7 +21,7 @@ from simulation.advice.upgrades import CUTOVER, FINISH
 SCENARIOS = {}
 JOIN_S = 25
 REPLAY = "dlq replay MODULE:APP --all"
-EARLIER_TOPIC = "1 record that may be from before pay.de was recreated (0:0)"
+EARLIER_TOPIC = "1 record (0:0) could count twice: pay.de was recreated"
 
 
 def scenario(function):
@@ -348,7 +348,8 @@ def a_dead_letter_outlasts_its_topic(shop):
     shop.run(f"{restore} --offset pay.de:0=0 --offset pay.de:1=0")
     shop.deploy(balances)
     shop.start()
-    shop.run("dlq replay MODULE:APP --all --execute")
+    assert EARLIER_TOPIC in shop.run(f"{REPLAY} --execute", 1)
+    shop.run(f"{REPLAY} --execute --accept repeated_input --accept superseded")
     expect_balances(shop)
 
 
@@ -450,17 +451,15 @@ def refill(shop, *, command, refund):
     if refund != "absent":
         at_ms = original.timestamp_ms if refund == "mirrored" else None
         shop.kafka.append("pay.de", b"card0", b"-1", timestamp_ms=at_ms)
-    messages = shop.run(restore if command == "restore" else RESET)
+    shop.run(restore if command == "restore" else RESET)
     if command == "second reset":
         shop.stop(shop.start())
-        messages = shop.run(RESET)
-    is_uncertain = "1 replayable record from before pay.de was recreated (0:0)" in messages
-    assert is_uncertain == (refund in ("absent", "resent")), messages
-    if refund == "resent":
-        shop.run("dlq discard MODULE:APP 0:0 --execute")
-        assert "replayable" not in shop.run("reset MODULE:APP")
+        shop.run(RESET)
     shop.start()
-    assert (EARLIER_TOPIC in shop.run(f"{REPLAY} --execute")) == (refund == "absent")
+    is_uncertain = refund in ("absent", "resent")
+    assert (EARLIER_TOPIC in shop.run(f"{REPLAY} --execute", int(is_uncertain))) == is_uncertain
+    if refund == "absent":
+        shop.run(f"{REPLAY} --execute --accept repeated_input --accept superseded")
     expect_balances(shop)
 
 
@@ -480,19 +479,19 @@ def refill_with_a_refund(shop, original, refund):
 
 
 def replay_after_a_refill(shop, *, refund):
-    """Without a reset, only the replay can warn. Dead letters of the new topic need no warning."""
+    """Without a reset, only the replay can tell. Dead letters of the new topic are replayed."""
     shop.deploy(partial(reject_negative, pattern="pay"))
     shop.kafka.create_topic("pay.de", 2)
     fail_on_a_refund(shop)
     assert "recreated" not in shop.run(REPLAY)
     refill_with_a_refund(shop, *shop.kafka.records("pay.de"), refund)
-    assert EARLIER_TOPIC in shop.run(REPLAY)
+    assert EARLIER_TOPIC in shop.run(REPLAY, 1)
     shop.stop(shop.start())
     newest = shop.kafka.records("shop-dead-letter")[-1]
     assert "recreated" not in shop.run(f"dlq replay MODULE:APP 0:{newest.offset}")
-    messages = shop.run(f"{REPLAY} --execute")
+    messages = shop.run(f"{REPLAY} --execute", 1)
     assert all(e in messages for e in (EARLIER_TOPIC, "twice", "onceflow dlq discard")), messages
-    assert "2 replayed" in messages, messages
+    assert "1 replayed" in messages, messages
 
 
 def refill_after_a_replay(shop, *, command, refund):

@@ -16,14 +16,14 @@ from onceflow.cli.console_output import (
     format_utc_time,
     print_text,
 )
-from onceflow.operate.dlq.compacted_topics import CompactionReport
 from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
     DeadLetterQueue,
     RedriveReceipt,
 )
-from onceflow.operate.dlq.late_records import LateRecordOutcome, LateRedriveReport
+from onceflow.operate.dlq.late_records import LateRecordOutcome
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
+from onceflow.operate.dlq.replay_harms import ReplayReview
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.records.json_records import encode_bytes_for_json
 from onceflow.text_sanitizing import format_one_line
@@ -72,7 +72,8 @@ def describe_dead_letter(
 def build_redrive_document(
     dlq: DeadLetterQueue,
     plan: Sequence[PlannedRedrive],
-    late: LateRedriveReport,
+    review: ReplayReview,
+    refusals: Sequence[str],
     is_executed: object,
     sent: int,
     is_truncated: object,
@@ -82,7 +83,8 @@ def build_redrive_document(
     Args:
         dlq: the dead-letter queue.
         plan: the selected dead-letter records, each with its replay status.
-        late: the report on records that are too old to be replayed normally.
+        review: the harms of those that can be replayed.
+        refusals: a message for each harm that is not accepted.
         is_executed: true with ``--execute``, and false for a dry run.
         sent: the number of records that were replayed.
         is_truncated: true if more records matched than ``--limit`` allows.
@@ -101,64 +103,29 @@ def build_redrive_document(
             summarize_dead_letter(each.letter, None)
             | {
                 "standing": each.standing.value,
-                "late_for": list(late.letters.get(each.letter.place, ())),
+                "late_for": list(review.late.letters.get(each.letter.place, ())),
+                "harms": list(review.harm_names.get(each.letter.place, ())),
             }
             for each in plan
         ],
-        "late": [each._asdict() for each in late.tables],
+        "late": [each._asdict() for each in review.late.tables],
+        "refusals": list(refusals),
     }
 
 
-def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
-    """Yield warnings about dead-letter records that would arrive late if they were replayed.
-
-    For example, the windows of such a record may already be closed. If there are warnings, a final
-    line suggests ``--time now``, which gives the records the current time.
-    """
-    for table, count, outcome, late_topic in late.tables:
-        records = "1 record is" if count == 1 else f"{count:,} records are"
+def format_replay_notes(review: ReplayReview) -> Iterator[str]:
+    """Yield the effects of a replay that are no reason to leave a record out."""
+    for table, count, outcome, _ in review.late.tables:
         if outcome is LateRecordOutcome.FIRES_AT_ONCE:
+            records = "1 record is" if count == 1 else f"{count:,} records are"
             yield (
                 f"{records} older than the watermark of the timers {table}: a timer that is set "
                 "for an earlier time fires immediately"
             )
-            continue
-        if outcome is LateRecordOutcome.EXPIRES_AT_ONCE:
-            yield (
-                f"{records} older than the TTL of the table {table}: the entry of that time has "
-                "expired, and such a record updates the current one"
-            )
-            continue
-        goes = (
-            f"go to {late_topic}" if late_topic else "are only counted as late, and change nothing"
-        )
+    for topic in review.compacted:
         yield (
-            f"{records} late for closed windows of {table}: for those windows, late records {goes}"
-        )
-    if late.tables:
-        yield (
-            "with --time now, the records get the current time and count in the windows that are "
-            "open; to count them in their own windows, recompute with 'onceflow reset'"
-        )
-
-
-def format_compaction_warnings(report: CompactionReport, *, is_accepted: bool) -> Iterator[str]:
-    """Yield what a replay into compacted topics does to their other readers."""
-    for topic in report.topics:
-        unchecked = " It could not be searched for newer values." * (topic in report.unchecked)
-        yield (
-            f"{topic} is compacted, so a replayed record replaces all earlier records of its key. "
-            "Only the agents that failed receive it: a table or application that reads the topic "
-            f"from its start afterwards can miss that key.{unchecked}"
-        )
-    if report.superseded:
-        records = pluralize(len(report.superseded), "record")
-        yield (
-            f"{records} will replace a newer value of the same key"
-            if is_accepted
-            else f"{records} would replace a newer value of the same key, and will not be "
-            "replayed. Discard such records with 'onceflow dlq discard'. If the agent needs them "
-            "and no reader needs the newer values, add --accept."
+            f"{topic} is compacted, so a replayed record replaces its original. Other onceflow "
+            "applications skip it, also if they read the topic from its start."
         )
 
 

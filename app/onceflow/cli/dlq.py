@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import format_utc_time, print_message, print_result
 from onceflow.cli.shared_options import (
     ByOption,
@@ -27,6 +28,7 @@ from onceflow.cli.shared_options import (
     with_dataclass_options,
 )
 from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
+from onceflow.decisions.harms import HarmName, list_accepted_harms, list_refusals
 from onceflow.errors import ConfigError, OnceflowError
 
 if TYPE_CHECKING:
@@ -40,7 +42,7 @@ app = typer.Typer(
     description="List, inspect, replay and discard dead-letter records.\n\nThe dead-letter queue "
     "(DLQ) holds the records that failed permanently. See 'onceflow docs error-handling'.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 a dead-letter record was not found or cannot be replayed, 2 usage "
+    epilog="Exit codes: 0 ok, 1 a dead-letter record was not found or was left out, 2 usage "
     "or configuration error, 3 Kafka is not reachable, 4 fenced by another 'dlq replay', or a "
     "cutover is in progress.",
 )
@@ -121,13 +123,16 @@ class RedriveOptions(DeadLetterFilter):
             "they count in windows that are still open",
         ),
     ] = None
-    is_accepted: Annotated[
-        bool,
-        typer.Option(
-            "--accept",
-            description="Also replay records that replace a newer value in a compacted topic.",
+    accept: Annotated[
+        list[str] | None,
+        accept_option(
+            HarmName.SUPERSEDED,
+            HarmName.LATE,
+            HarmName.REPEATED_INPUT,
+            HarmName.MISROUTED,
+            HarmName.LOST_INPUT,
         ),
-    ] = False
+    ] = None
     by: ByOption = "somebody"
 
 
@@ -289,7 +294,9 @@ def replay(
 ) -> None:
     """Replay (redrive) dead-letter records to the topics that they came from.
 
-    A record goes to its key's current partition.
+    A record goes to its key's current partition. One whose replay would do
+    harm, such as replace a newer value or miss its window, is left out and stays
+    replayable. The exit code is then 1, and --accept NAME replays it.
 
     Deploy the fix first. Workers can keep running. The command is a dry run
     unless you pass --execute.
@@ -301,17 +308,12 @@ def replay(
     """
     from onceflow.cli.dead_letter_formatting import (
         build_redrive_document,
-        format_compaction_warnings,
-        format_late_record_warnings,
+        format_replay_notes,
         print_redrive_result,
     )
     from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
     from onceflow.engine.runtime.runtime import get_runtime
-    from onceflow.operate.dlq.compacted_topics import check_compacted_topics
     from onceflow.operate.dlq.dead_letters import RedriveReceipt
-    from onceflow.operate.dlq.key_placement import find_key_placements, format_placement_warnings
-    from onceflow.operate.dlq.late_records import find_late_dead_letters
-    from onceflow.operate.dlq.lost_originals import describe_letters_of_earlier_topics
     from onceflow.operate.dlq.redrive import (
         RedriveStatus,
         build_cutover_in_progress_error,
@@ -319,6 +321,8 @@ def replay(
         fetch_max_record_ages_ms,
         redrive_dead_letters,
     )
+    from onceflow.operate.dlq.replay_harms import ReplayReviewer
+    from onceflow.operate.progress_reporting import create_progress_reporter
 
     selected_ids = frozenset(parse_dead_letter_id(each) for each in places or [])
     _check_dead_letter_selection(chosen, selected_ids)
@@ -329,24 +333,13 @@ def replay(
         raise build_cutover_in_progress_error(dlq.routing.family.active)
     plan, is_truncated = _plan_redrive(application, dlq, chosen, selected_ids, limit)
     ready = [each.letter for each in plan if each.standing is RedriveStatus.READY]
-    placements = asyncio.run(find_key_placements(application, dlq, ready))
-    for line in format_placement_warnings(placements):
-        print_message(line)
-    compaction = asyncio.run(check_compacted_topics(dlq.config, ready, placements))
-    for line in format_compaction_warnings(compaction, is_accepted=chosen.is_accepted):
-        print_message(line)
-    if (superseded := compaction.superseded) and not chosen.is_accepted:
-        ready = [each for each in ready if each.place not in superseded]
-        plan = [
-            each._replace(standing=RedriveStatus.SUPERSEDED)
-            if each.letter.place in superseded
-            else each
-            for each in plan
-        ]
     load_stored_topology(get_runtime(application))
-    late = asyncio.run(find_late_dead_letters(application, ready, chosen.time_ms, placements))
-    earlier = asyncio.run(describe_letters_of_earlier_topics(get_runtime(application), dlq, ready))
-    for line in (*format_late_record_warnings(late), *earlier):
+    accepted = chosen.accept or []
+    on_read = create_progress_reporter("looking for later records", print_message)
+    reviewer = ReplayReviewer(application, dlq, accepted, chosen.time_ms, on_read)
+    review = asyncio.run(reviewer.review(ready))
+    ready = review.sent
+    for line in (*format_replay_notes(review), *list_accepted_harms(review.harms, accepted)):
         print_message(line)
     sent = 0
 
@@ -358,9 +351,11 @@ def replay(
         receipt = RedriveReceipt(now_ms(), f"{chosen.by}@{socket.gethostname()}")
         oldest_ms = asyncio.run(fetch_max_record_ages_ms(dlq.config, ready))
         sent = redrive_dead_letters(
-            dlq, ready, receipt, report_progress, chosen.time_ms, oldest_ms, placements
+            dlq, ready, receipt, report_progress, chosen.time_ms, oldest_ms, review.placements
         )
-    document = build_redrive_document(dlq, plan, late, execute, sent, is_truncated)
+    plan = review.apply_to(plan, accepted)
+    refusals = list_refusals(review.harms, accepted)
+    document = build_redrive_document(dlq, plan, review, refusals, execute, sent, is_truncated)
     print_result(document, output, partial(print_redrive_result, is_each=is_each))
     _report_unreplayed_dead_letters(document, selected_ids)
 
@@ -507,21 +502,24 @@ def _report_unreplayed_dead_letters(
 ) -> None:
     """Report why ``dlq replay`` left records unreplayed, and what to do next.
 
-    Exit with code 1 if a selected dead-letter record does not exist or cannot be replayed.
+    Exit with code 1 if a selected dead-letter record does not exist or is left out.
     """
     from onceflow.operate.progress_reporting import pluralize
 
     if document["is_cut"]:
-        print_message("more records match than --limit allows; run the command again for the rest")
+        advice = "raise it" if document["refused"] else "run the command again"
+        print_message(f"more records match than --limit allows; {advice} for the rest")
     if not document["is_executed"] and document["ready"]:
         print_message("dry run: nothing was sent; add --execute to replay the records")
     known = {each["id"] for each in document["letters"]}
     if missing := {str(each) for each in selected_ids} - known:
         print_message(_describe_missing(missing))
+    for line in document["refusals"]:
+        print_message(line)
     if document["refused"]:
         print_message(
-            f"{pluralize(document['refused'], 'dead-letter record')} cannot be replayed; the "
-            "status in the output gives the reason. See 'onceflow docs error-handling'."
+            f"{pluralize(document['refused'], 'dead-letter record')} left out; the status in the "
+            "output gives the reason. See 'onceflow docs error-handling'."
         )
     if missing or document["refused"]:
         raise typer.Exit(1)

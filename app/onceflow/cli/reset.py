@@ -235,7 +235,6 @@ def _print_end_of_dry_run(plan: ResetPlan) -> None:
 def _iter_dead_letter_warnings(plan: ResetPlan) -> Iterator[str]:
     from onceflow.operate.progress_reporting import pluralize
 
-    yield from plan.dead_letter_warnings
     if plan.obsolete_letters:
         yield (
             f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "

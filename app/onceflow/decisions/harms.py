@@ -27,6 +27,8 @@ class HarmName(StrEnum):
     """A replayed record would replace a newer value of its key."""
     LATE = auto()
     """A replayed record would miss its window, which has closed."""
+    MISROUTED = auto()
+    """A replayed record would go to another partition than the state of its key."""
 
     LOST_DEAD_LETTERS = auto()
     """Dead letters that were not replayed would be deleted, or could not be replayed any more."""

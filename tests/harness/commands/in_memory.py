@@ -20,8 +20,10 @@ from onceflow.operate.dlq.dead_letters import (
     DeadLetterQueue,
     RedriveReceipt,
 )
-from onceflow.operate.dlq.late_records import find_late_dead_letters
+from onceflow.operate.dlq.failure_index import FailureIndex
+from onceflow.operate.dlq.late_records import LateRedriveSearch
 from onceflow.operate.dlq.redrive import RedriveStatus
+from onceflow.operate.dlq.replay_paths import ReplayPaths
 from onceflow.operate.reset import execute
 from onceflow.operate.reset.planning import check_reset_allowed, plan_reset
 from onceflow.operate.state import table_reader
@@ -214,9 +216,11 @@ class RestartableApp:
             )
             memory.setattr(lag, "KafkaAdmin", lambda *_: CommandAdmin(log))
             memory.setattr(lag, "CommittedOffsetReader", lambda _: BlockingOffsets(log))
-            return await find_late_dead_letters(
-                self.make_app(), find_ready_dead_letters(log, "shop")[1], time_ms
-            )
+            queue, letters = find_ready_dead_letters(log, "shop")
+            runtime = get_runtime(self.make_app())
+            failures = FailureIndex(queue, lambda *_: None)
+            search = LateRedriveSearch(runtime, queue, ReplayPaths(runtime), failures, {})
+            return await search.run(letters, time_ms)
 
     def values(self, topic):
         return [json.loads(record.value) for record in self.log.records(topic)]

@@ -101,7 +101,7 @@ def reset_after_a_replay_of_dead_letters(shop):
     shop.pay()
     shop.stop()
     shop.deploy(balances)
-    shop.run("dlq replay MODULE:APP --all --execute")
+    shop.run("dlq replay MODULE:APP --all --execute --accept superseded")
     shop.work()
     assert "onceflow-replay-of" in shop.run(RESET, 4)
     shop.deploy(partial(balances, accepts=is_original))

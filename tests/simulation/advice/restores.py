@@ -242,7 +242,7 @@ def restore_with_dead_letters_on_both_sides_of_the_cut(shop):
     for _ in range(2):  # The second restore undoes the replay.
         shop.run(command)
         expect_total(shop, missing=before.total())
-        shop.run("dlq replay MODULE:APP --all --execute")
+        shop.run("dlq replay MODULE:APP --all --execute --accept superseded")
         expect_total(shop)
 
 
@@ -254,7 +254,7 @@ def restore_with_replayed_input_from_both_sides_of_the_cut(shop):
     command = save(shop)
     shop.pay()
     shop.stop()
-    shop.run("dlq replay MODULE:APP --all --execute")
+    shop.run("dlq replay MODULE:APP --all --execute --accept superseded")
     [(queue, first, last)] = re.findall(r"(\S+)/N for N from (\d+) to (\d+)", refuse(shop, command))
     tags = {f"{queue}/{n}".encode() for n in range(int(first), int(last) + 1)}
     shop.deploy(
@@ -274,7 +274,7 @@ def restore_after_a_replay_from_a_removed_version(shop):
     shop.run(CUTOVER)
     shop.stop(old)
     before = save(shop)
-    shop.run("dlq replay MODULE:APP --of shop --all --execute")
+    shop.run("dlq replay MODULE:APP --of shop --all --execute --accept superseded")
     after = save(shop, "tuesday")
     shop.run("upgrade finish MODULE:APP --execute")
     shop.stop()
@@ -466,7 +466,7 @@ def restore_on_a_cluster_with_replayed_copies_but_no_receipts(shop):
     shop.deploy(partial(balances, accepts=fail, on_error="dead_letter"))
     shop.pay()
     shop.stop(shop.start())
-    shop.run("dlq replay MODULE:APP --all --execute")
+    shop.run("dlq replay MODULE:APP --all --execute --accept superseded")
     for name in [each for each in shop.kafka.topics() if each.startswith("shop-")]:
         shop.kafka.delete_topic(name)
     refuse(shop, command)
@@ -568,5 +568,5 @@ def restore_after_a_reset_has_dead_lettered_records_again(shop):
     shop.stop(shop.start())
     shop.run(command)
     shop.deploy(balances)
-    shop.run("dlq replay MODULE:APP --all --execute")
+    shop.run("dlq replay MODULE:APP --all --execute --accept superseded")
     shop.work()

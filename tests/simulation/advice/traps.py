@@ -54,7 +54,7 @@ def reset_between_a_record_and_its_copy(shop):
     shop.stop(shop.start())
     originals, phrase = shop.find_ends(), "between the original and the copy of 12 records"
     shop.deploy(balances)
-    shop.run("dlq replay MODULE:APP --all --execute")
+    shop.run("dlq replay MODULE:APP --all --execute --accept superseded")
     assert not warns(shop, "reset MODULE:APP --to kept", phrase)
     shop.stop(shop.start())
     between = " ".join(f"--offset {t}:{n}={end}" for (t, n), end in originals.items())

@@ -95,7 +95,7 @@ def dead_letters_of_the_standby(shop):
     shop.stop()
     shop.deploy(balances, 2, after="shop")
     shop.start()
-    shop.follow(error, "dlq replay")
+    shop.follow(error, "dlq replay", "--accept superseded")
     _cut_over(shop)
     assert len(shop.read("totals")) == 2 * len(CARDS)
 
@@ -257,7 +257,7 @@ def _finish(shop, flags=""):
 def dead_letters_of_the_former_version_are_replayed(shop):
     shop.deploy(FAILING)
     _retire(shop)
-    shop.follow(shop.run(FINISH, 4), "dlq replay")
+    shop.follow(shop.run(FINISH, 4), "dlq replay", "--accept superseded")
     _finish(shop)
 
 
@@ -320,7 +320,7 @@ def commands_during_a_cutover(shop):
         shop.run(replay, 4)
         shop.run(f"{FINISH} --abandon", 4)
 
-    replay = "dlq replay MODULE:APP --of shop --all --execute"
+    replay = "dlq replay MODULE:APP --of shop --all --execute --accept superseded"
     shop.deploy(FAILING)
     old = _start_both(shop)
     shop.before(cutover.CutoverExecutor, "_read_progress_while_paused", try_commands)

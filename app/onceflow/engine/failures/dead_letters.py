@@ -208,8 +208,12 @@ def is_shadow_dead_letter(topic: str, readers: bytes | str | None) -> bool:
 def list_failed_agents(headers: Headers) -> list[str]:
     """Return the agents that failed on a dead letter's record; none if it comes from a sink."""
     own = split_dead_letter_headers(headers)[0]
-    named = _parse_readers_header_value(own.get(TOPIC, ""), own.get(READERS))
-    return _split_agent_names_and_fields(named)[0]
+    return list_named_agents(own.get(TOPIC, ""), own.get(READERS))
+
+
+def list_named_agents(topic: str, readers: str | None) -> list[str]:
+    """Return the agents in the `READERS` header value of a dead letter from ``topic``."""
+    return _split_agent_names_and_fields(_parse_readers_header_value(topic, readers))[0]
 
 
 def iter_agent_dead_letters(

@@ -97,6 +97,12 @@ class DeadLetter:
     log_offset: int | None = None
     """The record's offset in Kafka, if ``origin`` has its position in a sorted topic."""
 
+    @property
+    def failed_readers(self) -> frozenset[str]:
+        """The names of the agents that failed, or that of the sink."""
+        agents = named.list_named_agents(self.origin.topic, self.readers) if self.origin else ()
+        return frozenset(agents or [self.agent or self.sink])
+
 
 def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
     """Parse polled records of the dead-letter topic into `DeadLetter` objects."""

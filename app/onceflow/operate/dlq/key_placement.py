@@ -80,17 +80,6 @@ def find_destination(
     return Partition(source.topic, placement.find_current_partition(key, source.number))
 
 
-def format_placement_warnings(placements: Mapping[str, KeyPlacement]) -> list[str]:
-    return [
-        f"warning: the dead letters of {topic} go back to their partitions, which their keys would "
-        f"have with {at.counts[0]} partitions, but not with {at.partition_count}. That is right if "
-        "their producer chooses the partition. If the topic has grown since, they miss their keys' "
-        "state: send them again with your producer instead, and discard them."
-        for topic, at in sorted(placements.items())
-        if at.is_guess
-    ]
-
-
 @dataclass(frozen=True, slots=True)
 class _CountHistory:
     """What the versions of an application have stored about partition counts."""

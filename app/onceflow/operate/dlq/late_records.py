@@ -1,28 +1,30 @@
 """Predicts which dead letters would be late if they were replayed.
 
-A replayed record is *late* if its windows have already closed. This module predicts that from the
-watermarks that are stored with the committed offsets. Watermarks keep advancing on idle partitions,
-so the actual replay may have more late records than predicted.
+A replayed record is *late* if its windows have already closed. This module predicts that from
+`expected_watermarks`. A window can still close between the prediction and the replay.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import cache
+from math import inf
 from typing import Any, NamedTuple
 
-import orjson
-
+from onceflow.decisions.dataflow import AGENT, find_transitive_closure
+from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, max_ignoring_none
 from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
-from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
+from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import (
     EdgeKind,
     Topology,
     TopologyEdge,
-    describe_topology,
     find_reachable_nodes,
 )
 from onceflow.engine.tables.deduplication_table import DeduplicationTable
@@ -30,16 +32,17 @@ from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.ids import Partition
-from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.records import RecordRun
-from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX
-from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterId
-from onceflow.operate.dlq.key_placement import KeyPlacement, find_destination
-from onceflow.operate.lag import (
-    fetch_committed_offsets,
-    open_admin_clients,
-    try_parse_commit_marker,
+from onceflow.operate.dlq.dead_letters import (
+    DeadLetter,
+    DeadLetterId,
+    DeadLetterQueue,
+    get_source_partition,
 )
+from onceflow.operate.dlq.expected_watermarks import PartitionTimes, WatermarkForecast
+from onceflow.operate.dlq.failure_index import FailureIndex
+from onceflow.operate.dlq.key_placement import KeyPlacement, find_destination
+from onceflow.operate.dlq.replay_paths import ReplayPaths
 
 
 class LateRecordOutcome(StrEnum):
@@ -84,53 +87,69 @@ class LateRedriveReport(NamedTuple):
     tables: Sequence[LateDeadLetterSummary]
 
 
-async def find_late_dead_letters(
-    app: Any,
-    dead_letters: Sequence[DeadLetter],
-    time_ms: int | None = None,
-    placements: Mapping[str, KeyPlacement] | None = None,
-) -> LateRedriveReport:
-    """Predict which dead letters would be late if replayed now, and for which tables.
+@dataclass(frozen=True)
+class LateRedriveSearch:
+    """Predicts which dead letters would be late if replayed now, and for which tables."""
 
-    ``time_ms``, if given, replaces the event time of every record.
-    """
-    runtime = get_runtime(app)
-    sources = {
-        str(each.name): each
-        for each in runtime.state_registry.list_state_sources()
-        if each.follows_clock and not isinstance(each, VersionedTable | DeduplicationTable)
-    }
-    if not sources or not dead_letters:
-        return LateRedriveReport({}, ())
-    topology = describe_topology(runtime)
-    async with open_admin_clients(runtime.clients.config) as (admin, offsets):
-        known = await admin.list_partitions()
-        read = [each for each in known if each.topic in topology.read_topics]
-        committed, _ = await fetch_committed_offsets(
-            offsets, app.conf.id, read, OFFSETS_S_MAX, ADMIN_S_MAX
+    runtime: EngineRuntime
+    dlq: DeadLetterQueue
+    paths: ReplayPaths
+    failures: FailureIndex
+    placements: Mapping[str, KeyPlacement]
+
+    async def run(self, letters: Sequence[DeadLetter], time_ms: int | None) -> LateRedriveReport:
+        """``time_ms``, if given, replaces the event time of every record."""
+        sources = {name: each for name, each in self.paths.tables.items() if _has_clock(each)}
+        edges = _list_edges_that_keep_event_time(self.runtime, self.paths.topology)
+        agents = {AGENT + agent for each in letters for agent in self.paths.find(each).agents}
+        reached = find_reachable_nodes(agents, edges)
+        sources = {name: each for name, each in sources.items() if f"table:{name}" in reached}
+        if not sources:
+            return LateRedriveReport({}, ())
+        metadata = NO_METADATA
+        if (routing := self.dlq.routing) is not None:
+            metadata = routing.family.notes.get(self.dlq.app_id, NO_METADATA)
+        topics = set[str]().union(*(_find_feeding_topics(name, edges) for name in sources))
+        needs_newest = not all(each.follows_clock for each in sources.values())
+        times, counts = await WatermarkForecast(
+            self.runtime, metadata, self.failures, needs_newest
+        ).fetch(topics.union(*map(self.paths.find_inputs, topics)))
+        checker = _LateRedriveChecker(self.paths, edges, sources, counts, times, metadata)
+        late: dict[DeadLetterId, tuple[str, ...]] = {}
+        extractors = self.runtime.topic_registry.time_extractors
+        for each in letters:
+            at_ms = _get_event_time_ms(each, extractors) if time_ms is None else time_ms
+            if at_ms is None or (source := get_source_partition(each)) is None:
+                continue
+            destination = find_destination(self.placements, source, each.key)
+            limits_ms = checker.find_thresholds_ms(self.paths.find(each).agents, destination)
+            if names := tuple(name for name, limit_ms in limits_ms.items() if at_ms < limit_ms):
+                late[each.place] = names
+        totals = sorted(Counter(name for names in late.values() for name in names).items())
+        return LateRedriveReport(
+            late, [_summarize_late_dead_letters(sources[name], count) for name, count in totals]
         )
-    edges = _list_edges_that_keep_event_time(runtime, topology)
-    partitions = Counter(each.topic for each in known)
-    checker = _LateRedriveChecker(
-        edges, sources, partitions, _parse_committed_watermarks(committed), placements or {}
-    )
-    late = {
-        each.place: checker.find_late_tables(
-            each,
-            _get_event_time_ms(each, runtime.topic_registry.time_extractors)
-            if time_ms is None
-            else time_ms,
-        )
-        for each in dead_letters
-    }
-    counts = Counter(name for names in late.values() for name in names)
-    return LateRedriveReport(
-        {dead_letter_id: names for dead_letter_id, names in late.items() if names},
-        [
-            _summarize_late_dead_letters(sources[name], count)
-            for name, count in sorted(counts.items())
-        ],
-    )
+
+
+def has_windows(source: Any) -> bool:
+    return isinstance(source, WindowedAggregate) or source.window is not None
+
+
+def _has_clock(source: Any) -> bool:
+    """Return whether a record can be too old for a table or aggregate."""
+    if isinstance(source, VersionedTable):
+        return False
+    return source.follows_clock or (has_windows(source) and source.can_have_late_records)
+
+
+def _find_feeding_topics(table: str, edges: Collection[TopologyEdge]) -> set[str]:
+    """Return the topics whose records update a table, also through the callbacks of others."""
+    previous = defaultdict[str, set[str]](set)
+    for edge in edges:
+        if edge.kind in (EdgeKind.USES, EdgeKind.READS):
+            previous[edge.end].add(edge.start)
+    nodes = find_transitive_closure({f"table:{table}"}, previous)
+    return {each.removeprefix("topic:") for each in nodes if each.startswith("topic:")}
 
 
 def _list_edges_that_keep_event_time(
@@ -170,7 +189,7 @@ def _get_event_time_ms(
 def _summarize_late_dead_letters(source: Any, count: int) -> LateDeadLetterSummary:
     if isinstance(source, Timers):
         return LateDeadLetterSummary(source.name, count, LateRecordOutcome.FIRES_AT_ONCE, None)
-    if get_ttl_ms(source) is not None:
+    if get_ttl_ms(source) is not None and not isinstance(source, DeduplicationTable):
         return LateDeadLetterSummary(source.name, count, LateRecordOutcome.EXPIRES_AT_ONCE, None)
     outcome = (
         LateRecordOutcome.ONLY_COUNTED if source.late is None else LateRecordOutcome.LATE_TOPIC
@@ -178,100 +197,93 @@ def _summarize_late_dead_letters(source: Any, count: int) -> LateDeadLetterSumma
     return LateDeadLetterSummary(source.name, count, outcome, source.late)
 
 
-def _parse_committed_watermarks(
-    committed: Mapping[Partition, OffsetAndMetadata],
-) -> dict[Partition, int]:
-    """Return each partition's watermark, parsed from its committed offset's metadata.
-
-    Partitions whose metadata has no watermark are omitted.
-    """
-    watermarks: dict[Partition, int] = {}
-    for partition, at in committed.items():
-        marker, _ = try_parse_commit_marker(at.metadata)
-        if marker is not None and marker.clock is not None:
-            watermarks[partition] = marker.clock.clock_ms
-    return watermarks
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass
 class _LateRedriveChecker:
-    """Predicts whether a dead letter would be too late for a table if it were replayed.
+    """Finds the event time below which a replayed record is late, for each table on its way."""
 
-    A replayed record normally keeps its event time, while the watermarks have moved on.
-    """
-
-    ways: Sequence[TopologyEdge]
+    paths: ReplayPaths
+    edges: Sequence[TopologyEdge]
     sources: Mapping[str, Any]
     counts: Mapping[str, int]
-    clocks: Mapping[Partition, int]
-    placements: Mapping[str, KeyPlacement]
+    times: Mapping[Partition, PartitionTimes]
+    metadata: MetadataRecords
 
-    def find_late_tables(self, dead_letter: DeadLetter, at_ms: int | None) -> tuple[str, ...]:
-        """Return the names of the tables for which a dead letter would be late if replayed.
+    def __post_init__(self) -> None:
+        self.find_thresholds_ms = cache(self._find_thresholds_ms)
 
-        ``at_ms`` is the record's event time. Only the tables that the replayed record could
-        reach are checked. The result is empty if the record's event time or origin is unknown.
-        """
-        origin = dead_letter.origin
-        if origin is None or at_ms is None:
-            return ()
-        agents = self._find_recipient_agents(dead_letter)
-        source = Partition(origin.topic, origin.partition)
-        number = find_destination(self.placements, source, dead_letter.key).number
-        tables = {f"table:{name}": name for name in self.sources}
-        found = find_reachable_nodes(agents, self.ways)
-        return tuple(
-            name
-            for node, name in sorted(tables.items())
-            if node in found
-            and at_ms
-            < self._find_late_threshold_ms(name, self._find_table_partition(node, agents, number))
-        )
+    def _find_thresholds_ms(self, agents: frozenset[str], at: Partition) -> dict[str, float]:
+        """Return the thresholds for a record that ``agents`` receive from the partition ``at``."""
+        nodes = {AGENT + each for each in agents}
+        reached = find_reachable_nodes(nodes, self.edges)
+        found: dict[str, float] = {}
+        for name, source in sorted(self.sources.items()):
+            if f"table:{name}" not in reached or self._is_past_deduplication(source, nodes, at):
+                continue
+            count = self.counts.get(source.changelog_topic_name, 0)
+            # A record that is repartitioned on the way could reach any partition.
+            numbers = [at.number] if self._is_direct(name, nodes, at.topic) else range(count)
+            topics = [e for e in _find_feeding_topics(name, self.edges) if self.counts[e] == count]
+            found[name] = max(
+                (self._find_threshold_ms(source, topics, each, at.topic) for each in numbers),
+                default=-inf,
+            )
+        return found
 
-    def _find_recipient_agents(self, dead_letter: DeadLetter) -> list[str]:
-        """Return the agents that would receive a dead letter's record if it were replayed.
+    def _is_past_deduplication(self, source: Any, agents: Collection[str], at: Partition) -> bool:
+        if not isinstance(source, DeduplicationTable) or not self._list_users(source.name, agents):
+            return False
+        is_unchecked = source.topics is not None and at.topic == str(source.topics.by_id)
+        return not is_unchecked and bool(self._list_repartitioners(agents, at.topic))
 
-        Workers apply the same rule in `pop_readers_header`.
-        """
-        topic = "" if dead_letter.origin is None else dead_letter.origin.topic
-        readers = {
-            edge.end
-            for edge in self.ways
-            if edge.kind is EdgeKind.READS and edge.start == f"topic:{topic}"
-        }
-        named = orjson.loads(dead_letter.readers or "[null]")[1:]
-        return sorted(readers.intersection([f"agent:{name}" for name in named]) or readers)
+    def _list_users(self, table: str, agents: Collection[str]) -> list[str]:
+        return [e.start for e in self.edges if e.start in agents and e.end == f"table:{table}"]
 
-    def _find_table_partition(self, table: str, agents: Collection[str], number: int) -> int | None:
-        """Return the table partition that input partition ``number`` feeds, or None if unknown."""
-        edges = [each for each in self.ways if each.start in agents]
-        users = {each.start for each in edges if each.end == table and each.kind is EdgeKind.USES}
-        # A record that is repartitioned on the way could reach any partition.
-        is_repartitioned = any(e.kind is EdgeKind.REPARTITIONS and e.start in users for e in edges)
-        return number if users and not is_repartitioned else None
+    def _list_repartitioners(self, agents: Collection[str], topic: str) -> list[str]:
+        edges = [each for each in self.edges if each.kind is EdgeKind.REPARTITIONS]
+        return [e.start for e in edges if e.start in agents and e.end == f"topic:{topic}"]
 
-    def _find_late_threshold_ms(self, name: str, number: int | None) -> float:
-        """Return the earliest event time that is not late for the table ``name``.
+    def _is_direct(self, table: str, agents: Collection[str], topic: str) -> bool:
+        users = self._list_users(table, agents)
+        onward = {e.end for e in self.edges if e.kind is EdgeKind.REPARTITIONS and e.start in users}
+        return bool(users) and onward <= {f"topic:{topic}"}
 
-        ``number`` is a partition of the table. If it is None, use the partition with the highest
-        watermark, which has the strictest threshold. The result is minus infinity if no watermark
-        is known.
-        """
-        source = self.sources[name]
-        count = self.counts.get(source.changelog_topic_name, 0)
-        users = {e.start for e in self.ways if e.kind is EdgeKind.USES and e.end == f"table:{name}"}
-        feeding = {e.start for e in self.ways if e.kind is EdgeKind.READS and e.end in users}
-        slowest_ms: dict[int, int] = {}
-        for partition, watermark_ms in self.clocks.items():
-            topic, at = partition
-            if f"topic:{topic}" in feeding and self.counts[topic] == count:
-                slowest_ms[at] = min(watermark_ms, slowest_ms.get(at, watermark_ms))
-        watermarks_ms = [at_ms for at, at_ms in slowest_ms.items() if number in {None, at}]
-        return (
-            compute_late_threshold_ms(source, max(watermarks_ms))
-            if watermarks_ms
-            else float("-inf")
-        )
+    def _find_threshold_ms(
+        self, source: Any, topics: Collection[str], number: int, replayed_topic: str
+    ) -> float:
+        """Return the earliest event time that is not late in one partition of a table."""
+        inputs = [Partition(each, number) for each in topics]
+        if source.follows_clock:
+            clock_ms = self._combine(inputs, replayed_topic)
+        else:
+            inputs += [partition for each in topics for partition in self._list_upstream(each)]
+            newest_ms = (self.times[each].newest_ms for each in inputs if each in self.times)
+            clock_ms = max(filter(None, newest_ms), default=None)
+        if clock_ms is None:
+            return -inf
+        if isinstance(source, DeduplicationTable):
+            retention = self.metadata.get(kinds.ID_RETENTION, (source.name, number))
+            return -inf if retention is None else clock_ms - retention.current_ms
+        return compute_late_threshold_ms(source, clock_ms)
+
+    def _list_upstream(self, topic: str) -> list[Partition]:
+        inputs = self.paths.find_inputs(topic)
+        return [each for each in self.times if each.topic in inputs]
+
+    def _combine(self, inputs: Iterable[Partition], replayed_topic: str) -> int | None:
+        """Return the lowest watermark among the partitions that can hold a table back."""
+        known = [(e, self._find_watermark_ms(e, replayed_topic)) for e in inputs if e in self.times]
+        found = {each: at_ms for each, at_ms in known if at_ms is not None}
+        dormant_ms = max(found.values(), default=0) - HOLD_MS_MAX
+        holding = [e for e in found if found[e] > dormant_ms or self.times[e].has_backlog]
+        return min((found[each] for each in holding), default=None)
+
+    def _find_watermark_ms(self, partition: Partition, replayed_topic: str) -> int | None:
+        times = self.times[partition]
+        if partition.topic == replayed_topic:
+            # A worker that starts later finds the replayed record, so this partition is not idle.
+            return times.idle_ms if times.is_owned else times.watermark_ms
+        upstream_ms = self._combine(self._list_upstream(partition.topic), replayed_topic)
+        return max_ignoring_none(times.idle_ms, upstream_ms)
 
 
 def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
@@ -285,7 +297,10 @@ def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
     if (ttl_ms := get_ttl_ms(source)) is not None:
         return watermark_ms - ttl_ms + 1
     if isinstance(source, WindowedAggregate):
-        spec, closed_ms = source.spec, watermark_ms - (source.spec.grace_ms or 0)
+        spec = source.spec
+        closed_ms = watermark_ms - (
+            (spec.expires_ms if spec.grace_ms is None else spec.grace_ms) or 0
+        )
         if spec.gap_ms is not None:
             return closed_ms - spec.gap_ms
         return spec.grid.find_closed_bounds(closed_ms).until_ms

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import structs
 
@@ -40,22 +40,12 @@ from onceflow.operate.dlq.dead_letters import (
     DeadLetterQueue,
     open_dlq_of_version,
 )
-from onceflow.operate.dlq.redrive import REPLAY_HEADER
-from onceflow.operate.progress_reporting import pluralize
+from onceflow.operate.dlq.redrive import REPLAY_HEADER, build_replay_tag
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.operate.stopped_app.state import StoppedAppState
     from onceflow.operate.upgrade_version_history import AppVersionFamily
-
-_IDS_SHOWN_MAX: Final = 10
-"""So many dead letters fit into a line of a warning."""
-
-_REFILL_ADVICE: Final = (
-    "If the application also processes their originals from the new topic, as after a refill, a "
-    "replay counts them twice: in that case, use 'onceflow dlq discard'. Otherwise replay them. "
-    "See 'onceflow docs error-handling#discard-records'."
-)
 
 
 @dataclass
@@ -66,7 +56,6 @@ class Originals:
         lost: The failures whose offset does not have the original.
         read_again: The failures whose originals will be read although the topic or the offset is
             new. Each value has the original's present partition and offset.
-        discarded: Those of ``lost`` that nobody intends to replay.
         without_copy: The replayed failures whose copies the present topic lacks. Only those whose
             originals it may have are included.
     """
@@ -75,25 +64,7 @@ class Originals:
     read_again: dict[DeadLetterLocation, DeadLetterLocation] = field(
         default_factory=dict[DeadLetterLocation, DeadLetterLocation]
     )
-    discarded: set[DeadLetterLocation] = field(default_factory=set[DeadLetterLocation])
     without_copy: set[DeadLetterLocation] = field(default_factory=set[DeadLetterLocation])
-
-    def iter_warnings(self, waiting: Iterable[DeadLetterLocation]) -> Iterator[str]:
-        """Name those of ``waiting`` that stay replayable, although their topic may be refilled."""
-        unknown = self.lost - self.read_again.keys() - self.discarded
-        ids: dict[tuple[str, str], list[str]] = defaultdict(list)
-        for each in filter(unknown.__contains__, waiting):
-            ids[each.version, each.source.topic].append(str(DeadLetterId(*each.place)))
-        for (version, topic), found in ids.items():
-            yield (
-                f"warning: The dead-letter queue of {version} has "
-                f"{pluralize(len(found), 'replayable record')} from before {topic} was recreated "
-                f"({_format_ids(found)}). {_REFILL_ADVICE}"
-            )
-
-
-def _format_ids(ids: Sequence[str]) -> str:
-    return " ".join(ids[:_IDS_SHOWN_MAX]) + " ..." * (len(ids) > _IDS_SHOWN_MAX)
 
 
 class _Suspect(NamedTuple):
@@ -164,8 +135,7 @@ def _select_without_copy(
 
 
 def _build_replay_tag(failure: DeadLetterLocation) -> bytes:
-    number, offset = failure.place
-    return f"{dead_letter_topic_name(failure.version)}/{number}/{offset}".encode()
+    return build_replay_tag(dead_letter_topic_name(failure.version), failure.place)
 
 
 def _compare_with_topics(
@@ -191,9 +161,7 @@ def _compare_with_topics(
         # A negative position belongs to a sorted partition, and is no offset.
         if wanted and 0 <= start < state.bounds[partition].high:
             found.read_again.update(_iter_moved(queue.config, partition, start, wanted))
-    _, discards = queue.read_receipts_and_discards()
     found.lost.update(each.failure for each in lost)
-    found.discarded.update(each.failure for each in lost if each.failure.place in discards)
 
 
 def _read_suspects(
@@ -233,12 +201,12 @@ def _iter_moved(
                 yield failure, structs.replace(failure, source=partition, offset=offset)
 
 
-async def describe_letters_of_earlier_topics(
+async def select_letters_of_earlier_topics(
     runtime: EngineRuntime, queue: DeadLetterQueue, letters: Iterable[DeadLetter]
-) -> list[str]:
-    """Return a warning for each topic that was recreated after some of ``letters`` had failed."""
+) -> set[DeadLetterId]:
+    """Return those of ``letters`` whose topic may have been recreated since they failed."""
     if queue.routing is None:
-        return []
+        return set()
     family, owner = queue.routing.family, queue.routing.owner
     by_topic: dict[str, list[DeadLetter]] = defaultdict(list)
     for each in letters:
@@ -249,7 +217,8 @@ async def describe_letters_of_earlier_topics(
     topics = await runtime.clients.admin.describe_topics(inputs) if inputs else {}
     topic_ids = {name: each.topic_id for name, each in topics.items()}
     metadata = family.notes.get(family.active, NO_METADATA)
-    joined, warnings = metadata.scan(kinds.PATTERN_TOPIC), list[str]()
+    joined = metadata.scan(kinds.PATTERN_TOPIC)
+    found: set[DeadLetterId] = set()
     for name in sorted(_select_recreated(family, metadata, topic_ids)):
         suspects = by_topic[name]
         # A mirrored record is equal in every respect, but the topic of a pattern has a date.
@@ -260,12 +229,8 @@ async def describe_letters_of_earlier_topics(
         else:
             later = []
         current = await asyncio.to_thread(_select_with_same_record, queue.config, later)
-        if ids := [str(each.place) for each in suspects if each.place not in current]:
-            warnings.append(
-                f"warning: The selection has {pluralize(len(ids), 'record')} that may be from "
-                f"before {name} was recreated ({_format_ids(ids)}). {_REFILL_ADVICE}"
-            )
-    return warnings
+        found |= {each.place for each in suspects} - current
+    return found
 
 
 def _select_with_same_record(
@@ -280,7 +245,7 @@ def _select_with_same_record(
             at.setdefault(offset, []).append(each)
     found: set[DeadLetterId] = set()
     for partition, at in expected.items():
-        # An offset is beyond the end, or an ACL is missing. A warning must not fail the replay.
+        # An offset is beyond the end, or an ACL is missing. The records then stay suspect.
         with suppress(OnceflowError):
             for run, index in _iter_records(config, partition, min(at), max(at) + 1):
                 candidates = at.get(run.offsets[index], ())

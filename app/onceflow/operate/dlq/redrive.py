@@ -70,6 +70,11 @@ The value is the dead letter's position: ``topic/partition/offset``.
 """
 
 
+def build_replay_tag(queue: str, place: tuple[int, int]) -> bytes:
+    """Return the `REPLAY_HEADER` value for the dead letter at ``place`` in the topic ``queue``."""
+    return f"{queue}/{place[0]}/{place[1]}".encode()
+
+
 class RedriveStatus(StrEnum):
     """The status of a dead letter: ready to be replayed, or the reason why it is not."""
 
@@ -96,7 +101,11 @@ class RedriveStatus(StrEnum):
     become active. The other version was active at the time, and emitted the record's output.
     """
     SUPERSEDED = "superseded"
-    """The topic is compacted, and has a newer value for the key, which the replay would replace."""
+    """This status and the following ones are harms; see `HarmName` and `replay_harms`."""
+    LATE = "late"
+    REPEATED_INPUT = "repeated_input"
+    MISROUTED = "misrouted"
+    LOST_INPUT = "lost_input"
 
 
 class PlannedRedrive(NamedTuple):
@@ -439,14 +448,13 @@ def _build_replayed_records(
         if original is None or source is None:
             # The record was deleted since the plan was made. The next run reports that.
             continue
-        tag = f"{dlq.topic}/{dead_letter.place.number}/{dead_letter.place.offset}".encode()
         headers = [h for h in original.headers or [] if h[0] not in {REPLAY_HEADER, READERS}]
         topic, at_ms = original.topic, original.timestamp_ms
         if time_ms is not None:
             override = EventTimeHeader(time_ms, is_override=True).to_header(topic)
             at_ms, headers = time_ms, [*strip_time_header(topic, headers), override]
         at_ms, headers = prepare_resend_time(topic, at_ms, headers, max_ages_ms.get(topic))
-        headers.append((REPLAY_HEADER, tag))
+        headers.append((REPLAY_HEADER, build_replay_tag(dlq.topic, dead_letter.place)))
         if dead_letter.readers is not None:
             headers.append((READERS, dead_letter.readers.encode()))
         if (routing := dlq.shared_routing) is None:

@@ -118,7 +118,6 @@ class ResetPlan(LockoutPlan):
         again: The topics and sinks that will receive the same results a second time.
         obsolete_letters: The number of dead-letter records that can no longer be replayed from the
             DLQ, because the reset reprocesses the original records.
-        dead_letter_warnings: The warnings about dead-letter records that stay replayable.
         applied_twice: The topics whose offsets move back although the tables are kept.
         uncertain: The topics for which kept tables may include more than the offset backup shows.
         skipped: The topics whose offsets move forward although the tables are kept.
@@ -129,7 +128,6 @@ class ResetPlan(LockoutPlan):
     is_unfinished: bool
     again: DuplicatedOutputs
     obsolete_letters: int = 0
-    dead_letter_warnings: Sequence[str] = ()
     applied_twice: Sequence[str] = ()
     uncertain: Sequence[str] = ()
     skipped: Sequence[str] = ()

@@ -81,7 +81,6 @@ async def plan_resent_records(
             f"{pluralize(count, 'dead-letter record')} can no longer be replayed after the "
             "restore, because the original input is processed again."
         )
-    plan.warnings += plan.reset.dead_letter_warnings
     _refuse_to_undo_final_replays(plan, replayed)
     # The savepoint's tables stand in for an original that is not read again.
     originals = [

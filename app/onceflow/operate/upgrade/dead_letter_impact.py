@@ -237,12 +237,7 @@ async def add_version_effects_to_reset_plan(
         if each not in originals.without_copy
     ]
     blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
-    warnings = originals.iter_warnings(
-        e
-        for e in inputs
-        if not e.was_replayed and e not in earlier and (is_standby or not e.is_shadow)
-    )
-    plan = replace(plan, obsolete_letters=len(obsolete), dead_letter_warnings=[*warnings])
+    plan = replace(plan, obsolete_letters=len(obsolete))
     return replace(plan, notes=records, refusals=blockers), replayed
 
 
