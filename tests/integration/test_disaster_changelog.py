@@ -127,7 +127,8 @@ def test_a_tail_lost_under_a_running_worker_is_rewritten_from_its_store(shop):
     shop.expect_refusal(worker)
     shop.expect_refusal(shop.start("b"))
     for words, expected in {
-        "state get shop:app spent ann": 0,
+        "state get shop:app spent ann": 4,
+        "state get shop:app spent ann --accept incomplete_state": 0,
         "state set shop:app spent ann 1 --execute": 4,
         f"rescale shop:app {shop.app_id}-in=2": 4,
         "handback shop:app": 4,

@@ -10,6 +10,7 @@ from decimal import Decimal
 
 import pytest
 
+from onceflow.decisions.deployment.sink_tables import TableMismatchError
 from onceflow.errors import (
     ConfigError,
     ParticipantUnavailable,
@@ -176,6 +177,16 @@ def test_problems_that_would_fail_later_are_reported_at_startup(opened, mariadb_
             opened(table, **options)
     for good, options in (("no_key", {}), ("two_keys", {}), ("prefix", {})):
         opened(good, **options)
+
+
+def test_the_demanded_alterations_make_the_table_fit(opened, mariadb_place):
+    mariadb_place.sql("CREATE TABLE t (id varchar(9) PRIMARY KEY, a int UNIQUE) ENGINE=Aria")
+    options = {"key": ["id", "day"], "create_table": {"id": "bigint", "day": "int DEFAULT 0"}}
+    with pytest.raises(TableMismatchError) as raised:
+        opened("t", **options)
+    for each in raised.value.alterations:
+        mariadb_place.sql(each.statement)
+    opened("t", **options)
 
 
 def test_an_auto_increment_column_does_not_hide_the_key(opened, mariadb_place):

@@ -12,6 +12,7 @@ import pytest
 
 import onceflow
 from harness.databases.wide_rows import NOON, ROW, WIDE
+from onceflow.decisions.deployment.sink_tables import TableMismatchError
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import (
     ConfigError,
@@ -444,6 +445,18 @@ def test_an_incompatible_table_is_reported_at_startup(sink_of, sql, ddl, options
         sql(ddl)
     with pytest.raises(ConfigError, match=says):
         sink_of(**options)
+
+
+def test_the_demanded_alterations_make_the_table_fit(sink_of, sql):
+    sql("CREATE UNLOGGED TABLE t (n serial PRIMARY KEY, id text)")
+    sql("INSERT INTO t (id) VALUES ('7')")
+    options = {"key": ["id", "day"], "create_table": {"id": "bigint NOT NULL", "day": "int"}}
+    with pytest.raises(TableMismatchError) as raised:
+        sink_of(**options)
+    assert [e.suits_former_rows for e in raised.value.alterations] == [False, False, True, False]
+    for each in raised.value.alterations:
+        sql(each.statement)
+    sink_of(**options)
 
 
 def test_a_table_that_fits_create_table_is_taken_as_it_is(sink_of, sql):

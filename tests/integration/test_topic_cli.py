@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import time
+from contextlib import closing
 
 import pytest
 
 from harness.commands.operated_app import OperatedApp
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
 
@@ -17,6 +22,9 @@ SOURCE = """
     orders = app.topic(
         APP + "-orders", key_serializer="json", value_serializer="json", config={"retention.ms": -1}
     )
+
+    rates = app.topic(APP + "-rates", key_type=str, value_serializer="json", compacting=True)
+    app.Table("history", history=3600).follow(rates)
 
     @app.agent(orders)
     async def read(stream):
@@ -81,6 +89,31 @@ def test_an_invalid_line_is_reported_with_the_number_of_records_sent(shop, tmp_p
     assert code == 2
     assert "-orders: 1" in err
     assert "Line 2 is not a JSON object" in err
+
+
+def test_old_records_do_not_expire_at_once(shop, tmp_path):
+    orders = f"{shop.app_id}-orders"
+    with closing(KafkaAdmin(ClientConfig(shop.bootstrap))) as admin:
+        asyncio.run(admin.create_topic(orders, 2, config={"retention.ms": "86400000"}))
+    (tmp_path / "orders.jsonl").write_text('{"at": "2020-01-01T00:00:00Z"}\n')
+    options = orders, "--file", "orders.jsonl", "--time", "at"
+    without_app = "topic", "send", *options, "--broker", shop.bootstrap
+    code, _, err = shop.run(*without_app)
+    assert (code, "--accept expiring_records" in err, f"{orders}: 0" in err) == (2, True, True)
+
+    assert shop.run("topic", "send", "APP", *options)[0] == 0
+    _, out, _ = shop.run("topic", "read", "APP", orders, "-o", "json")
+    assert json.loads(out)["timestamp_ms"] > (time.time() - 600) * 1000
+    assert "1577836800000" in json.dumps(json.loads(out)["headers"])
+    assert shop.run(*without_app, "--accept", "expiring_records")[0] == 0
+
+
+def test_a_created_topic_keeps_the_versions_of_its_table(shop):
+    _, out, _ = shop.run("topology", "APP", "-o", "commands")
+    [command] = [
+        e for e in out.replace("\\\n", "").splitlines() if "--create" in e and "-rates " in e
+    ]
+    assert "min.compaction.lag.ms=3600000" in command
 
 
 def test_keys_and_times_are_those_of_the_file(shop, tmp_path):

@@ -92,6 +92,53 @@ def stream_join(app):
     _add_reader(app, app.join(_topic(app, "b"), _topic(app, "a"), within=(0, 600), grace=600))
 
 
+def declared_input(app, partitions):
+    counts = app.Table("counts", default=int, partitions=3)
+    source = app.topic("new", key_type=str, value_serializer="json", partitions=partitions)
+
+    @app.agent(source, name="count")
+    async def count(stream):
+        async for key in stream:
+            counts[key] += 1
+            await app.send("out", value=counts[key])
+
+
+def regrouped_openly(app, between, partitions=3):
+    counts = app.Table("counts", default=int, partitions=partitions)
+
+    @app.agent(_topic(app, "b"), name="count")
+    async def count(stream):
+        async for key in stream.group_by(str, name="key", partitions=between):
+            counts[key] += 1
+            await app.send("out", value=counts[key])
+
+
+def with_sets(app):
+    members = app.SetTable("counts", partitions=3)
+
+    @app.agent(_topic(app, "b"), name="count")
+    async def count(stream):
+        async for key in stream:
+            members[key].add(key)
+            await app.send("out", value=len(members[key]))
+
+
+def with_invalid_table(app, partitions=4):
+    """The start fails while its topics are being created."""
+    hidden_table(app, partitions=partitions)
+    app.Table("x" * 240, partitions=3)
+
+
+def regrouped_beside_mismatch(app, count):
+    regrouped_openly(app, between=count, partitions=count)
+    if count != 3:
+        app.Table("prices", partitions=count).follow(_topic(app, "a"))
+
+
+def with_other_table(app):
+    _add_counter(app, _topic(app, "b"), hide(app.Table("other", default=int, partitions=4)))
+
+
 class Operator:
     def __init__(self, simulation, machines):
         self.simulation, self.kafka, self.exits = simulation, simulation.kafka, []
@@ -113,6 +160,10 @@ class Operator:
     def recreate(self, topic, count):
         self.kafka.delete_topic(topic)
         self.kafka.create_topic(topic, count)
+
+    def create_unless_present(self, topic, count):
+        if topic not in self.kafka._broker.topics:
+            self.kafka.create_topic(topic, count)
 
     def deny_deletion(self):
         def deny(_name):
@@ -178,7 +229,30 @@ CORRECTED = {
     "hidden table, two machines": _edit(partial(hidden_table, partitions=4), partitions=3),
     "group_by, table declared": _edit(regrouped, partitions=3),
     "group_by, other default": [("run", regrouped), ("run", regrouped, 3)],
+    "input to be created": [
+        ("run", partial(declared_input, partitions=4)),
+        ("create_unless_present", "new", 3),
+        ("send", "new"),
+        ("run", partial(declared_input, partitions=3)),
+    ],
+    "group_by, table named": _edit(partial(regrouped_openly, between=4), between=3),
+    "other kind of table": [
+        ("run", partial(with_invalid_table, partitions=3)),
+        ("run", with_sets),
+    ],
+    "during the creation": [
+        ("run", with_invalid_table),
+        ("run", partial(hidden_table, partitions=3)),
+    ],
+    "before the tables": _edit(partial(regrouped_beside_mismatch, count=4), count=3),
     "group_by added": [("run", hidden_table), ("run", partial(regrouped, between=2))],
+}
+REJECTED_TWICE = {
+    "rejected twice": [
+        ("run", partial(hidden_table, partitions=4)),
+        ("run", with_other_table),
+        ("run", partial(hidden_table, partitions=3)),
+    ]
 }
 _USED = [("run", regrouped), ("run", partial(regrouped, partitions=3))]
 STILL_REJECTED = {
@@ -217,7 +291,7 @@ def play(name: str) -> tuple:
 
     def operate():
         operator = Operator(simulation, 1 + ("two machines" in name))
-        for action, *arguments in (CORRECTED | STILL_REJECTED)[name]:
+        for action, *arguments in (CORRECTED | REJECTED_TWICE | STILL_REJECTED)[name]:
             getattr(operator, action)(*arguments)
         return operator.exits, [json.loads(each.value) for each in simulation.kafka.records("out")]
 

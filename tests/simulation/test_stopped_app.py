@@ -46,7 +46,7 @@ rescale              4!      3          4!       4!        4!
 state set            4!      3          4!       4!        4!
 state repair         4!      0          0        0         4!
 outbox resume        4!      0          0        0         0!
-handback             2!      3!         0        0!        4!
+handback             2!      3!         0        2!        4!
 upgrade finish       4!      0          0        4!        0
 """
 EXPECTED = {

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import (
     print_lossless_json,
     print_message,
@@ -33,6 +34,7 @@ from onceflow.cli.target_app_options import (
     load_stopped_app,
 )
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
+from onceflow.decisions.harms import HarmName
 
 if TYPE_CHECKING:
     from onceflow.engine.tables.row_decoders import RowFilter
@@ -75,6 +77,7 @@ class StateQueryOptions:
         int,
         typer.Option("--limit", ge=1, le=1_000_000, description="Show at most this many entries."),
     ] = DEFAULT_ENTRY_LIMIT
+    accepted: Annotated[list[str] | None, accept_option(HarmName.INCOMPLETE_STATE)] = None
 
 
 TableName = Annotated[str, typer.Argument(metavar="TABLE", description="The table's name.")]
@@ -182,8 +185,8 @@ def _query_and_print_entries(
         query = query._replace(partitions=source.numbers, limit=options.limit)
         result = asyncio.run(query_workers_for_table_entries(application, source, query))
     if result is None:
-        if warning := asyncio.run(survey_changelogs(application, source.topic)).warning:
-            print_message(warning)
+        survey = asyncio.run(survey_changelogs(application, source.topic))
+        survey.require_readable(options.accepted or (), print_message)
         report_progress = create_progress_reporter(f"reading {source.topic}", print_message)
         result = read_state_from_changelog(
             get_runtime(application).clients.config,

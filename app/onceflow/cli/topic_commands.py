@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import print_message
 from onceflow.cli.shared_options import (
     TIMESTAMP_FORMATS,
@@ -23,6 +24,7 @@ from onceflow.cli.trial_run import (
     LineOptions,
     open_input_lines,
 )
+from onceflow.decisions.harms import HarmName
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -144,6 +146,7 @@ def send(
             description="The file to read the records from. Default: standard input.",
         ),
     ] = None,
+    accepted: Annotated[list[str] | None, accept_option(HarmName.EXPIRING_RECORDS)] = None,
 ) -> None:
     """Send records to a topic, one per line. Each line is a value, for example a JSON object.
 
@@ -156,11 +159,11 @@ def send(
     Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
     """
     target, name = _resolve_cluster_and_topic(options, names)
-    asyncio.run(_send_input_lines(target, name, file, lines.build_format()))
+    asyncio.run(_send_input_lines(target, name, file, lines.build_format(), accepted or []))
 
 
 async def _send_input_lines(
-    target: CommandTarget, name: str, file: str | None, line_format: LineFormat
+    target: CommandTarget, name: str, file: str | None, line_format: LineFormat, accepted: list[str]
 ) -> None:
     from onceflow.operate.records import topic_io
 
@@ -168,7 +171,7 @@ async def _send_input_lines(
     try:
         async with open_input_lines(file, name) as line_batches:
             await topic_io.send_lines_as_records(
-                target, name, line_batches, line_format, counts.append, print_message
+                target, name, line_batches, line_format, counts.append, print_message, accepted
             )
     finally:
         print_message(f"records sent to {name}: {counts[-1]}")

@@ -36,6 +36,7 @@ class AppTopology:
     Fields:
         partition_counts: The partition count with which the worker reads each topic.
         earlier_counts: The counts from which an input has grown without a rescale.
+        history_ms: The longest ``history`` of the versioned tables that follow each topic.
         patterns: The topics of each pattern, by the name of its placeholder topic.
         matched_ids: The last id of each topic that is or was known only through a pattern. Such a
             topic may be deleted or recreated at any time.
@@ -72,6 +73,7 @@ class AppTopology:
         self._partition_counts: dict[str, int] = {}
         self.partition_counts: Mapping[str, int] = self._partition_counts
         self.earlier_counts: dict[str, set[int]] = {}
+        self.history_ms: dict[str, int] = {}
         self.patterns: dict[str, MatchedTopics] = {}
         self.matched_ids: dict[str, str] = {}
         self.joined_ms: dict[str, int] = {}

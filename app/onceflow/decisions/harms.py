@@ -23,6 +23,13 @@ class HarmName(StrEnum):
     REPEATED_ROWS = auto()
     """A sink without a key would get rows again."""
 
+    EXPIRING_RECORDS = auto()
+    """Kafka would delete sent records at once, because their timestamps are so old."""
+    UNDELIVERED_ROWS = auto()
+    """Committed rows would never reach their sink."""
+    INCOMPLETE_STATE = auto()
+    """Entries would be read from a changelog that has lost records."""
+
     SUPERSEDED = auto()
     """A replayed record would replace a newer value of its key."""
     LATE = auto()

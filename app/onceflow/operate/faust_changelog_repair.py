@@ -17,11 +17,15 @@ https://github.com/faust-streaming/faust/blob/v0.15.3/faust/tables/recovery.py
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
+from onceflow.decisions.harms import Harm, HarmName, list_accepted_harms, list_refusals
 from onceflow.engine.clients.kafka_clients import KafkaClients
+from onceflow.engine.metadata.upgrade_records import find_manifest
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.unread_records import count_unread_records
 from onceflow.engine.tables.row_decoders import SET_LAYOUTS
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -31,7 +35,7 @@ from onceflow.kafka.configuration import ClientConfig, Isolation
 from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.repair.changelog_check import survey_changelogs
 from onceflow.operate.stopped_app.inspection import inspect_stopped_app
-from onceflow.operate.stopped_app.requirements import REQUIREMENTS
+from onceflow.operate.stopped_app.requirements import REQUIREMENTS, Condition, Ignore
 from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import (
@@ -56,7 +60,9 @@ class ChangelogRepairResult(NamedTuple):
     records: int
 
 
-async def prepare_changelogs_for_faust(app: Any, report: PrintLine) -> list[ChangelogRepairResult]:
+async def prepare_changelogs_for_faust(
+    app: Any, report: PrintLine, accepted: Collection[str] = ()
+) -> list[ChangelogRepairResult]:
     """Repair an application's changelogs, so that stock Faust can restore its tables.
 
     Stock Faust misreads changelogs that were written in transactions; see the module
@@ -69,8 +75,7 @@ async def prepare_changelogs_for_faust(app: Any, report: PrintLine) -> list[Chan
             f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
             "was changed. See 'onceflow docs blue-green'."
         )
-    requirements = REQUIREMENTS["handback"]
-    (await inspect_stopped_app(app, requirements)).require(requirements, report)
+    await _require_stopped_and_delivered(app, report, accepted)
     await _require_nothing_held(runtime.clients, app.conf.id)
     (await survey_changelogs(app)).require_complete(app.conf.id)
     results: list[ChangelogRepairResult] = []
@@ -91,6 +96,35 @@ async def prepare_changelogs_for_faust(app: Any, report: PrintLine) -> list[Chan
             results.append(ChangelogRepairResult(partition, len(records)))
     await runtime.clients.stop()
     return results
+
+
+async def _require_stopped_and_delivered(
+    app: Any, report: PrintLine, accepted: Collection[str]
+) -> None:
+    """Faust has no sinks, so it would neither commit prepared rows nor deliver an outbox."""
+    runtime, requirements = get_runtime(app), REQUIREMENTS["handback"]
+    stopped = await inspect_stopped_app(app, requirements)
+    cells = {**requirements.cells, Condition.SINK_IN_DOUBT: Ignore("It can be accepted.")}
+    stopped.require(replace(requirements, cells=cells), report)
+    reasons = stopped.find_refusals(requirements, [Condition.SINK_IN_DOUBT])
+    backup = runtime.offset_backup
+    if await runtime.clients.admin.describe_topics([backup.topic]):
+        manifest = find_manifest(metadata := await backup.read_stable_metadata())
+        outboxes = manifest.outbox_topics if manifest else ()
+        unread = await count_unread_records(runtime.clients, metadata, outboxes)
+        reasons += [
+            f"rows may wait in {name}: run the workers until 'onceflow outbox status MODULE:APP' "
+            "shows none pending, and stop them gracefully"
+            for name in sorted(unread)
+        ]
+    harms = [Harm(HarmName.UNDELIVERED_ROWS, f"Faust delivers no rows, but {e}.") for e in reasons]
+    if refusals := list_refusals(harms, accepted):
+        raise ConfigError(
+            f"{app.conf.id} cannot be handed back to Faust yet. Nothing was changed. "
+            f"{' '.join(refusals)}"
+        )
+    for line in list_accepted_harms(harms, accepted):
+        report(line)
 
 
 async def _require_nothing_held(clients: KafkaClients, app_id: str) -> None:

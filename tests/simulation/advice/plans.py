@@ -8,6 +8,7 @@ import sqlite3
 from contextlib import closing
 from functools import partial
 
+from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.sinks import SQLite
 from simulation.advice.keys import CHECK, expect_counts, order, prepare, read_refusal
 from simulation.advice.shop import CARDS, balances, fail, follows, get_record_key, topic
@@ -66,7 +67,10 @@ def crashed_version_has_nothing_to_drain(shop):
 @follows()
 def crashed_version_has_a_backlog(shop):
     crash(shop, partial(regrouped, has_bug=True))
-    shop.deploy(partial(regrouped, group="other"))
+    shop.deploy(partial(regrouped, name="billing.book", group="other"))
+    shop.start()
+    error = read_refusal(shop, "Deployment plan: correct first")
+    assert 'renamed="billing.book=shop.book"' in error
     plan, actions = read_plan(shop)
     assert (plan["method"], actions[:2]) == ("correct_first", ["edit_code", "start_workers"]), plan
     assert not re.search("drain.first", shop.output)
@@ -130,6 +134,29 @@ def moved_module_gets_its_former_name(shop):
     shop.run("upgrade cutover MODULE:APP --execute")
     shop.stop(old)
     shop.expect_exact()
+
+
+@follows()
+def handback_waits_for_the_outbox(shop):
+    database = SimulatedDatabase(shop.simulation.scheduler)
+
+    def declare(app):
+        @app.agent(topic(app, "payments"), sink=[database.sink("outbox", "rows")], name="copy")
+        async def copy(stream):
+            async for cents in stream:
+                yield {"cents": cents}
+
+    shop.deploy(declare)
+    shop.start()
+    database.is_available = False
+    shop.pay()
+    shop.stop()
+    assert "rows may wait in shop-rows-outbox" in shop.run("handback MODULE:APP", 2)
+    shop.run("handback MODULE:APP --accept undelivered_rows")
+    database.is_available = True
+    shop.start()
+    shop.stop()
+    shop.run("handback MODULE:APP")
 
 
 @follows()

@@ -52,17 +52,16 @@ def compare_agents(before: ProgramDefinition, now: ProgramDefinition) -> Iterato
     for name in sorted({*now.agents} - {*before.agents}):
         yield Change(ChangeKind.AGENT_ADDED, name, "the agent is new")
     moved = match_moved_agents(before.agents, now.agents)
-    details = {old: _describe_move(new, old) for new, old in moved.items()}
-    for name in sorted({*before.agents} - {*now.agents}):
-        detail = details.get(name, "the new code has no agent of this name")
-        yield Change(ChangeKind.AGENT_REMOVED, name, detail)
+    for new, old in moved.items():
+        yield Change(ChangeKind.AGENT_REMOVED, old, _describe_move(new, old), new=(new,))
+    for name in sorted({*before.agents} - {*now.agents, *moved.values()}):
+        yield Change(ChangeKind.AGENT_REMOVED, name, "the new code has no agent of this name")
 
 
 def compare_topics(
     before: ProgramDefinition, now: ProgramDefinition, app_id: str, counts: Mapping[str, int]
 ) -> Iterator[Change]:
     """Compare the subscriptions. ``counts`` has the partition counts of both versions' topics."""
-    moved = match_moved_agents(before.agents, now.agents)
     for name in sorted(list_changed_topics(before, now, app_id)):
         is_added = name in now.topics
         own, other = (now, before) if is_added else (before, now)
@@ -76,11 +75,7 @@ def compare_topics(
             kind = ChangeKind.SEPARATE_TOPIC_CHANGED
         else:
             kind = ChangeKind.TOPIC_ADDED if is_added else ChangeKind.INPUT_REMOVED
-        detail += " reads this topic"
-        for new, old in moved.items():
-            if use is not TopicUse.INPUT and name.removeprefix(f"{app_id}-").startswith(f"{old}-"):
-                detail += f" ({_describe_move(new, old)})"
-        yield Change(kind, name, detail, name)
+        yield Change(kind, name, f"{detail} reads this topic", name)
 
 
 def compare_sinks(before: ProgramDefinition, now: ProgramDefinition) -> Iterator[Change]:

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 
+COMPACTION_LAG_CONFIG = "min.compaction.lag.ms"
 REPARTITION_SUFFIX = "-repartition"
 DEDUPLICATED_SUFFIX = f"-deduplicate-out{REPARTITION_SUFFIX}"
 PAIRS_SUFFIX = "-pairs"
@@ -196,6 +197,14 @@ def outbox_topic_name(app_id: str, sink: str) -> str:
     return f"{app_id}-{sink}-outbox"
 
 
+def add_compaction_lag(config: Mapping[str, str], lag_ms: int) -> dict[str, str]:
+    """Return a topic config in which compaction keeps every record for at least ``lag_ms``."""
+    if not lag_ms or "compact" not in config.get("cleanup.policy", ""):
+        return {**config}
+    lag_ms = max(lag_ms, int(config.get(COMPACTION_LAG_CONFIG, 0)))
+    return {**config, COMPACTION_LAG_CONFIG: str(lag_ms)}
+
+
 def can_retention_delete_live_keys(config: Mapping[str, str]) -> bool:
     """Return whether a topic's retention may delete the latest record of a key.
 
@@ -308,6 +317,8 @@ class TopicCreator:
         """The unused topics that get the partition count of a new topic."""
         self.delete_unused_topic: Callable[[str, int], Awaitable[None]]
         """Deletes an unused topic that lacks the given count. It is set with `unused`."""
+        self.requested_counts: dict[str, int] = {}
+        """The topics that this process has asked Kafka to create, even without a response."""
         self.inherited_counts: Mapping[str, int] = {}
         """The partition counts that internal topics inherit in a blue/green upgrade.
 
@@ -486,6 +497,8 @@ class TopicCreator:
     def find_plan(self, name: str) -> TopicCreationPlan | None:
         """Return the settings with which a topic is created; None if it is not declared."""
         plan = self.plans.get(name)
+        if plan and (history_ms := self._context.topology.history_ms.get(name)):
+            plan = plan._replace(config=add_compaction_lag(plan.config, history_ms))
         if name != self._context.default_late_topic:
             return plan
         if plan is None:
@@ -792,7 +805,7 @@ class TopicCreator:
     async def _create_topic_with(self, name: str, declared: Mapping[str, str]) -> None:
         """Create a topic; if that is rejected, retry without the optional settings."""
         plan, create = self.plans.get(name), self.clients.admin.create_topic
-        partitions = self.planned_partition_count(name)
+        partitions = self.requested_counts[name] = self.planned_partition_count(name)
         replicas, in_sync = await self._choose_replicas(plan)
         config = {**in_sync, **declared}
         adapted: dict[str, Any] = {}

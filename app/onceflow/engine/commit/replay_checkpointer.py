@@ -31,7 +31,7 @@ from onceflow.decisions.replay_checkpoints import (
     encode_checkpoint,
     oldest_checkpointed_offsets,
 )
-from onceflow.engine.clients.topic_creation import TopicCreationPlan
+from onceflow.engine.clients.topic_creation import COMPACTION_LAG_CONFIG, TopicCreationPlan
 from onceflow.engine.context.worker_context import replay_checkpoint_topic, wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.environment import env
@@ -72,8 +72,6 @@ _OLDEST_LOOKUP_S: Final = 600.0
 
 Records of repartition topics are deleted only up to that checkpoint's offsets.
 """
-
-COMPACTION_LAG_CONFIG: Final = "min.compaction.lag.ms"
 
 
 def plan_checkpoint_topic(state_history_ms: int) -> TopicCreationPlan:

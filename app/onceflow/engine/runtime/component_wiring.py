@@ -185,7 +185,8 @@ class EngineComponents:
         try:
             if isinstance(error, DataAtRisk):
                 self.stores.flush_open_stores()  # They may have state that Kafka has lost.
-            if isinstance(error, ConfigError):
+            is_starting = self.topic_creator.requested_counts and not self.exits.has_claimed
+            if isinstance(error, ConfigError) or is_starting:
                 self.rejected_start.record_rejection()
             if not isinstance(error, MemoryError):  # A poison pill may have exhausted the memory.
                 self.exits.record_exit()

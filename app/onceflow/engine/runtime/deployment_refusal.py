@@ -77,7 +77,9 @@ async def refuse_harmful_deployment(components: EngineComponents) -> None:
         for each in harms:
             _report(context.diagnostics, each, ignored)
         plan = plan_deployment(found.changes, found.situation, ())
-        raise _build_error(harms, found.changes, plan, ignored)
+        raise _build_error(
+            harms, found.changes, plan, ignored, has_failed=found.situation.has_failed
+        )
     await _watch_undeclared_fields(components, review)
     if parts != last_parts:
         with suppress(StorageFailed):
@@ -178,11 +180,18 @@ def _report(diagnostics: DiagnosticReporter, change: Change, ignored: Sequence[s
 
 
 def _build_error(
-    harms: Sequence[Change], changes: Sequence[Change], plan: DeploymentPlan, ignored: Sequence[str]
+    harms: Sequence[Change],
+    changes: Sequence[Change],
+    plan: DeploymentPlan,
+    ignored: Sequence[str],
+    *,
+    has_failed: bool,
 ) -> ConfigError:
+    goes_on = ", and the previous code can go on" * (not has_failed)
     lines = [
-        "This deployment is refused. Nothing was changed, and the previous code can go on.",
+        f"This deployment is refused. Nothing was changed{goes_on}.",
         *[f"  {_describe(each, ignored)}" for each in harms],
+        *[f"Hint: {e.detail}." for e in changes if e.kind is ChangeKind.AGENT_REMOVED and e.new],
         f"Deployment plan: {plan.label}",
         *plan.format_steps(),
     ]

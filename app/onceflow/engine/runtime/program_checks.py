@@ -173,8 +173,8 @@ async def check_pending_records(components: EngineComponents) -> None:
         if is_removed and is_wanted and await has_unprocessed_records(components.clients, [topic]):
             raise ConfigError(
                 f"{topic} has unfinished records, but their agent was renamed or no longer runs "
-                'concurrently with in_order="key". No records were processed. Run the previous '
-                "version of the agent until it has finished them; an empty loop body discards "
-                "them. See "
+                'concurrently with in_order="key". No records were processed. Run the agent with '
+                "its former name (name=) and options until it has finished them. Its code may be "
+                "corrected; an empty loop body discards them. See "
                 "'onceflow docs key-order#finish-pending-records'."
             )

@@ -6,6 +6,7 @@ The rejected worker cannot undo that, because others may still run. It only list
 metadata record. For a later start, such a topic is not binding as long as it is unused:
 
 - An internal topic that has never had a record is replaced, if it has the wrong partition count.
+  A wrong cleanup policy is corrected.
 - An input from which no state was built may have been recreated, or have gained partitions.
 
 Both are *released*: the recorded id is deleted, and a metadata record makes every worker delete it
@@ -15,7 +16,7 @@ from its data directory too.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -23,7 +24,8 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, TopicCreator
+from onceflow.engine.clients.topic_correction import try_set_topic_config
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, RETAIN_FOREVER, TopicCreator
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.values import StartRejection
 from onceflow.engine.stores.topic_id_check import read_pinned_topics, unpin_topics
@@ -92,12 +94,16 @@ class RejectedStartCleaner:
         backup, clients, creator = self.offset_backup, self.clients, self.topic_creator
         if not backup.is_enabled:
             return
-        counts, read = creator.partition_counts, self.context.topology.partition_counts
+        counts = creator.requested_counts | creator.partition_counts
+        read = self.context.topology.partition_counts
+        earlier = backup.store.get(kinds.REJECTED_START)
+        # The program of an earlier rejection may return. Its other topics count while unused.
+        left = {n: c for n, c in earlier.internal.items() if n in creator.unused} if earlier else {}
         own = {name for name, plan in creator.plans.items() if plan.is_internal} - {backup.topic}
         is_refused = any(each.name in _KEY_ERRORS for each in self.context.diagnostics.found)
         rejection = StartRejection(
             self.context.app.conf.topic_partitions,
-            {name: count for name, count in counts.items() if name in own},
+            left | {name: count for name, count in counts.items() if name in own},
             {name: count for name, count in read.items() if name not in own},
             self.context.incarnation if is_refused else "",
         )
@@ -119,6 +125,17 @@ class RejectedStartCleaner:
         for name, count in sorted(rejection.inputs.items()):
             if name in found and self._has_changed_unread(found[name], count):
                 await self._release_input(found[name], used, growth)
+
+    async def correct_cleanup_policies(self, unused: Collection[str]) -> None:
+        """Give unused topics the policy of this program, whose table may be of another kind."""
+        configs = await self.clients.features.fetch_topic_configs(unused) if unused else {}
+        for name, config in configs.items():
+            wanted = self.topic_creator.plans[name].config
+            policies = {each.get("cleanup.policy") for each in (config, wanted)}
+            if None not in policies and len(policies) > 1:
+                retention = {each: wanted[each] for each in RETAIN_FOREVER if each in wanted}
+                # If the brokers refuse, the check of the topic's retention prints the command.
+                await try_set_topic_config(self.clients, name, retention)
 
     async def mark_unused_topics(
         self, rejection: StartRejection

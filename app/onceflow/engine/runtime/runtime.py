@@ -548,12 +548,13 @@ class EngineRuntime(EngineComponents):
                 lambda: run_concurrently(*map(topic_creator.declare_internal_topic, unused)),
                 self.clients.retry_until_s,
             )
+            await self.rejected_start.correct_cleanup_policies(unused)
             await run_concurrently(
+                self.offset_backup.declare_topic(),  # A rejection by another step is listed in it.
                 *map(topic_creator.declare_internal_topic, self._leader_topics),
                 declare_changelogs(),
                 topic_creator.create_declared_topics(),
                 topic_creator.declare_default_late_topic(),
-                self.offset_backup.declare_topic(),
             )
         else:
             await declare_changelogs()

@@ -24,9 +24,10 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_SUFFIX,
     ROWS_SUFFIX,
     TopicCreationPlan,
+    add_compaction_lag,
     outbox_topic_name,
 )
-from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
+from onceflow.engine.commit.replay_checkpointer import plan_checkpoint_topic
 from onceflow.engine.event_time.ttl_cutoff import get_ttl_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
@@ -455,15 +456,8 @@ class _TopologyBuilder:
     def _build_topic_node(self, name: str) -> TopicNode:
         plan = self._plans.get(name) or self._runtime.topic_creator.find_plan(name)
         roles, config = self._roles[name], dict(plan.config) if plan else {}
-        keep_ms = self._runtime.context.settings.state_history_ms
-        if (
-            keep_ms
-            and TopicRole.CHANGELOG in roles
-            and "compact" in config.get("cleanup.policy", "")
-        ):
-            config[COMPACTION_LAG_CONFIG] = str(
-                max(keep_ms, int(config.get(COMPACTION_LAG_CONFIG, 0)))
-            )
+        if TopicRole.CHANGELOG in roles:
+            config = add_compaction_lag(config, self._runtime.context.settings.state_history_ms)
         return TopicNode(
             name,
             tuple(role for role in TopicRole if role in roles),

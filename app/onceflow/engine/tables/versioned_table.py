@@ -480,12 +480,16 @@ class VersionedTable(Table[K, V]):
 
         Args:
             topic: The source topic, with the same partition count as the table. If it is compacted,
-                its `min.compaction.lag.ms` should be at least `history`.
+                its `min.compaction.lag.ms` should be at least `history`. A compacted topic that
+                onceflow creates gets that setting.
 
         Returns:
             This table.
         """
         materialize_topic(self, topic, write_versions)
+        lags_ms = self.context.topology.history_ms
+        for name in self.materialized_topics:
+            lags_ms[name] = max(lags_ms.get(name, 0), self.history.grace_ms)
         return self
 
     if TYPE_CHECKING:

@@ -21,7 +21,9 @@ from onceflow.decisions.deployment.plan import DeploymentPlan
 from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.topic_correction import COMPACT_ONLY, plan_changelog_correction
 from onceflow.engine.clients.topic_creation import (
+    COMPACTION_LAG_CONFIG,
     RETAIN_FOREVER,
+    add_compaction_lag,
     can_retention_delete_live_keys,
     format_alter_command,
     format_create_command,
@@ -719,20 +721,24 @@ def _check_materialized_topic_retention(
     config, tables = facts.configs.get(name) or {}, ", ".join(each.name for each in materialized)
     retention_ms = _get_retention_ms(facts, name)
     report = CheckFindingFactory("retention", name)
+    history_ms = round(max([each.history_s or 0 for each in materialized]) * 1000)
+    lag_ms = int(config.get(COMPACTION_LAG_CONFIG, 0))
+    wanted = add_compaction_lag(COMPACT_ONLY, history_ms and max(history_ms, lag_ms))
     if retention_ms is not None:
         return report.warning(
             f"the topic is materialized into {tables}, but retains records for only "
             f"{retention_ms} ms: keys that were last updated before then are missing from "
             "a new table, and after a reset",
-            "Use cleanup.policy=compact, or retention.ms=-1 if other consumers need every record.",
+            "Use retention.ms=-1 if other consumers need every record. Otherwise compact the "
+            f"topic: {format_alter_command(facts.brokers, name, wanted)}",
         )
-    history_ms = round(max([each.history_s or 0 for each in materialized]) * 1000)
     is_compacted = "compact" in config.get("cleanup.policy", "delete").split(",")
-    if is_compacted and int(config.get("min.compaction.lag.ms", 0)) < history_ms:
+    if is_compacted and lag_ms < history_ms:
         return report.warning(
             f"the topic is compacted, but feeds a versioned table ({tables}): compaction may "
             "remove earlier values before they are read",
-            f"Set min.compaction.lag.ms to at least {history_ms}.",
+            f"Set {COMPACTION_LAG_CONFIG} to at least {history_ms}: "
+            f"{format_alter_command(facts.brokers, name, wanted)}",
         )
     return report.ok(f"the topic retains the latest value of each key for {tables}")
 

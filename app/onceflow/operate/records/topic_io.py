@@ -7,14 +7,12 @@ immediately, and running the command again sends them all again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import closing
 from difflib import get_close_matches
 from typing import Any
 
 from onceflow.engine.adapter.joins import find_declared_topic
-from onceflow.engine.clients.topic_creation import get_retention_ms
-from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -26,10 +24,8 @@ from onceflow.kafka.records import RecordRun
 from onceflow.limits import FLUSH_S_MAX
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.input_line_reader import InputLine
+from onceflow.operate.records.sent_times import create_time_placer
 from onceflow.operate.target_app import CommandTarget
-from onceflow.text_sanitizing import format_duration
-
-_DEFAULT_RETENTION_MS = 7 * 86_400_000
 
 
 async def resolve_start_offsets(
@@ -102,7 +98,8 @@ async def send_lines_as_records(
     line_batches: AsyncIterator[list[InputLine]],
     line_format: LineFormat,
     count_sent: Callable[[int], None],
-    warn: Callable[[str], None],
+    report: Callable[[str], None],
+    accepted: Collection[str] = (),
 ) -> None:
     """Send each input line to a topic as a record, using the application's serializers, if any.
 
@@ -113,7 +110,7 @@ async def send_lines_as_records(
     encoder = LineToRecordEncoder(target.app, topic, line_format)
     if target.app is not None:
         await find_declared_topic(target.app, topic).resolve_key_quoting()
-    check_age = _create_old_timestamp_warner(topic, await _fetch_retention_ms(target, topic), warn)
+    times = await create_time_placer(target, topic, accepted, report)
     producer = NonTransactionalProducer(target.config)
     count = 0
     try:
@@ -123,7 +120,7 @@ async def send_lines_as_records(
                 for line in lines:
                     key, value, time_s, headers = await encoder.encode_line(line)
                     time_ms = None if time_s is None else round(time_s * 1000)
-                    check_age(time_ms)
+                    time_ms, headers = times.place_time(line.number, time_ms, headers)
                     sent.append(
                         await _send_with_backpressure(
                             producer, topic, value, key, None, time_ms, headers
@@ -135,39 +132,6 @@ async def send_lines_as_records(
                 count_sent(count)
     finally:
         await producer.stop()
-
-
-async def _fetch_retention_ms(target: CommandTarget, topic: str) -> int:
-    """Return a topic's retention in ms. If ACLs forbid reading it, return Kafka's default."""
-    with closing(KafkaAdmin(target.config)) as admin:
-        try:
-            return get_retention_ms((await admin.fetch_topic_configs([topic]))[topic])
-        except ConfigError:
-            return _DEFAULT_RETENTION_MS
-
-
-def _create_old_timestamp_warner(
-    topic: str, retention_ms: int, warn: Callable[[str], None]
-) -> Callable[[int | None], None]:
-    """Return a function that checks record timestamps, and warns about the first old one.
-
-    Kafka counts retention from a record's timestamp, so a record that is sent with an old
-    timestamp may be deleted soon. A timestamp is old if its age exceeds half of ``retention_ms``.
-    """
-    early_ms, is_warned = wall_ms() - retention_ms // 2, False
-
-    def warn_if_old(time_ms: int | None) -> None:
-        nonlocal is_warned
-        if time_ms is not None and time_ms < early_ms and not is_warned:
-            is_warned = True
-            warn(
-                f"warning: the retention of {topic} is {format_duration(retention_ms / 1000)}, and "
-                "Kafka counts it from each record's timestamp. Records with timestamps as old as "
-                "these are deleted early, possibly within minutes. Raise the topic's retention.ms, "
-                "or send without timestamps and declare the topic with time=."
-            )
-
-    return warn_if_old
 
 
 async def _send_with_backpressure(

@@ -6,7 +6,7 @@ store is opened, so workers may be running.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,6 +19,7 @@ from onceflow.decisions.changelog_loss import (
     build_loss_error,
     describe_losses,
 )
+from onceflow.decisions.harms import Harm, HarmName, list_accepted_harms, list_refusals
 from onceflow.engine.clients.changelog_inspection import (
     ChangelogInspector,
 )
@@ -26,7 +27,7 @@ from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.operate.reset.planning import ResetPlan
 from onceflow.operate.stopped_app.inspection import find_store_directories
@@ -74,6 +75,17 @@ class ChangelogSurvey:
         losses = self.list_possible_losses()
         advice = "Entries may be missing or outdated. See 'onceflow docs disaster-recovery'."
         return f"{describe_losses(losses)} {advice}" if losses else ""
+
+    def require_readable(self, accepted: Collection[str], report: Callable[[str], None]) -> None:
+        """Raise `DataAtRisk` if entries would be read from a changelog that has lost records.
+
+        Workers accept a head that was deleted before they knew the topic, so it is only reported.
+        """
+        harms = [Harm(HarmName.INCOMPLETE_STATE, self.warning)] if self.losses else []
+        for refusal in list_refusals(harms, accepted):
+            raise DataAtRisk(refusal)
+        for line in filter(None, list_accepted_harms(harms, accepted) or [self.warning]):
+            report(line)
 
 
 async def survey_changelogs(app: Any, topic: str | None = None) -> ChangelogSurvey:

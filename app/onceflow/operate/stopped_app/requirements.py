@@ -1,6 +1,6 @@
 """The table of what each command does if the application is not stopped.
 
-Exit codes are a public interface, so a check that is new to a command only warns.
+A command only warns of a condition that delays it or the workers, and that harms no result.
 
 A command with several transactions then keeps workers out with `lock_out_workers`. ``state set``
 and ``state repair`` check again before they change a changelog instead, because a killed run of
@@ -88,9 +88,7 @@ REQUIREMENTS: Final[Mapping[str, Requirements]] = {
         {
             Condition.RUNNING_WORKER: Refuse(ConfigError),
             Condition.OPEN_TRANSACTION: Warn("This command waits for it."),
-            Condition.SINK_IN_DOUBT: Warn(
-                "Then repeat this command. Faust would leave their rows uncommitted."
-            ),
+            Condition.SINK_IN_DOUBT: Refuse(ConfigError),
             Condition.UNFINISHED_COMMAND: Refuse(),
         },
         "{app_id} cannot be handed back to Faust yet: {reasons}. Nothing was changed.",

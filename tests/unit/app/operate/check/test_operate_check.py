@@ -583,6 +583,15 @@ def test_the_outcome_is_the_worst_and_gives_the_exit_code(findings, outcome, exi
     assert (report(*findings).outcome, report(*findings).exit_code) == (outcome, exit_code)
 
 
+@pytest.mark.parametrize("config", [DAYS_7, COMPACT])
+def test_the_advice_for_a_versioned_table_keeps_its_history(config):
+    table = dataclasses.replace(TABLE, follows=("in",), history_s=60.0)
+    edges = (TopologyEdge("topic:in", "agent:t-follow", EdgeKind.READS),)
+    shop = dataclasses.replace(SHOP, tables=(table,), edges=edges)
+    facts = facts_of(topology=shop, configs={"in": config, CHANGELOG.name: COMPACT})
+    assert "cleanup.policy=compact,min.compaction.lag.ms=60000" in found(facts, "retention").action
+
+
 def test_the_document_has_its_fields():
     assert orjson.loads(orjson.dumps(report(CheckFindingFactory("disk").ok("fine")))) == {
         "app": "shop",
