@@ -16,7 +16,7 @@ from harness.kafka.fault_rules import Fault
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.wire_format import Api
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.topology_description import warn_of_orphaned_records
+from onceflow.engine.runtime.topology_description import report_orphaned_records
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import (
@@ -229,7 +229,7 @@ async def test_orphaned_records_are_distinguished_from_transaction_markers(clien
             # The commit has returned before its offset can be read.
             await runtime.clients.read_stable_offsets([Partition(topic, 0)])
             caplog.clear()
-            await warn_of_orphaned_records(runtime.context, runtime.clients)
+            await report_orphaned_records(runtime.context, runtime.clients, runtime.offset_backup.store.snapshot)
             assert (topic in caplog.text) == is_told
     finally:
         member.close()
