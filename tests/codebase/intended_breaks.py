@@ -6,13 +6,13 @@ Entries are patterns for `fnmatch`. Empty the collections when a release records
 from __future__ import annotations
 
 _EVENTS = (
+    "added_table_missing",
     "callback_rows_undelivered",
     "compatibility_assumed",
     "compatibility_differs",
     "compatibility_kept",
     "entry_overwritten",
     "entry_used_as_value",
-    "added_table_missing",
     "field_removed",
     "global_lookup_stale",
     "expiry_undid_write",

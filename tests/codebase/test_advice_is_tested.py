@@ -45,7 +45,6 @@ WITHOUT_EXIT_CODE_4 = (
     "engine.commit.capacity_advice",
     "engine.commit.edge_guard._report_late_edge",
     "engine.execution.external_call_guard",
-    "engine.runtime.deployment_review",
     "engine.runtime.program_checks",
     "engine.runtime.status_collector",
     "engine.runtime.stop_at_end_of_input",

@@ -229,7 +229,9 @@ async def test_orphaned_records_are_distinguished_from_transaction_markers(clien
             # The commit has returned before its offset can be read.
             await runtime.clients.read_stable_offsets([Partition(topic, 0)])
             caplog.clear()
-            await report_orphaned_records(runtime.context, runtime.clients, runtime.offset_backup.store.snapshot)
+            await report_orphaned_records(
+                runtime.context, runtime.clients, runtime.offset_backup.store.snapshot
+            )
             assert (topic in caplog.text) == is_told
     finally:
         member.close()

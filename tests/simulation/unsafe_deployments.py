@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 import traceback
 from functools import partial
 
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from onceflow.engine.commit import blocking_transaction_calls
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
 from simulation.advice.shop import Shop, balances, topic
 
 
@@ -34,36 +36,132 @@ def list_kinds(found):
     return [each["kind"] for each in found["changes"] if each["method"] != "rolling_restart"]
 
 
-def count_reports(shop):
-    return shop.simulation.scheduler.paths["log.unsafe_deployment"]
+def be_refused(shop, worker=None):
+    """Start a worker, which must exit without a trace; return the entries that its error prints."""
+
+    def describe():
+        return sorted(shop.kafka.topics()), shop.simulation.scheduler.paths["log.worker_started"]
+
+    before = describe()
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    worker = shop.start(worker)
+    shop.wait(lambda: worker.process is None)
+    error = str(worker.exits[-1].error)
+    assert "Deployment plan: " in error, error
+    assert describe() == before
+    return re.findall(r"'(\w+:[^']+)'", error.partition("ignore_diagnostics=")[2])
 
 
-def only_the_flag_changes_the_exit_code(shop):
+def with_count(app):
+    balances(app)
+    count = app.Table("count", default=int)
+
+    @app.agent(topic(app, "payments"), name="count")
+    async def add(stream):
+        async for event in stream.events():
+            count[event.key] += 1
+
+
+def the_check_fails_if_a_worker_would_be_refused(shop):
     assert plan(shop, "--require-rolling-restart")["method"] == "first_start"
     shop.work()
     assert plan(shop, "--require-rolling-restart")["changes"] == []
-    shop.deploy(grouped)
-    assert plan(shop)["method"] == "rebuild"
-    plan(shop, "--require-rolling-restart", code=1)
-
-
-def a_strict_worker_reports_a_repartitioned_table_and_goes_on(shop):
-    shop.work()
-    shop.deploy(grouped, strict=True)
-    assert shop.start().process is not None
-    assert count_reports(shop) == 1
-
-
-def an_added_input_is_reported_only_beside_old_workers(shop):
-    shop.work()
     shop.deploy(partial(balances, inputs=("payments", "deposits")))
-    shop.start()
-    shop.expect_exact()
-    assert count_reports(shop) == 0
+    assert plan(shop)["method"] == "stop_and_start"
+    plan(shop, "--require-rolling-restart", code=1)
+    shop.deploy(grouped)
+    assert plan(shop, code=1)["method"] == "rebuild"
+
+
+def every_start_is_refused_until_the_loss_is_accepted(shop):
+    shop.work()
+    shop.deploy(partial(balances, table="total"))
+    assert be_refused(shop) == be_refused(shop) == ["state_abandoned:balance"]
     shop.deploy(balances)
-    shop.simulation.is_expected_exit = lambda _: True
-    shop.start(shop.add_machine())
-    assert count_reports(shop) == 1
+    shop.work()
+    shop.deploy(partial(balances, table="total"), ignore_diagnostics=["state_abandoned:balance"])
+    shop.expected.clear()
+    shop.work()
+
+
+def an_entry_accepts_no_later_change(shop):
+    shop.work()
+    shop.deploy(grouped)
+    entries = be_refused(shop)
+    shop.deploy(grouped, ignore_diagnostics=entries)
+    assert shop.start().process is not None
+    shop.stop()
+    shop.deploy(balances, ignore_diagnostics=entries)
+    assert len(be_refused(shop)) == 2
+
+
+def an_added_input_is_refused_only_beside_old_workers(shop):
+    first = shop.start()
+    shop.deploy(partial(balances, inputs=("payments", "deposits")))
+    assert be_refused(shop, second := shop.add_machine()) == []
+    shop.expect_exact()
+    first.restart_s = None
+    first.kill()
+    shop.start(second)
+    shop.expect_exact()
+
+
+def an_old_worker_restarts_in_a_rollout_but_a_rollback_is_refused(shop):
+    old, new = shop.start(), shop.start(shop.add_machine())
+    shop.stop(old)
+    shop.stop(new)
+    shop.deploy(with_count)
+    shop.start(new)
+    shop.expect_exact()
+    shop.deploy(balances)
+    assert shop.start(old).process is not None
+    shop.stop(old)
+    shop.expect_exact()
+    shop.stop(new)
+    assert be_refused(shop, new) == be_refused(shop, old) == ["state_abandoned:count"]
+
+
+def one_of_two_outbox_sinks_has_rows(shop):
+    def declare(app, names):
+        sinks = [SimulatedOutboxSink(databases[each], each) for each in names]
+
+        @app.agent(topic(app, "payments"), name="payments", sink=sinks)
+        async def book(stream):
+            async for cents in stream:
+                yield {"cents": cents}
+
+    databases = {e: SimulatedDatabase(shop.simulation.scheduler, e) for e in ("sales", "alerts")}
+    shop.deploy(both := partial(declare, names=[*databases]))
+    shop.start()
+    databases["alerts"].is_available = False
+    shop.pay()
+    shop.stop()
+    databases["alerts"].is_available = True
+    shop.deploy(one := partial(declare, names=["sales"]))
+    assert plan(shop, code=1)["method"] == "drain_first"
+    assert be_refused(shop) == ["records_left_behind:shop-alerts-outbox"]
+    shop.deploy(both)
+    shop.stop(shop.start())
+    shop.deploy(one)
+    plan(shop)
+    assert shop.start().process is not None
+
+
+def a_reset_that_keeps_tables_hides_no_change(shop):
+    shop.work()
+    shop.run("reset MODULE:APP --keep-tables --to kept --execute")
+    shop.deploy(grouped)
+    assert be_refused(shop)
+    shop.run("reset MODULE:APP --execute")
+    assert shop.start().process is not None
+
+
+def a_restore_with_the_new_code_hides_no_change(shop):
+    shop.work()
+    shop.run(f"savepoint create MODULE:APP {(location := shop.simulation.directory / 'saved')}")
+    shop.deploy(grouped)
+    shop.run(f"savepoint restore MODULE:APP {location} --execute")
+    assert be_refused(shop)
 
 
 def a_manifest_of_an_earlier_release_still_gives_a_plan(shop):
@@ -77,7 +175,7 @@ def a_manifest_of_an_earlier_release_still_gives_a_plan(shop):
     found = plan(shop)
     assert (found["changes"], "have not stored" in found["unknown"][-1]) == ([], True)
     shop.deploy(grouped)
-    assert list_kinds(plan(shop)) == ["topic_added", "partitioning_changed"]
+    assert list_kinds(plan(shop, code=1)) == ["topic_added", "partitioning_changed"]
     shop.deploy(partial(balances, inputs=("deposits",)))
     assert list_kinds(plan(shop)) == ["topic_added", "input_removed"]
 
@@ -135,9 +233,14 @@ def a_grown_input_gets_only_the_advice_to_rescale(shop):
 SCENARIOS = {
     each.__name__: each
     for each in (
-        only_the_flag_changes_the_exit_code,
-        a_strict_worker_reports_a_repartitioned_table_and_goes_on,
-        an_added_input_is_reported_only_beside_old_workers,
+        the_check_fails_if_a_worker_would_be_refused,
+        every_start_is_refused_until_the_loss_is_accepted,
+        an_entry_accepts_no_later_change,
+        an_added_input_is_refused_only_beside_old_workers,
+        an_old_worker_restarts_in_a_rollout_but_a_rollback_is_refused,
+        one_of_two_outbox_sinks_has_rows,
+        a_reset_that_keeps_tables_hides_no_change,
+        a_restore_with_the_new_code_hides_no_change,
         a_manifest_of_an_earlier_release_still_gives_a_plan,
         a_declared_upgrade_is_told_what_to_rebuild,
         a_subclass_that_is_imported_later_is_no_change,

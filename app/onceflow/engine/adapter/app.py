@@ -154,8 +154,8 @@ class App(faust.App):
 
     Every onceflow setting is also a keyword argument. A new application should choose these two:
 
-    - `strict=True` stops a worker at a likely mistake, such as a renamed table, instead of logging
-      a warning.
+    - `strict=True` stops a worker at a likely mistake, such as keys of another type, instead of
+      logging a warning.
     - `on_error` says what happens to a record whose agent raises an exception. By default, the
       record is retried three times and then goes to the dead-letter queue.
 
@@ -480,7 +480,7 @@ class App(faust.App):
 
         Args:
             name: The table's name, unique in the application. The changelog topic is
-                `<app id>-<name>-changelog`, so a renamed table starts empty.
+                `<app id>-<name>-changelog`, so a rename needs a blue/green upgrade.
             history: Makes this a `VersionedTable` that keeps replaced values for this length of
                 event time, in seconds or as a `timedelta`. A versioned table must be materialized
                 from a topic with `follow`.

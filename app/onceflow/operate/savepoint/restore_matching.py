@@ -18,6 +18,7 @@ from onceflow.decisions.upgrade.table_manifest import Manifest, TableDefinition
 from onceflow.engine.adapter.key_order import shorten_agent_name
 from onceflow.engine.clients.topic_creation import PENDING_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
+from onceflow.engine.metadata.upgrade_records import describe_stored_tables
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.topology.code_hints import may_call
@@ -217,13 +218,16 @@ def _check_definition(plan: RestorePlan, name: str, own: TableDefinition) -> Non
 
 
 def describe_restored_tables(runtime: EngineRuntime, plan: RestorePlan) -> Manifest:
-    """Describe the restored state. The code fits it, but its classes may have other fields."""
+    """Describe the restored state. The code fits it, but may have other fields and keys."""
     tables = build_table_definitions(runtime.context, runtime.state_registry)
     for old, new in plan.tables.items():
         saved = plan.savepoint.manifest.tables[old].definition
         tables[new] = structs.replace(tables[new], fields=saved.fields, key_fields=saved.key_fields)
     program = describe_program(runtime.context, runtime.state_registry, runtime.graph)
-    return Manifest(tables, program=program)
+    written = describe_stored_tables(plan.savepoint.manifest.metadata).program
+    usages = written.tables if written else {}
+    kept = {new: usages[old] for old, new in plan.tables.items() if old in usages}
+    return Manifest(tables, program=structs.replace(program, tables=program.tables | kept))
 
 
 def _is_global(runtime: EngineRuntime, table: str) -> bool:

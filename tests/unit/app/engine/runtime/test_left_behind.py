@@ -62,7 +62,9 @@ async def test_unread_records_of_a_renamed_component_are_reported(
             assert "words-count-words-said-letter-repartition" in caplog.text
         else:
             runtime = get_runtime(app)
-            await report_orphaned_records(runtime.context, runtime.clients, runtime.offset_backup.store.snapshot)
+            await report_orphaned_records(
+                runtime.context, runtime.clients, runtime.offset_backup.store.snapshot
+            )
             assert "records_left_behind" not in caplog.text
     # The way out that the warning names.
     driver = TopologyDriver(counting("count", "letter"), tmp_path)
@@ -74,7 +76,9 @@ async def test_unread_records_of_a_renamed_component_are_reported(
     driver._log = log
     async with driver:
         runtime = get_runtime(app)
-        await report_orphaned_records(runtime.context, runtime.clients, runtime.offset_backup.store.snapshot)
+        await report_orphaned_records(
+            runtime.context, runtime.clients, runtime.offset_backup.store.snapshot
+        )
         assert "records_left_behind" not in caplog.text
 
 
@@ -101,7 +105,9 @@ async def test_unread_casts_to_a_renamed_agent_are_reported(tmp_path, caplog):
                 await driver._wait_for_processing()
             else:
                 runtime = get_runtime(app)
-                await report_orphaned_records(runtime.context, runtime.clients, runtime.offset_backup.store.snapshot)
+                await report_orphaned_records(
+                    runtime.context, runtime.clients, runtime.offset_backup.store.snapshot
+                )
     [line] = [each for each in caplog.messages if each.startswith("records_left_behind")]
     assert line.count("words-words.count") == 1
 
