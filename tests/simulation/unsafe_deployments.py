@@ -49,7 +49,7 @@ def be_refused(shop, worker=None):
     error = str(worker.exits[-1].error)
     assert "Deployment plan: " in error, error
     assert describe() == before
-    return re.findall(r"'(\w+:[^']+)'", error.partition("ignore_diagnostics=")[2])
+    return re.findall(r"'(\w+:[^']+)'", error.partition("\n  ignore_diagnostics=")[2])
 
 
 def with_count(app):
@@ -98,7 +98,8 @@ def an_entry_accepts_no_later_change(shop):
 def an_added_input_is_refused_only_beside_old_workers(shop):
     first = shop.start()
     shop.deploy(partial(balances, inputs=("payments", "deposits")))
-    assert be_refused(shop, second := shop.add_machine()) == []
+    second = shop.add_machine()
+    assert be_refused(shop, second) == []
     shop.expect_exact()
     first.restart_s = None
     first.kill()
@@ -118,7 +119,8 @@ def an_old_worker_restarts_in_a_rollout_but_a_rollback_is_refused(shop):
     shop.stop(old)
     shop.expect_exact()
     shop.stop(new)
-    assert be_refused(shop, new) == be_refused(shop, old) == ["state_abandoned:count"]
+    found = [be_refused(shop, each) for each in (new, old)]
+    assert found == [["state_abandoned:count"]] * 2, found
 
 
 def one_of_two_outbox_sinks_has_rows(shop):

@@ -34,7 +34,7 @@ def _expect(simulation: Simulation, sent: list[Any], warnings: int = 0) -> None:
     for problem in compare("send", [json.loads(e.value) for e in kafka.records("out")], sent):
         simulation.report_problem(*problem)
     if (found := simulation.scheduler.paths["log.subscribed_late"]) != warnings:
-        simulation.report_problem("subscribed_late", f"{found} warnings instead of {warnings}")
+        simulation.report_problem("subscribed_late", f"{found} reports instead of {warnings}")
 
 
 def _make_shop(opening: str, set_up_s: float = SET_UP_S) -> Any:
@@ -308,6 +308,9 @@ def _restart_with_backlog(
     kafka.append(topic, record.key, record.value, headers=record.headers)
     deployed[:] = set_up_s, "consumer", name
     worker.start()
+    if name != "late":
+        worker.restart_s = None
+        simulation.is_expected_exit = lambda ended: ended.code == 2
     if outage_at_s is not None:
         outage = Fault(FaultKind.LONG_BROKER_OUTAGE, outage_at_s, duration_s=TRIM_INTERVAL_S + 10)
         inject_faults(simulation, [outage])
@@ -332,7 +335,7 @@ def backlog_is_not_left_behind_by_a_new_stream(simulation: Simulation) -> None:
 
 
 def renamed_grouping_is_reported_after_a_slow_start(simulation: Simulation) -> None:
-    """An outage and a late agent only delay the warning."""
+    """An outage and a late agent only delay the error."""
     _restart_with_backlog(simulation, set_up_s=TRIM_INTERVAL_S + 20, outage_at_s=2, name="renamed")
 
 

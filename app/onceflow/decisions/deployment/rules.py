@@ -257,7 +257,8 @@ RULES: Final[Mapping[ChangeKind, Rule]] = {
         "Change the kind of a table, the size, step, zone, offset or gap of its windows, its "
         "serializers or followed topics, the JSON type of its keys, values or fields, or an "
         "aggregate's fields",
-        "Results would be partial, or mix old and new values.",
+        "Results would be partial, or mix old and new values. Where the entries cannot be read at "
+        "all, as with another kind of table, accepting that is not enough: also use a new name.",
         "state_reinterpreted",
     ),
     ChangeKind.PARTITIONING_CHANGED: Rule(

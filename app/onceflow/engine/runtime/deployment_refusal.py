@@ -140,6 +140,9 @@ async def _judge(
     stored = await review.drop_changes_of_empty_tables(suspects)
     lasting = list_harmful_changes(stored, ignored, has_peers=False)
     if not offsets:
+        sinks = [each for each in suspects if each.kind is ChangeKind.TWO_PHASE_SINK_REMOVED]
+        if sinks and (cause := await review.explain_unfinished_sinks()):
+            lasting.append(sinks[0]._replace(detail=cause.removesuffix(".")))
         return _Verdict(lasting)
     if review.running.program is None:  # An inferred program has topics that are no longer read.
         suspects = [each for each in suspects if each in lasting or each in review.state_changes]
@@ -164,8 +167,8 @@ def _get_kind(change: Change, ignored: Sequence[str]) -> DiagnosticKind:
 
 def _describe(change: Change, ignored: Sequence[str]) -> str:
     needs_stop = get_method(change, ignored) in (Method.STOP_AND_START, Method.DRAIN_FIRST)
-    is_count = change.kind is ChangeKind.RECORDS_LEFT_BEHIND
-    cause = ", and workers of the previous version still run" * (needs_stop and not is_count)
+    has_cause = change.kind in (ChangeKind.RECORDS_LEFT_BEHIND, ChangeKind.TWO_PHASE_SINK_REMOVED)
+    cause = ", and workers of the previous version still run" * (needs_stop and not has_cause)
     return f"{change.kind} ({change.subject}): {change.detail}{cause}. {change.rule.effect}"
 
 

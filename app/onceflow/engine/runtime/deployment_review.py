@@ -18,6 +18,10 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PartitionReleaseState,
     parse_marker,
 )
+from onceflow.decisions.commit.prepared_txn_recovery import (
+    explain_missing_sinks,
+    extract_commit_markers,
+)
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.deployment import topology_changes
 from onceflow.decisions.deployment.rules import Change, ChangeKind
@@ -285,6 +289,11 @@ class DeploymentReview:
         # Assignments are not visible during a rebalance.
         has_owner = any(not e.partitions or owned.keys() & {*e.partitions} for e in others)
         return owned if has_owner else {}
+
+    async def explain_unfinished_sinks(self) -> str | None:
+        """Say why a removed two-phase-commit sink may have a transaction in doubt, if it may."""
+        markers = extract_commit_markers(await self._read_marked_offsets())
+        return explain_missing_sinks(markers, self.program.sinks.keys())
 
     async def _find_owners(self) -> set[str]:
         """Return the incarnations that have not released their partitions."""

@@ -10,9 +10,9 @@ import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import (
     find_orphaned_topics,
-    report_orphaned_records,
 )
-from onceflow.testing import TopologyDriver
+from onceflow.errors import ConfigError
+from onceflow.testing import TopologyDriver, WorkerFailed
 
 
 def counting(agent, group):
@@ -41,48 +41,42 @@ async def forward(directory, log=None):
     return driver._log
 
 
-@pytest.mark.parametrize(
-    ("agent", "group", "is_left"),
-    [("count", "letter", False), ("tally", "letter", True), ("count", "initial", True)],
-)
-async def test_unread_records_of_a_renamed_component_are_reported(
-    tmp_path, caplog, monkeypatch, agent, group, is_left
-):
-    log = await forward(tmp_path)
-    app = counting(agent, group)
-    driver = TopologyDriver(app, tmp_path)
+async def start(app, directory, log):
+    """Run a program on what an earlier one has left, and return its counts."""
+    driver = TopologyDriver(app, directory)
     driver._log = log
     async with driver:
-        assert driver.table("counts") == ({} if is_left else {"ant": 1, "bee": 1})
-        if is_left:
+        return driver.table("counts")
+
+
+@pytest.mark.parametrize(("agent", "group"), [("tally", "letter"), ("count", "initial")])
+async def test_a_rename_is_refused_until_the_records_are_processed(tmp_path, agent, group):
+    log = await forward(tmp_path)
+    with pytest.raises(WorkerFailed, match="wait in words-count-words-said-letter-repartition"):
+        await start(counting(agent, group), tmp_path, log)
+    for app in counting("count", "letter"), counting(agent, group):
+        assert await start(app, tmp_path, log) == {"ant": 1, "bee": 1}
+
+
+async def test_a_running_worker_finds_the_records_that_its_start_has_not(tmp_path, monkeypatch):
+    async def accept(_components):
+        """The start cannot see a group_by() that only a running agent reveals."""
+
+    log = await forward(tmp_path)
+    monkeypatch.setattr("onceflow.engine.runtime.runtime.refuse_harmful_deployment", accept)
+    driver = TopologyDriver(app := counting("tally", "letter"), tmp_path)
+    driver._log = log
+    with pytest.raises(ConfigError, match="records_left_behind:words-count-words-said-letter"):  # noqa: PT012
+        async with driver:
             monkeypatch.setattr("onceflow.engine.runtime.runtime.TRIM_INTERVAL_S", 0.0)
             before = asyncio.all_tasks()
             get_runtime(app).run_housekeeping()
             await asyncio.wait(asyncio.all_tasks() - before)
-            assert "words-count-words-said-letter-repartition" in caplog.text
-        else:
-            runtime = get_runtime(app)
-            await report_orphaned_records(
-                runtime.context, runtime.clients, runtime.offset_backup.store.snapshot
-            )
-            assert "records_left_behind" not in caplog.text
-    # The way out that the warning names.
-    driver = TopologyDriver(counting("count", "letter"), tmp_path)
-    driver._log = log
-    async with driver:
-        assert driver.table("counts") == {"ant": 1, "bee": 1}
-        caplog.clear()
-    driver = TopologyDriver(app := counting(agent, group), tmp_path)
-    driver._log = log
-    async with driver:
-        runtime = get_runtime(app)
-        await report_orphaned_records(
-            runtime.context, runtime.clients, runtime.offset_backup.store.snapshot
-        )
-        assert "records_left_behind" not in caplog.text
+            await driver.feed("words-said", "cat", key="cat")
+            await driver.settle()
 
 
-async def test_unread_casts_to_a_renamed_agent_are_reported(tmp_path, caplog):
+async def test_unread_casts_to_a_renamed_agent_are_refused(tmp_path):
     log = None
     for name in ("words.count", "words.tally"):
         app = onceflow.App("words", topic_partitions=1)
@@ -97,19 +91,14 @@ async def test_unread_casts_to_a_renamed_agent_are_reported(tmp_path, caplog):
             async for word in stream:
                 await count.cast(word)
 
-        driver = TopologyDriver(app, tmp_path)
-        driver._log = log = log or driver._log
-        async with driver:
-            if name == "words.count":
-                await driver.feed("words-said", "ant")
-                await driver._wait_for_processing()
-            else:
-                runtime = get_runtime(app)
-                await report_orphaned_records(
-                    runtime.context, runtime.clients, runtime.offset_backup.store.snapshot
-                )
-    [line] = [each for each in caplog.messages if each.startswith("records_left_behind")]
-    assert line.count("words-words.count") == 1
+        if log is not None:
+            with pytest.raises(WorkerFailed, match=r"wait in words-words\.count"):
+                await start(app, tmp_path, log)
+            continue
+        async with TopologyDriver(app, tmp_path) as driver:
+            await driver.feed("words-said", "ant")
+            await driver._wait_for_processing()
+        log = driver._log
 
 
 def test_internal_topics_without_a_reader_are_detected():

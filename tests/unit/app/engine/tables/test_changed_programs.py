@@ -8,8 +8,14 @@ import operator
 import pytest
 
 import onceflow
-from harness.driver.intents import CHOSEN_PARTITIONS
+from harness.driver.intents import CHANGED_STATE, CHOSEN_PARTITIONS
 from onceflow.testing import TopologyDriver, WorkerFailed
+
+
+@pytest.fixture(autouse=True)
+def _accept_changes(monkeypatch):
+    """These checks of the entries themselves protect a deployment whose changes are accepted."""
+    monkeypatch.setenv("ONCEFLOW_IGNORE_DIAGNOSTICS", ",".join(CHANGED_STATE))
 
 
 async def tell(key, count):
@@ -372,7 +378,8 @@ async def test_keys_of_another_type_are_reported(
 ):
     log = None
     for key_type in (former, present, present):
-        ignored = [*CHOSEN_PARTITIONS, "key_format_mismatch"]  # A lookup that misses is refused.
+        ignored = [*CHOSEN_PARTITIONS, *CHANGED_STATE]
+        ignored.append("key_format_mismatch")  # A lookup that misses is refused.
         app = onceflow.App("changed", topic_partitions=2, ignore_diagnostics=ignored)
         onceflow_topics["told"] = app.topic("told")
         count = declare(app, 10)
