@@ -15,6 +15,7 @@ from operator import attrgetter
 from acceptance.model import Downtime, Record
 from acceptance.verdict import SLACK_S, find_symptoms, schedule
 from onceflow.kafka.partitioner import partition_for
+from simulation.savepoint_command import REPEATS
 
 DAY_S = 86_400
 PARTITIONS = 4
@@ -163,11 +164,12 @@ class Run:
         self.wait(1)
         deployment.forget_results_since_cut()
         self._interrupted_calls = self._list_calls_without_result()
-        code, message = self._wait_for(deployment.start_savepoint_command("restore", "--execute"))
+        options = ["--execute", *REPEATS]
+        code, message = self._wait_for(deployment.start_savepoint_command("restore", *options))
         if code and (
             topics := re.findall(r"--at-end ([\w-]+)", message)
         ):  # Nobody else writes them.
-            options = ["--execute", *(f"--at-end={each}" for each in topics)]
+            options += [f"--at-end={each}" for each in topics]
             code, message = self._wait_for(deployment.start_savepoint_command("restore", *options))
         assert code == 0, message
         self.downtimes.append(Downtime(began_s, time.time()))

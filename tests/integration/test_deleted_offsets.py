@@ -163,7 +163,7 @@ def test_a_killed_application_with_expired_offsets_exits_and_suggests_a_reset(sh
     refused = shop.start()
     assert refused.wait() == 4, refused.tail()
     assert "onceflow reset MODULE:APP --keep-tables --to kept --execute" in refused.log()
-    command = ["reset", "APP", "--keep-tables", "--to", "kept", "--execute"]
+    command = ["reset", "APP", "--keep-tables", "--to", "kept", "--execute", "--accept"]
     with running_coordinator(shop.datadir) if shop.kind == "two_phase" else nullcontext():
         # Refused until the session of the worker that left has ended.
         until(lambda: shop.run(*command)[0] == 0)

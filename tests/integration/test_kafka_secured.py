@@ -571,7 +571,7 @@ def test_the_printed_acls_suffice_for_every_start_and_every_command(
         ("check", "APP"),
         ("txn", "list", "--app", "APP"),
         ("handback", "APP"),
-        ("reset", "APP", "--sent-back-skipped", "--execute"),
+        ("reset", "APP", "--sent-back-skipped", "--execute", "--accept", "repeated_rows"),
     ):
         code, out, err = busy.run(*words)
         assert code == 0, (words, out, err)

@@ -156,7 +156,7 @@ def test_producers_and_commands_keep_the_facts(shop):
     shop.process()
     shop.command("state set", "accounts", "ann", '{"orders": 5}', "--execute")
     assert shop.process() == (QUOTED_ID, b"6")
-    shop.command("reset", "--execute")
+    shop.command("reset", "--execute", "--accept", "lost_input")
     assert shop.process() == (QUOTED_ID, b"4")
 
 

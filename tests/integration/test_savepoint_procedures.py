@@ -269,10 +269,15 @@ def test_a_rollback_after_a_bad_deployment(make_shop, kafka, tmp_path, monkeypat
     shop.savepoint("restore", monday, "--execute", code=4)
     shop.stop()
     shop.expire_input(offsets)
-    dry_run = shop.savepoint("restore", monday)
-    for output in (f"{shop.app_id}-reports", "two_phase_appended", "outbox_appended"):
+    dry_run = shop.savepoint("restore", monday, code=4)
+    for output in (
+        f"{shop.app_id}-reports",
+        "two_phase_appended",
+        "outbox_appended",
+        "--accept repeated_rows",
+    ):
         assert output in dry_run
-    shop.savepoint("restore", monday, "--execute")
+    shop.savepoint("restore", monday, "--execute", "--accept", "repeated_rows")
     shop.pay(100)
     shop.finish(processed, shop.read_reports())
 
@@ -288,7 +293,9 @@ def test_a_restore_replaces_a_deleted_changelog(make_shop, kafka, tmp_path):
     shop.admin.delete_topics([changelog])[changelog].result()
     until(lambda: changelog not in shop.admin.list_topics().topics)
     shop.savepoint("create", tmp_path / "tuesday", code=4)
-    assert "empty data directories" in shop.savepoint("restore", monday, "--execute")
+    assert "empty data directories" in shop.savepoint(
+        "restore", monday, "--execute", "--accept", "repeated_rows"
+    )
     shutil.rmtree(shop.directory / "a")
     shop.finish(processed, shop.read_reports())
 
@@ -349,6 +356,6 @@ def test_the_unplanned_loss_of_a_mirrored_cluster(make_shop, tmp_path):
         for (statement,) in rollbacks:
             new.sql(statement)
         new.savepoint("restore", too_new, "--execute", code=4)
-        new.savepoint("restore", monday, "--execute")
+        new.savepoint("restore", monday, "--execute", "--accept", "repeated_rows")
         new.pay(140)  # The producers repeat the 40 payments that the mirror has missed.
         new.finish(new.list_processed({n: at - expired for n, at in offsets.items()}), reports)

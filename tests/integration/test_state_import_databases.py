@@ -41,15 +41,14 @@ def check_each_row_alone(export, expected, kind, dialect, **options):
             continue  # Such a row alone is an ordinary CSV file, with CR LF or with quotes.
         if note and "file" in options and re.search("[,;\t]", note):
             continue  # Without a header, a single row does not show its delimiter.
-        doubts = {}
         try:
-            found = import_entries(export(f"WHERE id = '{key}'"), kind, doubts=doubts, **options)
+            found = import_entries(export(f"WHERE id = '{key}'"), kind, **options)
         except (ConfigError, ValueError) as error:
             found = str(error)
         if isinstance(found, str):
             assert "--" in found
         else:
-            assert found == {key: expected[key]} or "--" in "".join(doubts.values())
+            assert found == {key: expected[key]}
     options["file"] = {**options.get("file", {}), "dialect": dialect}
     assert import_entries(export(""), kind, **options) == expected
 

@@ -210,7 +210,9 @@ def test_a_failure_in_shadow_mode_is_repaired_without_output(bank):
     bank.bug(2, 7).unlink()
     bank.run(2, "dlq replay APP 0:0 --execute --accept superseded")
     bank.stop(2)
-    assert "1 dead-letter record can no longer" in bank.run(2, "reset APP --execute")
+    assert "1 dead-letter record can no longer" in bank.run(
+        2, "reset APP --execute --accept repeated_rows"
+    )
     assert "reprocessed" in bank.run(2, "dlq replay APP 0:1 --execute", 1)
     bank.start(2)
     bank.wait_dead_letters(2, 3)

@@ -118,7 +118,7 @@ def version_that_has_run(shop):
     shop.run_worker(second)
     shop.kafka.append("shop-v2-onceflow-positions", *kinds.CALLBACK_NAMES.encode(None, None))
     shop.run_worker(second, pays=True)
-    output = shop.run(restore) + shop.output
+    output = shop.run(f"{restore} --accept repeated_calls")
     shop.run_worker(second)
     return shop.list_names(), f"holds, sums {_NEW_KEYS}" in output
 
@@ -162,7 +162,7 @@ def restore_after_a_rename(shop):
     shop.charge(0)
     shop.stop()
     shop.deploy(partial(shop.key_order, name="bill"))
-    return _NEW_KEYS in shop.run(restore) + shop.output
+    return _NEW_KEYS in shop.run(f"{restore} --accept repeated_calls")
 
 
 def play(name: str) -> tuple:

@@ -78,7 +78,7 @@ def upgrade_with_a_sink(shop):
     shop.kafka.append("shop-v2-onceflow-positions", *forgotten, partition=0)
     shop.run(FINISH)
     shop.run(save(shop))
-    shop.run(RESET)
+    shop.run(f"{RESET} --accept lost_input --accept repeated_rows")
 
 
 def reset_of_a_standby(shop):

@@ -20,6 +20,9 @@ from onceflow.operate.savepoint.files import open_savepoint
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Simulation
 
+REPEATS = "--accept", "repeated_rows", "--accept", "repeated_calls"
+"""The options of a restore whose caller takes back the rows and calls since the cut."""
+
 
 def run_savepoint_command(
     simulation: Simulation,

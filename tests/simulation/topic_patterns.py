@@ -13,10 +13,12 @@ from onceflow.ids import PATTERN_SUFFIX
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase, SimulatedOutboxSink
-from simulation.advice.refusals import RESET
 from simulation.advice.restores import save
 from simulation.advice.shop import CARDS, Shop, topic
 from simulation.advice.upgrades import CUTOVER, FINISH
+
+RESET = "reset MODULE:APP --execute --accept lost_input"
+"""The topics of these scenarios are deleted and recreated."""
 
 SCENARIOS = {}
 JOIN_S = 25
@@ -341,7 +343,7 @@ def a_dead_letter_outlasts_its_topic(shop):
     for _ in range(2):
         shop.pay("pay.de")
     shop.stop(shop.start())
-    messages = shop.run("reset MODULE:APP")
+    messages = shop.run("reset MODULE:APP --accept lost_input")
     assert "dead-letter record" not in messages, messages
     assert "pay.de was deleted or recreated" in messages, messages
     assert "--drop pay.de" in shop.run(restore, 4)
@@ -363,7 +365,7 @@ def only_dead_letters_of_the_present_topic_are_reprocessed(shop):
     for _ in range(2):
         shop.pay("pay.de")
     fail_on_a_refund(shop)
-    assert "1 dead-letter record can no longer" in shop.run("reset MODULE:APP")
+    assert "1 dead-letter record can no longer" in shop.run("reset MODULE:APP --accept lost_input")
 
 
 def skip_only_the_original(shop, *, when):
@@ -431,9 +433,9 @@ def a_refilled_topic_has_the_originals(shop):
     fail_on_a_refund(shop)
     shop.recreate("pay.de")
     shop.kafka.append("pay.de", b"card0", b"-1")
-    assert "1 dead-letter record can no longer" in shop.run("reset MODULE:APP")
+    assert "1 dead-letter record can no longer" in shop.run("reset MODULE:APP --accept lost_input")
     shop.stop(shop.start())
-    assert "2 dead-letter records can no longer" in shop.run("reset MODULE:APP")
+    assert "2 dead-letter records can no longer" in shop.run("reset MODULE:APP --accept lost_input")
 
 
 def refill(shop, *, command, refund):
@@ -673,7 +675,7 @@ def commands_name_what_a_deletion_has_lost(shop):
     fail_on_a_refund(shop)
     shop.kafka.delete_topic("pay.de")
     shop.stop(shop.start())
-    assert "pay.de was deleted or recreated" in shop.run("reset MODULE:APP")
+    assert "pay.de was deleted or recreated" in shop.run("reset MODULE:APP --accept lost_input")
     assert "can no longer be replayed" not in shop.run(restore) + shop.output
     _, messages = shop.try_to_run("dlq replay MODULE:APP --all --execute")
     assert "no_partition" in shop.output or "exist" in messages + shop.output, messages

@@ -1,6 +1,6 @@
 """``onceflow reset``: empties a stopped application's tables and sets its offsets.
 
-``operate.reset.planning`` plans the reset, and ``operate.reset.execute`` performs it.
+``operate.reset.review`` plans the reset, and ``operate.reset.execute`` performs it.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import print_message, print_result, print_table, print_text
 from onceflow.cli.shared_options import (
     LISTED_PARTITIONS_MAX,
@@ -31,13 +32,13 @@ from onceflow.cli.target_app_options import (
     load_stopped_app,
 )
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
+from onceflow.decisions.harms import HarmName
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.topology_description import SinkNode
     from onceflow.operate.reset.lost_input import LostInput
-    from onceflow.operate.reset.planning import DuplicatedOutputs, ResetPlan, ResetRequest
+    from onceflow.operate.reset.planning import ResetPlan, ResetRequest
 
 app = typer.Typer()
 
@@ -82,9 +83,9 @@ class ResetCliOptions:
         typer.Option(
             "--at-end",
             metavar="TOPIC",
-            description="Start at the end of this topic. Specify every topic that the application "
-            "both writes and reads, if the reset rewinds its writer's input. The topics of "
-            "group_by() and joins are detected automatically. Repeatable.",
+            description="Start at the end of this topic. Use it for a topic that the application "
+            "reads, and that only the application writes. The command says where it is needed. "
+            "Repeatable.",
         ),
     ] = None
     keep_tables: Annotated[
@@ -103,6 +104,18 @@ class ResetCliOptions:
             "written. Otherwise each such record counts twice: as the original and as the copy.",
         ),
     ] = False
+    accept: Annotated[
+        list[str] | None,
+        accept_option(
+            HarmName.LOST_INPUT,
+            HarmName.REPEATED_INPUT,
+            HarmName.SKIPPED_INPUT,
+            HarmName.REORDERED_INPUT,
+            HarmName.REPEATED_ROWS,
+            HarmName.REPEATED_CALLS,
+            HarmName.SKIPPED_CALLS,
+        ),
+    ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0
 
@@ -120,14 +133,16 @@ class ResetCliOptions:
                 "input would be applied to the existing state a second time. Nothing was changed. "
                 "Specify where to resume with --to kept, --to latest or a time."
             )
-        if self.to in (
-            ResetStartPosition.EARLIEST,
-            ResetStartPosition.LATEST,
-            ResetStartPosition.KEPT,
-        ):
-            return ResetRequest(ResetStartPosition(self.to), None, offsets, at_end, tables)
+        positions = ResetStartPosition.EARLIEST, ResetStartPosition.LATEST, ResetStartPosition.KEPT
+        is_time = self.to not in positions
         return ResetRequest(
-            ResetStartPosition.TIME, parse_time_argument(self.to), offsets, at_end, tables
+            ResetStartPosition.TIME if is_time else ResetStartPosition(self.to),
+            parse_time_argument(self.to) if is_time else None,
+            offsets,
+            at_end,
+            tables,
+            self.sent_back_skipped,
+            frozenset(self.accept or ()),
         )
 
 
@@ -149,33 +164,17 @@ def reset(
     stay as they are. The application reprocesses its input from the new offsets
     and writes those results again.
 
-    The command changes nothing and exits with code 4 if workers are running or
-    a transaction is in doubt. If it is interrupted, run it again; workers
-    cannot start until it has finished. See 'onceflow docs backfills'.
+    The command changes nothing and exits with code 4 if workers are running, if
+    a transaction is in doubt, or if it would lose state, count records twice or
+    duplicate rows in a sink. If it is interrupted, run it again; workers cannot
+    start until it has finished. See 'onceflow docs backfills'.
 
     Example: onceflow reset shop:app --to earliest --execute
     """
-    from onceflow.engine.runtime.runtime import get_runtime
-    from onceflow.operate.repair.changelog_check import (
-        add_repairs_to_reset_plan,
-        block_reset_if_kept_tables_are_lost,
-    )
-    from onceflow.operate.replayed_copies import describe_separated_copies
-    from onceflow.operate.rescale_aftermath import iter_reset_warnings, read_last_rescale
-    from onceflow.operate.reset.execute import collect_app_state, execute_reset
-    from onceflow.operate.reset.idempotency_keys import (
-        add_unrecorded_move_to_reset_plan,
-        iter_key_warnings,
-    )
-    from onceflow.operate.reset.lost_input import iter_lost_input
-    from onceflow.operate.reset.planning import (
-        block_reset_if_redrives_duplicate,
-        check_reset_allowed,
-        plan_reset,
-    )
-    from onceflow.operate.reset.rescaled_input import block_reset_if_input_is_misread
+    from onceflow.operate.reset.execute import execute_reset
+    from onceflow.operate.reset.planning import check_reset_allowed
+    from onceflow.operate.reset.review import review_reset
     from onceflow.operate.stopped_app.fencing import fence_earlier_reset
-    from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
 
     request = begin.to_request()
     coordinator = CoordinatorCliOptions(endpoints=begin.endpoints, timeout_s=begin.timeout_s)
@@ -184,43 +183,22 @@ def reset(
     )
     if execute:
         fence_earlier_reset(application)
-    state = asyncio.run(collect_app_state(application, request, in_doubt))
-    plan, runtime = plan_reset(application.conf.id, request, state), get_runtime(application)
-    plan, replayed = asyncio.run(add_version_effects_to_reset_plan(runtime, plan, state))
-    plan = asyncio.run(block_reset_if_kept_tables_are_lost(application, plan, state))
-    plan = asyncio.run(block_reset_if_input_is_misread(runtime, plan, state))
-    if not begin.sent_back_skipped:
-        plan = block_reset_if_redrives_duplicate(plan, [(e.source, e.offset) for e in replayed])
-    if execute:
-        check_reset_allowed(plan)
-        plan = asyncio.run(add_repairs_to_reset_plan(application, plan))
-        plan = asyncio.run(add_unrecorded_move_to_reset_plan(runtime, plan, request, state))
-    lost = [*iter_lost_input(plan, request, state)]
-    rescale = asyncio.run(read_last_rescale(runtime.clients.config, plan.app_id))
-    skips = begin.sent_back_skipped
-    warnings = [
-        *iter_reset_warnings(rescale, plan.moves),
-        *(each.format_warning() for each in lost),
-        *format_duplicate_output_warnings(
-            plan.again, state.topology.sinks if state.topology else ()
-        ),
-        *asyncio.run(describe_separated_copies(runtime, plan, state, skips_copies=skips)),
-        *iter_key_warnings(plan, request, state),
-        *_iter_kept_table_warnings(plan, is_dry_run=not execute),
-        *_iter_dead_letter_warnings(plan),
-    ]
+    plan, lost, warnings = asyncio.run(
+        review_reset(application, request, in_doubt, is_executed=execute)
+    )
     for line in warnings:
         print_message(line)
-    emptied = execute_reset(application, plan, print_message) if execute else None
+    is_executed = execute and not plan.list_refusals()
+    emptied = execute_reset(application, plan, print_message) if is_executed else None
     print_result(
         build_reset_document(plan, emptied, lost, warnings),
         output,
         partial(print_reset_plan, is_each=is_each),
     )
+    check_reset_allowed(plan)
     if execute:
         print_message("The reset is complete. Now start the workers.")
     else:
-        check_reset_allowed(plan)
         _print_end_of_dry_run(plan)
 
 
@@ -230,38 +208,6 @@ def _print_end_of_dry_run(plan: ResetPlan) -> None:
             "An earlier reset was interrupted. Workers cannot start until a reset has finished."
         )
     print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
-
-
-def _iter_dead_letter_warnings(plan: ResetPlan) -> Iterator[str]:
-    from onceflow.operate.progress_reporting import pluralize
-
-    if plan.obsolete_letters:
-        yield (
-            f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
-            "after the reset, because the original input is processed again."
-        )
-
-
-def _iter_kept_table_warnings(plan: ResetPlan, *, is_dry_run: bool) -> Iterator[str]:
-    if plan.applied_twice:
-        # Once the offsets have moved, --to kept keeps the new ones.
-        advice = " To resume after them, use --to kept without --offset or --at-end."
-        yield (
-            f"Processed records of {', '.join(plan.applied_twice)} will be applied to the kept "
-            f"tables a second time.{advice if is_dry_run else ''}"
-        )
-    if plan.uncertain:
-        yield (
-            f"A worker was killed, and its last offsets in {', '.join(plan.uncertain)} are gone. "
-            "Up to the last minute of input before the kill may be applied to the kept tables "
-            "twice, even with --to kept, and once more for each topic between agents. A reset "
-            "without --keep-tables recomputes the tables from the input that Kafka still has."
-        )
-    if plan.skipped:
-        yield (
-            f"The reset skips offsets of {', '.join(plan.skipped)} that are not known to be "
-            "processed. The kept tables may lack their records, unless they are sent again."
-        )
 
 
 def load_app_and_in_doubt_txns(
@@ -312,7 +258,7 @@ def build_reset_document(
         "app": plan.app_id,
         "is_executed": emptied is not None,
         "is_unfinished": plan.is_unfinished and emptied is None,
-        "refusals": plan.refusals,
+        "refusals": plan.list_refusals(),
         "warnings": warnings,
         "offsets": [
             {"topic": topic, "partition": number, "from": before, "to": after}
@@ -335,31 +281,6 @@ def build_reset_document(
             {"topic": topic, "cause": cause, "tables": tables} for topic, cause, tables in lost
         ],
     }
-
-
-def format_duplicate_output_warnings(
-    duplicated: DuplicatedOutputs, sinks: Sequence[SinkNode] = ()
-) -> Iterator[str]:
-    """Yield warnings about topics and sinks that would receive duplicates after a reset.
-
-    If a command-line option can prevent the duplicates, the warning names the option.
-    """
-    from onceflow.operate.reset.planning import describe_repeated_rows
-
-    if duplicated.topics:
-        yield (
-            f"Results will be sent again to {', '.join(duplicated.topics)}, in addition to the "
-            "records that are already there."
-        )
-    repeated = [each for each in sinks if each.name in duplicated.sinks]
-    yield from describe_repeated_rows("The rows of reprocessed records", repeated)
-    if duplicated.read_twice:
-        options = " ".join(f"--at-end {topic}" for topic in duplicated.read_twice)
-        yield (
-            f"The application both writes and reads {', '.join(duplicated.read_twice)}, so it "
-            "would process the existing records as well as those that it sends again. If no other "
-            f"producer writes there, add {options}"
-        )
 
 
 def print_reset_plan(document: Mapping[str, Any], *, is_each: bool = False) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import (
     format_utc_time,
     print_message,
@@ -36,6 +37,7 @@ from onceflow.cli.shared_options import (
 )
 from onceflow.cli.target_app_options import AppPath, BrokerOption
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
+from onceflow.decisions.harms import HarmName
 from onceflow.output_name_suffix import SUFFIX_VARIABLE
 
 if TYPE_CHECKING:
@@ -105,6 +107,17 @@ class RestoreCliOptions:
             "written of records that failed after the savepoint.",
         ),
     ] = False
+    accept: Annotated[
+        list[str] | None,
+        accept_option(
+            HarmName.LOST_INPUT,
+            HarmName.REPEATED_INPUT,
+            HarmName.SKIPPED_INPUT,
+            HarmName.REPEATED_ROWS,
+            HarmName.REPEATED_CALLS,
+            HarmName.STALE_STATE,
+        ),
+    ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0
 
@@ -127,6 +140,7 @@ class RestoreCliOptions:
             frozenset(self.drop or ()),
             {each[0]: each[1] for each in pairs},
             self.sent_back_skipped,
+            frozenset(self.accept or ()),
         )
 
 
@@ -155,9 +169,9 @@ def restore(
     processes the input since the savepoint, and emits those results again.
 
     The command changes nothing and exits with code 4 if the savepoint is
-    damaged, input has expired, a table does not fit, or workers are running.
-    If it is interrupted, run it again; workers cannot start until it has
-    finished. See 'onceflow docs savepoints'.
+    damaged, input has expired, a table does not fit, a sink would get duplicate
+    rows, or workers are running. If it is interrupted, run it again; workers
+    cannot start until it has finished. See 'onceflow docs savepoints'.
 
     Example: onceflow savepoint restore shop:app backups/monday --execute
     """
@@ -177,14 +191,14 @@ def restore(
     if execute:
         fence_earlier_reset(app)
     plan = asyncio.run(plan_restore(app, savepoint, request, in_doubt, print_message))
-    if execute:
-        check_restore_allowed(plan)
     for line in plan.warnings:
         print_message(line)
-    if execute:
+    if is_executed := execute and not plan.list_refusals():
         asyncio.run(execute_restore(app, plan, print_message))
     print_result(
-        _build_document(plan, is_executed=execute), output, partial(_print_plan, is_each=is_each)
+        _build_document(plan, is_executed=is_executed),
+        output,
+        partial(_print_plan, is_each=is_each),
     )
     check_restore_allowed(plan)
     if execute:
@@ -210,7 +224,7 @@ def _build_document(plan: RestorePlan, *, is_executed: bool) -> dict[str, Any]:
         },
         "is_executed": is_executed,
         "is_unfinished": plan.reset.is_unfinished and not is_executed,
-        "refusals": plan.refusals,
+        "refusals": plan.list_refusals(),
         "warnings": plan.warnings,
         "offsets": [
             {

@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import typer
 
+from onceflow.cli.accept_option import accept_option
 from onceflow.cli.console_output import print_message, print_result, print_table, print_text
 from onceflow.cli.rescale import import_function
 from onceflow.cli.reset import load_app_and_in_doubt_txns, parse_partition_offset
@@ -23,6 +24,7 @@ from onceflow.cli.shared_options import (
 )
 from onceflow.cli.target_app_options import AppPath, BrokerOption
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
+from onceflow.decisions.harms import HarmName
 from onceflow.errors import ConfigError
 from onceflow.text_sanitizing import read_span_ms
 
@@ -151,6 +153,10 @@ class ImportCliOptions:
         Literal["trim", "keep"] | None,
         _option("--spaces", None, "What to do with spaces around text in a CSV file."),
     ] = None
+    accept: Annotated[
+        list[str] | None,
+        accept_option(HarmName.SKIPPED_INPUT, HarmName.INEXACT_START, HarmName.UNFILLED_TABLES),
+    ] = None
     endpoints: Endpoints = None
     timeout_s: TimeoutOption = 30.0
 
@@ -189,6 +195,7 @@ class ImportCliOptions:
             PlacementOptions(self.topic, self.partitioner, function, bool(self.record_key)),
             ExistingEntries(self.existing),
             self._parse_end(),
+            frozenset(self.accept or ()),
         )
 
     def _parse_zone(self) -> ZoneInfo | None:
@@ -261,9 +268,9 @@ def import_file(
         job.prepare()
         for warning in job.warnings:
             print_message(f"warning: {warning}")
-        if execute:
+        if is_executed := execute and not job.plan.list_refusals():
             job.execute()
-    print_result(_build_document(job, table, is_executed=execute), output, _print_document)
+    print_result(_build_document(job, table, is_executed=is_executed), output, _print_document)
     job.check_allowed()
     print_message(
         "The import is complete. Import any other tables, and then start the workers."
@@ -295,7 +302,7 @@ def _build_document(job: TableImport, table: str, *, is_executed: bool) -> dict[
             if after != (before or 0)
         ],
         "warnings": job.warnings,
-        "refusals": job.plan.refusals,
+        "refusals": job.plan.list_refusals(),
     }
 
 

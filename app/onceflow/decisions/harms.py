@@ -22,6 +22,18 @@ class HarmName(StrEnum):
     """Records would never be processed."""
     REPEATED_ROWS = auto()
     """A sink without a key would get rows again."""
+    REORDERED_INPUT = auto()
+    """Records would be processed after newer records of their key."""
+    REPEATED_CALLS = auto()
+    """External calls would be repeated with other idempotency keys."""
+    SKIPPED_CALLS = auto()
+    """New external calls could get the idempotency keys of earlier ones."""
+    STALE_STATE = auto()
+    """A table would keep entries that are newer than the restored offsets."""
+    INEXACT_START = auto()
+    """It is unknown whether imported state includes the records around its start."""
+    UNFILLED_TABLES = auto()
+    """An import would skip records for other tables too, which are still empty."""
 
     EXPIRING_RECORDS = auto()
     """Kafka would delete sent records at once, because their timestamps are so old."""

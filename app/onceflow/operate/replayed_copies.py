@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.context.worker_context import dead_letter_topic_name
 from onceflow.engine.metadata.values import DeadLetterLocation
 from onceflow.kafka.changelog_reader import read_to_end
@@ -20,10 +21,10 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 
-async def describe_separated_copies(
+async def find_separated_copies(
     runtime: EngineRuntime, plan: LockoutPlan, state: StoppedAppState, *, skips_copies: bool
-) -> list[str]:
-    """Return a warning if the reset starts between failed records and their copies."""
+) -> list[Harm]:
+    """Return a harm if the reset starts between failed records and their copies."""
     if plan.tables is TableResetMode.KEPT:
         return []  # Such a copy is applied twice, like every other record that is read again.
     starts = {partition: after for partition, _, after in plan.moves}
@@ -40,17 +41,18 @@ async def describe_separated_copies(
     if not found:
         return []
     original, place = found[0]
-    effect = "The tables will include them, but no other input from before the start"
+    name = HarmName.REPEATED_INPUT
+    effect = "The tables would include them, but no other input from before the start"
     if skips_copies:
-        effect = "Agents that skip the copies will never process these records"
-    warning = (
-        f"warning: The reset starts between the original and the copy of "
+        name = HarmName.SKIPPED_INPUT
+        effect = "Agents that skip the copies would never process these records"
+    text = (
+        f"The reset starts between the original and the copy of "
         f"{pluralize(len(found), 'record')} that 'onceflow dlq replay' has resent, such as "
         f"{original.source.topic}[{original.source.number}] at offset {original.offset}, with its "
-        f"copy in {place}. {effect}. If that is wrong, start before the originals or after the "
-        "copies. See 'onceflow docs backfills'."
+        f"copy in {place}. {effect}. Start before the originals or after the copies."
     )
-    return [warning]
+    return [Harm(name, text)]
 
 
 def _iter_copies(

@@ -1,10 +1,9 @@
-"""Finds what an application's earlier rescales mean for a cutover or a reset."""
+"""Finds what an application's earlier rescales mean for a cutover."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.ids import Partition
@@ -12,9 +11,6 @@ from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.operate.lag import fetch_last_rescale, try_parse_commit_marker
-
-if TYPE_CHECKING:
-    from onceflow.operate.stopped_app.lockout_plan import CommittedOffsetChange
 
 
 async def read_last_rescale(config: ClientConfig, app_id: str) -> RescaleState | None:
@@ -39,21 +35,4 @@ def iter_cutover_blockers(
         yield (
             f"The watermarks of {', '.join(sorted(behind))} are lower than before the last "
             "rescale, so the new version could reopen closed windows. Wait until they catch up."
-        )
-
-
-def iter_reset_warnings(
-    rescale: RescaleState | None, moves: Iterable[CommittedOffsetChange]
-) -> Iterator[str]:
-    """Yield a warning if a reset may return to records that were placed for an old count."""
-    rewound = {
-        each.partition.topic
-        for each in moves
-        if each.after != each.before and not 0 <= (each.before or 0) <= each.after
-    }
-    if topics := sorted(rewound.intersection(rescale.completed_topics if rescale else ())):
-        yield (
-            f"Warning: {', '.join(topics)} had fewer partitions before a rescale. Workers append "
-            "records from that time to the topic again if their key has moved. Those records lose "
-            "their order, and other consumers see them twice. See 'onceflow docs rescaling'."
         )

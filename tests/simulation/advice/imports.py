@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import zlib
 from dataclasses import dataclass
 from datetime import date
@@ -27,13 +28,15 @@ def export(shop, rows, table="balance", header="card,cents"):
     path = shop.simulation.directory / f"{table}.csv"
     pairs = rows.items() if isinstance(rows, dict) else rows
     path.write_text("\n".join([header, *(",".join(map(str, each)) for each in pairs)]))
+    os.utime(path, (env.time(),) * 2)
     return f"state import MODULE:APP {table} {path} --key card --execute"
 
 
 def read_clock(shop):
-    shop.sleep(1)
+    """Return a time around which no record arrives."""
+    shop.sleep(11)
     now_ms = int(env.time() * 1000)
-    shop.sleep(1)
+    shop.sleep(11)
     return now_ms
 
 
@@ -77,10 +80,10 @@ def import_into_existing_state(shop):
     shop.expected.clear()
     shop.expected["card0"] = 7
     shop.pay()
-    shop.run(f"{command} --existing replace --to kept")
+    shop.run(f"{export(shop, {'card0': 7})} --existing replace --to kept")
     shop.work()
     command = f"{export(shop, old)} --existing replace --to {exported_ms}"
-    shop.follow(shop.run(command, 4), "reset", TIME=exported_ms)
+    shop.follow(shop.run(command, 4), "reset", "--accept lost_input", TIME=exported_ms)
     shop.run(command)
     shop.expected.clear()
     for card, cents in shop.read("payments"):
@@ -277,8 +280,8 @@ def second_import_keeps_the_offsets_of_the_first(shop):
     shop.deploy(declare)
     shop.pay()
     exported_ms = read_clock(shop)
-    shop.run(f"{export(shop, shop.expected)} --to {exported_ms}")
+    shop.run(f"{export(shop, shop.expected)} --to {exported_ms} --accept unfilled_tables")
     shop.run(f"{export(shop, OPENING, 'counts')} --to earliest", 4)
     shop.run(f"{export(shop, OPENING, 'counts')} --to {exported_ms}")
     shop.work()
-    assert "sent again to totals" in shop.run("reset MODULE:APP --to earliest") + shop.output
+    assert "sent again to totals" in shop.run("reset MODULE:APP --to earliest --accept lost_input")

@@ -39,9 +39,12 @@ def _lose_offsets_after_a_kill(shop):
     return shop.fail_to_start(), unsaved
 
 
-@follows("the offset backup is not exact", "their error message gives the command")
+@follows(
+    "the offset backup is not exact", "their error message gives the command", "A reset without"
+)
 def expired_offsets_from_scratch(shop):
     error, _ = _lose_offsets_after_a_kill(shop)
+    shop.run("reset MODULE:APP --keep-tables --to kept --execute", 4)
     shop.follow(error, "APP --execute")
     shop.work()
 
@@ -282,7 +285,7 @@ def _truncate_input(shop):
 @follows("but its log ends at")
 def truncated_input_from_scratch(shop):
     error, lost, _ = _truncate_input(shop)
-    shop.follow(error, "APP --execute")
+    shop.follow(error, "APP --execute", "--accept lost_input")
     shop.expected -= lost
     shop.work()
 

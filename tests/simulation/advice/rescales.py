@@ -456,11 +456,12 @@ def _expect_reset_to_be_rejected(shop, cause):
     shop.work()
 
 
-@follows("choose a later start with --to")
+@follows("choose a later start with --to", "had fewer partitions before a rescale")
 def second_reset_to_before_a_rescale(shop):
     shop.work()
     shop.run(STOPPED)
-    shop.run(RESET)
+    assert "had fewer partitions" in shop.run(RESET, 4)
+    shop.run(f"{RESET} --accept reordered_input")
     shop.work()
     _expect_reset_to_be_rejected(shop, "would count twice")
 
@@ -486,7 +487,7 @@ def reset_during_the_backlog_of_a_shuffle(shop):
     follow = f"rescale MODULE:APP payments=3 {SAME} --producers-stopped --execute"
     assert "backlog topic" in shop.run(follow)
     assert "sent again" not in shop.run("reset MODULE:APP --to latest")
-    assert "sent again to totals" in shop.run(RESET)
+    assert "sent again to totals" in shop.run(f"{RESET} --accept reordered_input")
     shop.work()
 
 

@@ -218,6 +218,9 @@ def restore_with_a_topic_between_agents(shop):
     command = save_with_records_in_flight(shop)
     shop.run(command)
     shop.work()
+    shop.run(command)  # All records since the cut are the application's own.
+    shop.work()
+    shop.expected -= shop.pay("deposits")
     assert "--at-end deposits" in refuse(shop, command)
     shop.run(command := f"{command} --at-end deposits")
     shop.work()

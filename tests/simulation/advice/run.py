@@ -9,6 +9,7 @@ import pytest
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.advice import (  # noqa: F401
+    harms,
     imports,
     keys,
     markers,

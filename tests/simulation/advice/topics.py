@@ -29,7 +29,8 @@ def deleted_input(shop):
     error = shop.read_exit()
     shop.kafka.create_topic("payments", 2)
     shop.pay()
-    shop.follow(error, "reset")
+    assert "--accept lost_input" in shop.follow(error, "reset", code=4)
+    shop.follow(error, "reset", "--accept lost_input")
     shop.expected -= lost
     shop.work()
 
@@ -48,7 +49,7 @@ def recreated_input_on_two_machines(shop):
     lost = _recreate_deposits(shop)
     error = shop.fail_to_start()
     assert not re.search("changelog|outbox", error), error
-    shop.follow(error, "reset", on=shop.add_machine())
+    shop.follow(error, "reset", "--accept lost_input", on=shop.add_machine())
     [file] = shop.worker.directory.rglob(re.search(r"remove (\S+) from", error)[1])
     file.unlink()
     shop.expected -= lost
@@ -70,7 +71,7 @@ def recreated_input_with_a_savepoint(shop):
 @follows("The committed offsets and state refer to the old topic")
 def recreated_input_from_scratch(shop):
     lost = _recreate_deposits(shop)
-    shop.follow(shop.fail_to_start(shop.add_machine()), "APP --execute")
+    shop.follow(shop.fail_to_start(shop.add_machine()), "APP --execute", "--accept lost_input")
     shop.expected -= lost
     shop.work()
 

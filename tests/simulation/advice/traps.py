@@ -19,6 +19,14 @@ def warns(shop, command, phrase):
     return found
 
 
+def refuses(shop, command, phrase):
+    """Return whether a dry run is refused. If so, it must be for this reason."""
+    command = command.replace(" --execute", "")
+    if is_refused := bool(shop.try_to_run(command)[0]):
+        assert phrase in shop.run(command, 4)
+    return is_refused
+
+
 def relay_by_name(app, *, is_followed=False):
     """Only a worker can observe where this application sends."""
 
@@ -37,17 +45,18 @@ def relay_by_name(app, *, is_followed=False):
 def reset_without_at_end(shop):
     shop.deploy(relay_by_name)
     shop.work()
-    assert warns(shop, "reset MODULE:APP", "add --at-end deposits")
-    for harmless in ("--at-end deposits", "--to latest"):
-        assert not warns(shop, f"reset MODULE:APP {harmless}", "--at-end")
-    shop.run("reset MODULE:APP --execute")
+    assert "deposits" in shop.run("reset MODULE:APP --execute")
     shop.stop(shop.start())
-    assert dict(shop.read("totals")) == {card: 2 * n for card, n in shop.expected.items()}
+    assert dict(shop.read("totals")) == shop.expected
+    shop.pay("deposits")
+    assert refuses(shop, "reset MODULE:APP", "add --at-end deposits")
+    for harmless in ("--at-end deposits", "--to latest"):
+        assert not refuses(shop, f"reset MODULE:APP {harmless}", "")
     shop.deploy(partial(relay_by_name, is_followed=True))
-    assert not warns(shop, "reset MODULE:APP", "--at-end")
+    assert not refuses(shop, "reset MODULE:APP", "")
 
 
-@follows()
+@follows("between the original and the copy")
 def reset_between_a_record_and_its_copy(shop):
     shop.deploy(partial(balances, accepts=fail, on_error="dead_letter"))
     shop.pay()
@@ -55,24 +64,26 @@ def reset_between_a_record_and_its_copy(shop):
     originals, phrase = shop.find_ends(), "between the original and the copy of 12 records"
     shop.deploy(balances)
     shop.run("dlq replay MODULE:APP --all --execute --accept superseded")
-    assert not warns(shop, "reset MODULE:APP --to kept", phrase)
+    assert not refuses(shop, "reset MODULE:APP --to kept", phrase)
     shop.stop(shop.start())
     between = " ".join(f"--offset {t}:{n}={end}" for (t, n), end in originals.items())
-    assert warns(shop, f"reset MODULE:APP {between}", f"{phrase} that")
-    assert not warns(shop, "reset MODULE:APP --to latest", phrase)
-    assert not warns(shop, "reset MODULE:APP --sent-back-skipped", phrase)
+    assert refuses(shop, f"reset MODULE:APP {between}", f"{phrase} that")
+    assert not refuses(shop, "reset MODULE:APP --to latest", phrase)
+    assert not refuses(shop, "reset MODULE:APP --sent-back-skipped", phrase)
     for partition, end in originals.items():
         shop.kafka.delete_records(partition, end)
-    assert not warns(shop, "reset MODULE:APP", phrase)
-    assert warns(shop, "reset MODULE:APP --sent-back-skipped", "will never process")
-    shop.run(f"reset MODULE:APP {between} --execute")
+    assert not refuses(shop, "reset MODULE:APP --accept lost_input", phrase)
+    assert refuses(
+        shop, "reset MODULE:APP --sent-back-skipped --accept lost_input", "would never process"
+    )
+    shop.run(f"reset MODULE:APP {between} --execute --accept")
     shop.stop(shop.start())
     assert len(shop.read("totals")) == 2 * len(CARDS)  # Records from before the start count.
 
 
-@follows()
+@follows("Check --to and --offset", "within seconds of --to")
 def import_at_the_wrong_offset(shop):
-    busy_ms = read_clock(shop)
+    busy_ms = read_clock(shop) + 10_000
     shop.pay()
     shop.sleep(30)
     command, quiet_ms = f"{export(shop, shop.expected)} {JAVA}", read_clock(shop)
@@ -81,14 +92,14 @@ def import_at_the_wrong_offset(shop):
     lost = shop.pay()
     shop.sleep(30)
     late_ms = read_clock(shop)
-    assert warns(shop, f"{command} --to {busy_ms}", "within seconds of --to")
-    assert warns(shop, f"{command} --to {late_ms}", "newer than the file")
-    assert not warns(shop, f"{command} --to {quiet_ms}", "")
+    assert refuses(shop, f"{command} --to {busy_ms}", "within seconds of --to")
+    assert refuses(shop, f"{command} --to {late_ms}", "newer than the file")
+    assert not refuses(shop, f"{command} --to {quiet_ms}", "")
     shop.deploy(lambda app: (balances(app), count(app)))
-    assert warns(shop, f"{command} --to {quiet_ms}", "will lack them too: counts")
-    assert not warns(shop, f"{command} --to earliest", "")
+    assert refuses(shop, f"{command} --to {quiet_ms}", "would lack them too: counts")
+    assert not refuses(shop, f"{command} --to earliest", "")
     shop.deploy(balances)
-    shop.run(f"{command} --to {late_ms}")
+    shop.run(f"{command} --to {late_ms} --accept skipped_input")
     shop.expected -= lost
     shop.work()
 

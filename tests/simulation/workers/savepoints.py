@@ -25,6 +25,7 @@ from onceflow.simulation.scheduler import SimulatedProcess
 from onceflow.simulation.simulation import CommandKilled, Simulation
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit
 from simulation.savepoint_command import (
+    REPEATS,
     count_commits_before_cut,
     read_saved_offsets,
     run_savepoint_command,
@@ -239,7 +240,7 @@ class Run(rescales.Run):
         self.kills, outcomes, begin = [*round_.kills], [], len(self.commits)
         while len(outcomes) <= len(round_.kills) + _REFUSALS_MAX:
             was_open = self.kafka.has_open_transactions()
-            code, message = self.run_command("restore", "--execute", *self.options)
+            code, message = self.run_command("restore", "--execute", *REPEATS, *self.options)
             topics = {e.topic for each in self.commits[begin:] for e in each.records}
             if foreign := [e for e in topics if not e.startswith((self.design.app_id, "relayed"))]:
                 self.fail("restore wrote to others' topics", foreign)

@@ -459,8 +459,8 @@ def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str 
         "empty tables: 'onceflow reset MODULE:APP --execute'. "
         "Or keep the tables and resume at the last offsets in the backup, "
         "in which case up to the last minute of input before the kill takes effect again: "
-        "'onceflow reset MODULE:APP --keep-tables --to kept --execute'. See "
-        "'onceflow docs troubleshooting'."
+        "'onceflow reset MODULE:APP --keep-tables --to kept --execute --accept repeated_input'. "
+        "See 'onceflow docs troubleshooting'."
     )
 
 

@@ -234,7 +234,7 @@ PARTITION_ACCESS = Kind(
 
 FIRST_OFFSET = Kind(
     "first offset ", keys.PARTITION, values.NUMBER,
-    Fate.DELETED, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_offset,
+    Fate.REWRITTEN, Fate.KEPT, Fate.KEPT, Fate.COPIED, Renaming.adapt_offset,
 )
 """The offset from which the tables have seen a partition without a gap. It may be unknown."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
 from faust.types import AgentT
@@ -83,6 +83,11 @@ class ExpectedEdges:
                 self.origins.pop(Edge(CALLBACK + name, Access.USES, name), None)
                 self.only_read[name] = find_tables_only_read(callback, sources)
         self.possible = {*self._iter_possible_edges()} if env.limit("hints", 1) else set[Edge]()
+
+    @property
+    def code(self) -> Mapping[str, Sequence[Any]]:
+        """The user's functions and classes that each processor runs."""
+        return self._code
 
     def find_writers(self, table: str) -> frozenset[str]:
         """Return the processors whose source shows that they write a table."""

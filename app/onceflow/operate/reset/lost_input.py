@@ -5,16 +5,20 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from onceflow.decisions.harms import Harm, HarmName
 from onceflow.decisions.topic_patterns import is_internal_topic
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS, find_first_topic_ids
+from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.upgrade_records import find_version_info
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.ids import Partition, is_same_topic
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest
+from onceflow.operate.reset.record_search import RecordSearch
+from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
 
 
@@ -24,13 +28,17 @@ class InputLossCause(StrEnum):
     EXPIRED = "expired"
     RECREATED = "recreated"
     COMPACTED = "compacted"
+    TRUNCATED = "truncated"
 
 
 _DESCRIPTIONS: Mapping[InputLossCause, str] = {
     InputLossCause.EXPIRED: "has lost its oldest records, which have expired or were deleted",
     InputLossCause.RECREATED: "was deleted or recreated since the application read it",
     InputLossCause.COMPACTED: "is compacted, so it may have lost all but the last record of a key",
+    InputLossCause.TRUNCATED: "has lost its newest records, which the application has processed",
 }
+
+_ADVICE: Final = "To keep the state, use --keep-tables --to kept, or restore a savepoint."
 
 
 class LostInput(NamedTuple):
@@ -40,19 +48,36 @@ class LostInput(NamedTuple):
     cause: InputLossCause
     tables: list[str]
 
-    def format_warning(self) -> str:
-        return (
-            f"warning: The topic {self.topic} {_DESCRIPTIONS[self.cause]}. The reset empties "
+    @property
+    def harm(self) -> Harm:
+        return Harm(
+            HarmName.LOST_INPUT,
+            f"The topic {self.topic} {_DESCRIPTIONS[self.cause]}. The reset empties "
             f"{', '.join(self.tables)}, and state that came from the missing records cannot be "
-            "rebuilt. To keep the state, use --keep-tables. See 'onceflow docs backfills'."
+            f"rebuilt. {_ADVICE}",
+        )
+
+
+def iter_edit_harms(plan: ResetPlan, state: StoppedAppState) -> Iterator[Harm]:
+    """Yield a harm if ``plan`` empties tables with entries that no input has produced."""
+    edited = {table for table, _ in state.metadata.scan(kinds.CORRECTION)}
+    tables = [each.table for each in plan.changelogs if each.table in edited]
+    if tables and not state.is_standby:
+        yield Harm(
+            HarmName.LOST_INPUT,
+            f"The reset empties {', '.join(tables)}, where entries were imported or edited. "
+            f"The input cannot rebuild those changes. {_ADVICE}",
         )
 
 
 def iter_lost_input(
-    plan: ResetPlan, request: ResetRequest, state: StoppedAppState
+    search: RecordSearch, plan: ResetPlan, request: ResetRequest, state: StoppedAppState
 ) -> Iterator[LostInput]:
-    """Yield the input topics that cannot rebuild the tables that ``plan`` empties."""
-    if state.topology is None:
+    """Yield the input topics that cannot rebuild the tables that ``plan`` empties.
+
+    A standby loses nothing, because the active version has the state, and the cutover checks it.
+    """
+    if state.topology is None or state.is_standby:
         return
     edges = [edge for edge in state.topology.edges if edge.kind is not EdgeKind.LOGS]
     used = {edge.end for edge in edges}
@@ -63,10 +88,19 @@ def iter_lost_input(
         # If inspection has found no user of a table, any input may have built it.
         fed = find_reachable_nodes(starts, edges) | (emptied.keys() - used)
         tables = [table for node, table in emptied.items() if node in fed]
-        cause = None if topic.endswith(REPARTITION_SUFFIX) else _find_cause(topic, state)
-        cause = InputLossCause.RECREATED if topic in deleted else cause
-        if tables and cause:
-            yield LostInput(topic, cause, tables)
+        if tables and not topic.endswith(REPARTITION_SUFFIX):
+            is_deleted = topic in deleted
+            cause = InputLossCause.RECREATED if is_deleted else _find_cause(search, topic, state)
+            if cause:
+                yield LostInput(topic, cause, tables)
+
+
+def build_first_offset_records(plan: ResetPlan, state: StoppedAppState) -> list[MetadataRecord]:
+    """Record where emptied tables begin, so that a later reset misses no earlier input."""
+    offsets: dict[Partition, int | None] = dict.fromkeys(state.metadata.scan(kinds.FIRST_OFFSET))
+    if plan.tables is TableResetMode.EMPTIED and not state.is_standby:
+        offsets |= {partition: after for partition, _, after in plan.moves if after >= 0}
+    return [kinds.FIRST_OFFSET.encode(*each) for each in offsets.items()]
 
 
 def _find_deleted_matches(app_id: str, state: StoppedAppState) -> dict[str, list[str]]:
@@ -86,7 +120,7 @@ def _find_deleted_matches(app_id: str, state: StoppedAppState) -> dict[str, list
     return found
 
 
-def _find_cause(topic: str, state: StoppedAppState) -> InputLossCause | None:
+def _find_cause(search: RecordSearch, topic: str, state: StoppedAppState) -> InputLossCause | None:
     backed_up = state.metadata.scan(kinds.POSITION)
     partitions = [each for each in (*backed_up, *state.bounds) if each.topic == topic]
     if any(each in state.made_again or each not in state.bounds for each in partitions):
@@ -94,8 +128,13 @@ def _find_cause(topic: str, state: StoppedAppState) -> InputLossCause | None:
     read = {each: offsets for each in partitions if (offsets := _find_read_offsets(each, state))}
     if any(offsets.start < state.bounds[each].low for each, offsets in read.items()):
         return InputLossCause.EXPIRED
+    if any(offsets.stop > state.bounds[each].high for each, offsets in read.items()):
+        return InputLossCause.TRUNCATED
     # A table that is materialized from a topic needs only the last record of each key.
-    return InputLossCause.COMPACTED if read and topic in state.compacted - state.followed else None
+    is_compacted = topic in state.compacted - state.followed and any(
+        search.has_gaps(each, offsets) for each, offsets in read.items()
+    )
+    return InputLossCause.COMPACTED if is_compacted else None
 
 
 def _find_read_offsets(partition: Partition, state: StoppedAppState) -> range:

@@ -13,13 +13,13 @@ tombstones, and become empty too. Truncating or recreating the changelog would n
 those stores would not notice.
 
 Earlier results stay in the output topics and sinks, so reprocessing writes these results a second
-time. The plan lists the affected topics and sinks.
+time. The plan lists the affected topics and sinks. `review` adds the harms to refuse.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import NamedTuple
@@ -29,12 +29,13 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     PartitionReleaseState,
 )
+from onceflow.decisions.harms import Harm, list_refusals
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids, iter_first_id_records
 from onceflow.engine.metadata.key_ranges import iter_implied_range_records
 from onceflow.engine.metadata.upgrade_records import iter_stored_tables_records
-from onceflow.engine.runtime.topology_description import EdgeKind, SinkNode, find_reachable_nodes
+from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import BACKLOG_OFFSET_MAX, Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
@@ -99,6 +100,8 @@ class ResetRequest:
         start_at: Where reading starts after the reset. ``offsets`` and ``at_end`` override this
             position for the partitions and topics that they list.
         at_end: The topics to read from their end, because the application writes them itself.
+        skips_replayed: Whether the agents skip the copies that ``dlq replay`` has written.
+        accepted: The names of the harms that the user accepts.
     """
 
     start_at: ResetStartPosition = ResetStartPosition.EARLIEST
@@ -106,6 +109,14 @@ class ResetRequest:
     offsets: Mapping[Partition, int] = field(default_factory=dict["Partition", int])
     at_end: frozenset[str] = frozenset()
     tables: TableResetMode = TableResetMode.EMPTIED
+    skips_replayed: bool = False
+    accepted: frozenset[str] = frozenset()
+
+    @property
+    def recomputes_everything(self) -> bool:
+        """Whether the state will be that of all input from one point on."""
+        starts = ResetStartPosition.EARLIEST, ResetStartPosition.TIME
+        return self.tables is TableResetMode.EMPTIED and self.start_at in starts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,8 +130,11 @@ class ResetPlan(LockoutPlan):
         obsolete_letters: The number of dead-letter records that can no longer be replayed from the
             DLQ, because the reset reprocesses the original records.
         applied_twice: The topics whose offsets move back although the tables are kept.
-        uncertain: The topics for which kept tables may include more than the offset backup shows.
-        skipped: The topics whose offsets move forward although the tables are kept.
+        uncertain: The offsets that kept tables may include, although the offset backup does not.
+        skipped: The offsets that are passed although the tables are kept, and no option says so.
+        known: Each partition's offset before the reset, if it has a valid one.
+        harms: The wrong results and losses that the plan causes. Each blocks it, unless its name is
+            in ``accepted``.
     """
 
     changelogs: Sequence[ChangelogInfo]
@@ -129,8 +143,15 @@ class ResetPlan(LockoutPlan):
     again: DuplicatedOutputs
     obsolete_letters: int = 0
     applied_twice: Sequence[str] = ()
-    uncertain: Sequence[str] = ()
-    skipped: Sequence[str] = ()
+    uncertain: Mapping[Partition, range] = field(default_factory=dict[Partition, range])
+    skipped: Mapping[Partition, range] = field(default_factory=dict[Partition, range])
+    known: Mapping[Partition, int] = field(default_factory=dict[Partition, int])
+    harms: Sequence[Harm] = ()
+    accepted: frozenset[str] = frozenset()
+
+    def list_refusals(self) -> list[str]:
+        """Return all that blocks the plan, including the harms that are not accepted."""
+        return [*self.refusals, *list_refusals(self.harms, self.accepted)]
 
 
 def plan_reset(
@@ -182,17 +203,28 @@ def plan_reset(
         },
         tables=request.tables,
         topic_ids=state.topic_ids,
-        again=_find_duplicated_outputs(moves, known, state),
+        again=_find_duplicated_outputs(moves, known, request, state),
         known_topics=state.known_topics,
         has_past=state.has_past,
         rescale=state.rescale,
         batch_bytes=state.batch_bytes,
         guard=guard,
         applied_twice=sorted(
-            {p.topic for p, to in resumed.items() if state.is_rewind(p, known.get(p, to), to)}
+            {
+                p.topic
+                for p, to in resumed.items()
+                # In a topic that has lost its end, the same offsets may have other records.
+                if state.is_rewind(p, known.get(p, to), to) and known[p] <= state.bounds[p].high
+            }
         ),
-        uncertain=sorted({p.topic for p, to in resumed.items() if _may_be_processed(p, to, state)}),
-        skipped=sorted({p.topic for p, to in resumed.items() if to > known.get(p, to)}),
+        uncertain={
+            p: range(to, state.bounds[p].high)
+            for p, to in resumed.items()
+            if may_be_processed(p, to, state)
+        },
+        skipped=_find_skipped_offsets(moves, known, request, state),
+        known=known,
+        accepted=request.accepted,
         table_records=[
             *iter_stored_tables_records(
                 state.metadata, empties_tables=request.tables is TableResetMode.EMPTIED
@@ -205,7 +237,23 @@ def plan_reset(
     )
 
 
-def _may_be_processed(partition: Partition, offset: int, state: StoppedAppState) -> bool:
+def _find_skipped_offsets(
+    moves: Sequence[CommittedOffsetChange],
+    known: Mapping[Partition, int],
+    request: ResetRequest,
+    state: StoppedAppState,
+) -> dict[Partition, range]:
+    """``--to latest`` states the gap, and so does an ``--offset`` just after expired input."""
+    if request.tables is TableResetMode.EMPTIED or request.start_at is ResetStartPosition.LATEST:
+        return {}
+    return {
+        p: range(known[p], to)
+        for p, _, to in moves
+        if to > known.get(p, to) and request.offsets.get(p) != state.bounds[p].low
+    }
+
+
+def may_be_processed(partition: Partition, offset: int, state: StoppedAppState) -> bool:
     """Return whether a killed worker may have passed ``offset`` in a commit that is now gone."""
     backup = state.kept.get(partition)
     return (
@@ -231,21 +279,37 @@ def _discard_rewound_offsets(state: StoppedAppState) -> StoppedAppState:
 
 
 def _find_duplicated_outputs(
-    moves: Sequence[CommittedOffsetChange], known: Mapping[Partition, int], state: StoppedAppState
+    moves: Sequence[CommittedOffsetChange],
+    known: Mapping[Partition, int],
+    request: ResetRequest,
+    state: StoppedAppState,
 ) -> DuplicatedOutputs:
     """Return the topics and sinks that would receive results twice after the reset.
 
     ``known`` has each partition's offset before the reset.
     """
     topology = state.topology
-    if topology is None:
+    if topology is None or state.is_standby:  # The output of a standby is discarded.
         return DuplicatedOutputs()
-    earlier = [f"topic:{p.topic}" for p, _, to in moves if state.is_rewind(p, known.get(p, 0), to)]
+    has_lost_offsets = not (known or state.made_again) and any(e.offsets for e in state.changelogs)
+    if has_lost_offsets and request.tables is TableResetMode.EMPTIED:
+        known = {partition: bounds.high for partition, bounds in state.bounds.items()}
+    rewound = {
+        p.topic
+        for p, _, to in moves
+        if state.is_rewind(p, known.get(p, 0), to) or may_be_processed(p, to, state)
+    }
     edges = [edge for edge in topology.edges if edge.kind is not EdgeKind.LOGS]
-    reprocessed = find_reachable_nodes(earlier, edges)
-    written = {edge.end for edge in edges if edge.start in reprocessed}
-    topics = [e.name for e in topology.topics if not e.is_own and f"topic:{e.name}" in written]
     unread = {p.topic for p, _, after in moves if after < state.bounds[p].high}
+
+    def find_written(inputs: Iterable[str]) -> set[str]:
+        reached = find_reachable_nodes([f"topic:{each}" for each in inputs], edges)
+        return {edge.end for edge in edges if edge.start in reached}
+
+    written = find_written(rewound)
+    if request.recomputes_everything:  # An earlier reset may have rewound the writer's input.
+        written |= find_written(unread) & {f"topic:{each}" for each in rewound}
+    topics = [e.name for e in topology.topics if not e.is_own and f"topic:{e.name}" in written]
     readers = Counter(edge.start for edge in edges if edge.kind is EdgeKind.READS)
     # A materialized table ends up the same, however often it gets its records.
     unread -= {each for each in state.followed if readers[f"topic:{each}"] == 1}
@@ -256,20 +320,6 @@ def _find_duplicated_outputs(
         tuple(sorted(topology.read_topics.intersection(topics, unread))),
         tuple(each.called for each in sinks),
     )
-
-
-def describe_repeated_rows(subject: str, sinks: Sequence[SinkNode]) -> Iterator[str]:
-    """Yield what happens in ``sinks`` to the rows that are written again."""
-    if tables := ", ".join(each.called for each in sinks if each.kind != "Kafka"):
-        yield (
-            f"{subject} will be written again to {tables}. Rows with a key replace the existing "
-            "rows; rows without a key are duplicated."
-        )
-    if topics := ", ".join(each.called for each in sinks if each.kind == "Kafka"):
-        yield (
-            f"{subject} will be written again to {topics}. A Kafka sink appends them, so its "
-            "consumers get duplicates, also of records with a key."
-        )
 
 
 def _choose_start_offset(
@@ -454,11 +504,18 @@ def block_reset_if_redrives_duplicate(
     return replace(plan, refusals=[*plan.refusals, reason])
 
 
+def join_refusals(refusals: Sequence[str], harms: Sequence[Harm], accepted: frozenset[str]) -> str:
+    """Return the end of the sentence "X cannot be done", and the harms after it."""
+    return " ".join(
+        [f": {'; '.join(refusals)}." if refusals else ".", *list_refusals(harms, accepted)]
+    )
+
+
 def check_reset_allowed(plan: ResetPlan) -> None:
     """Raise `DataAtRisk` if anything blocks the reset."""
-    if plan.refusals:
+    if plan.list_refusals():
         raise DataAtRisk(
-            f"{plan.app_id} cannot be reset yet, because data could be lost or duplicated: "
-            f"{'; '.join(plan.refusals)}. Nothing was changed. Fix this, and run the command "
-            "again. See 'onceflow docs backfills'."
+            f"{plan.app_id} cannot be reset yet, because data could be lost or duplicated"
+            f"{join_refusals(plan.refusals, plan.harms, plan.accepted)} Nothing was changed. Fix "
+            "this, and run the command again. See 'onceflow docs backfills'."
         )

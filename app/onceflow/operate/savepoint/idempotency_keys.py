@@ -23,7 +23,7 @@ from onceflow.engine.metadata.first_topic_ids import find_first_topic_ids
 from onceflow.engine.metadata.key_ranges import has_any_sharing_owner
 from onceflow.engine.metadata.stored_facts import find_history
 from onceflow.errors import OnceflowError, Unreachable
-from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition, is_same_topic
+from onceflow.ids import EMPTY_TOPIC_SUFFIXES, Partition
 from onceflow.kafka.changelog_reader import ReaderPool, read_to_end
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.limits import ADMIN_S_MAX, TRANSACTION_ROWS_MAX
@@ -63,20 +63,13 @@ async def keep_pending_records(
             await producer.stop(0)
 
 
-def _is_same_topic(plan: RestorePlan, partition: Partition) -> bool:
-    at, topic_id = plan.inputs.get(partition), plan.topic_ids.get(partition.topic)
-    if at is None or topic_id is None or at.saved.partition != partition:
-        return False
-    return plan.is_same_cluster and is_same_topic(topic_id, at.saved.topic_id)
-
-
 def find_topics_with_new_keys(runtime: EngineRuntime, plan: RestorePlan) -> list[str]:
     """Return the topics whose reprocessed records get other idempotency keys than before."""
     pending = {str(each.topic) for each in list_key_orders(runtime.app)}
     kept = {
         partition
         for partition, at in plan.inputs.items()
-        if partition.topic in pending and _is_same_topic(plan, partition)
+        if partition.topic in pending and plan.is_same_topic(partition)
         if plan.state.bounds[partition].low <= (at.saved.end or 0)
     }
     sources = OffsetSource.ANCHOR, OffsetSource.END
@@ -119,7 +112,7 @@ def iter_earlier_offset_rows(
 ) -> Iterator[tuple[list[bytes], list[bytes]]]:
     """Yield the rows for a partition of a table of finished records. This call blocks."""
     [topic] = [str(each.topic) for each in list_key_orders(runtime.app) if each.finished is table]
-    if not _is_same_topic(plan, partition := Partition(topic, number)):
+    if not plan.is_same_topic(partition := Partition(topic, number)):
         return
     first_ids = find_first_topic_ids(plan.state.metadata)
     set_record_id_prefixes(runtime.context, first_ids, {topic: plan.topic_ids[topic]})

@@ -21,6 +21,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
+from onceflow.decisions.harms import list_accepted_harms
 from onceflow.decisions.rescale_plan import RescaleStage
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, STANDALONE_ROLE, UpgradeStage
 from onceflow.engine.clients.rescale_state_storage import (
@@ -46,12 +47,9 @@ from onceflow.operate.repair.changelog_check import add_repairs_to_reset_plan
 from onceflow.operate.replay.finished_records import list_key_orders
 from onceflow.operate.reset.planning import plan_reset
 from onceflow.operate.savepoint.files import Savepoint
-from onceflow.operate.savepoint.idempotency_keys import (
-    find_callbacks_with_new_keys,
-    find_topics_with_new_keys,
-    iter_earlier_offset_rows,
-)
+from onceflow.operate.savepoint.idempotency_keys import iter_earlier_offset_rows
 from onceflow.operate.savepoint.manifest import InputKind
+from onceflow.operate.savepoint.restore_harms import find_stale_tables, iter_restore_harms
 from onceflow.operate.savepoint.restore_matching import (
     describe_restored_tables,
     match_tables_and_topics,
@@ -112,6 +110,9 @@ async def plan_restore(
         await asyncio.to_thread(check_initial_loads, plan, pool)
     plan.refusals[:0] = plan.reset.refusals
     await find_repeated_output(runtime, plan)
+    plan.harms += await asyncio.to_thread(list, iter_restore_harms(runtime, plan))
+    plan.harms += await find_stale_tables(runtime, plan)
+    plan.warnings += list_accepted_harms(plan.harms, request.accepted)
     plan.warnings += [*_iter_state_warnings(runtime, plan), *_iter_effect_warnings(runtime, plan)]
     return plan
 
@@ -156,14 +157,9 @@ def _iter_unfinished_changes(
 
 def _iter_state_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[str]:
     state, topology = plan.state, describe_topology(runtime)
-    declared, deployed = {each.name for each in topology.tables}, state.metadata.get(kinds.MANIFEST)
+    declared = {each.name for each in topology.tables}
     if empty := sorted(declared - {*plan.tables.values()} - plan.foreign_tables):
         yield f"These tables get nothing from the savepoint, and start empty: {', '.join(empty)}."
-    if deployed and (left := sorted(deployed.tables.keys() - declared)):
-        yield (
-            f"The application no longer declares {', '.join(left)}, so their entries are not "
-            "rolled back. Delete their changelog topics before you use these names again."
-        )
     added = (
         topology.read_topics
         - {e.name for e in topology.topics if e.is_own}
@@ -174,9 +170,6 @@ def _iter_state_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[
             f"The savepoint has no offsets for {', '.join(sorted(added))}, which count as new "
             "input."
         )
-    read = {p.topic for p, at in plan.inputs.items() if at.offset < state.bounds[p].high}
-    if compacted := sorted(read & state.compacted - state.followed):
-        yield f"Compaction may have removed records since the cut from {', '.join(compacted)}."
     known = state.metadata.scan(kinds.TOPIC)
     if not plan.is_same_cluster or any(
         not is_same_topic(known[name].topic_id, plan.topic_ids.get(name, "missing"))
@@ -188,18 +181,7 @@ def _iter_state_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[
 
 
 def _iter_effect_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[str]:
-    yield from iter_output_warnings(plan)
-    if moved := find_topics_with_new_keys(runtime, plan):
-        yield (
-            f"The records of {', '.join(moved)} get new idempotency keys. A service cannot "
-            "recognize those that it has received since the cut."
-        )
-    if tables := find_callbacks_with_new_keys(runtime, plan):
-        yield (
-            f"The windows and timers of {', '.join(tables)} get new idempotency keys. A service "
-            "cannot recognize the calls that it has received since the cut. To keep the keys, "
-            "restore under an application id that has never run."
-        )
+    yield from iter_output_warnings(runtime, plan)
     sinks = [e.called for e in describe_topology(runtime).sinks if e.delivery == "two_phase"]
     if sinks and not plan.is_same_cluster:
         yield (

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
 from onceflow.engine.runtime.topology_description import EdgeKind, describe_topology
 from onceflow.errors import ConfigError
-from onceflow.ids import Offset, Partition, is_same_topic
+from onceflow.ids import Offset, Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import ReaderPool
 from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition
+from onceflow.operate.reset.record_search import RecordSearch
 from onceflow.operate.savepoint.anchors import (
     Anchor,
     hash_records,
@@ -75,11 +76,6 @@ class StartOffsetChooser:
                 plan.inputs[partition] = RestoredInput(at, *found)
         return ResetRequest(offsets={**starts, **request.offsets}, at_end=request.at_end)
 
-    def _is_same_topic(self, partition: Partition, saved: SavedInput) -> bool:
-        topic_id = self.plan.topic_ids.get(partition.topic)
-        is_same_place = self.plan.is_same_cluster and partition == saved.partition
-        return is_same_place and topic_id is not None and is_same_topic(topic_id, saved.topic_id)
-
     async def _choose_in_input(
         self, partition: Partition, saved: SavedInput | None
     ) -> tuple[int, OffsetSource]:
@@ -88,7 +84,7 @@ class StartOffsetChooser:
             return request.offsets.get(partition, bounds.high), OffsetSource.OPTION
         if saved is None or saved.offset is None:
             return await self._choose_by_time(partition), OffsetSource.OPTION
-        is_same = self._is_same_topic(partition, saved)
+        is_same = self.plan.is_same_topic(partition, saved)
         # A materialized table must not miss a change, wherever the other input starts.
         if request.start_at and not (is_same and partition.topic in self.plan.state.followed):
             return await self._choose_by_time(partition), OffsetSource.OPTION
@@ -160,9 +156,9 @@ class StartOffsetChooser:
     async def _choose_in_loop(
         self, partition: Partition, saved: SavedInput | None
     ) -> tuple[int, OffsetSource]:
-        """Nothing tells the application's records in a user's topic from other producers'."""
+        """Only a sort key tells the application's records in a user's topic from others."""
         plan, (low, high, _) = self.plan, self.plan.state.bounds[partition]
-        is_same = saved is not None and self._is_same_topic(partition, saved)
+        is_same = saved is not None and self.plan.is_same_topic(partition, saved)
         if is_same and plan.is_beside_original and partition.number == 0:
             await self._check_original_is_stopped(partition.topic)
         if partition in plan.request.offsets:
@@ -173,9 +169,7 @@ class StartOffsetChooser:
             if saved and is_same and saved.offset is not None and _find_first_needed(saved) >= low:
                 return saved.offset, OffsetSource.SAVEPOINT
         elif partition.topic not in plan.request.at_end and not (
-            low <= since <= high
-            and any(each.startswith(RESTORE_GUARD) for each in plan.state.guards)
-            and not await self._has_records(partition, since, saved)
+            low <= since <= high and await self._will_be_written_again(partition, since, saved)
         ):
             plan.refuse(
                 f"the application both writes and reads {partition.topic}, which has received "
@@ -184,6 +178,22 @@ class StartOffsetChooser:
                 "choose with --offset"
             )
         return high, OffsetSource.END
+
+    async def _will_be_written_again(
+        self, partition: Partition, start: int, saved: SavedInput | None
+    ) -> bool:
+        """Return whether all records from ``start`` on are results, or an earlier run's copies."""
+        plan = self.plan
+        is_unfinished = any(each.startswith(RESTORE_GUARD) for each in plan.state.guards)
+        if is_unfinished and not await self._has_records(partition, start, saved):
+            return True
+        inputs = [each.partition for each in plan.savepoint.manifest.inputs]
+        sources = [
+            e for e in inputs if plan.topics.get(e.topic, partition.topic) != partition.topic
+        ]
+        offsets = range(start, plan.state.bounds[partition].high)
+        search = RecordSearch(self.runtime.clients.config)
+        return await asyncio.to_thread(search.has_only_results, partition, offsets, sources)
 
     async def _has_records(
         self, partition: Partition, start: int, ignored: SavedInput | None

@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.execution.topic_subscription import RESTORE_HEADER
-from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
+from onceflow.engine.metadata import kinds
+from onceflow.engine.runtime.topology_description import (
+    EdgeKind,
+    TopicRole,
+    describe_topology,
+    find_reachable_nodes,
+)
 from onceflow.ids import Partition, is_same_topic
 from onceflow.operate.progress_reporting import pluralize
-from onceflow.operate.reset.planning import describe_repeated_rows
+from onceflow.operate.reset.planning import may_be_processed
+from onceflow.operate.reset.record_search import RecordSearch
+from onceflow.operate.reset.repeated_effects import iter_upsert_notices
 from onceflow.operate.savepoint.restore_plan import OffsetSource, RestorePlan, SupersededRange
 from onceflow.output_name_suffix import has_name_suffix
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
+
+REPEATED_ROWS: Final = "The rows since the cut"
 
 
 async def find_repeated_output(runtime: EngineRuntime, plan: RestorePlan) -> None:
@@ -23,7 +34,12 @@ async def find_repeated_output(runtime: EngineRuntime, plan: RestorePlan) -> Non
         return  # The copy has its own outputs, which are empty.
     topology, admin = describe_topology(runtime), runtime.clients.admin
     names = [e.name for e in topology.topics if TopicRole.OUTPUT in e.roles and not e.is_own]
-    plan.repeated_sinks = [*topology.sinks]
+    search = RecordSearch(runtime.clients.config)
+    topics = await asyncio.to_thread(set, _iter_reprocessed_topics(search, plan))
+    starts = [*(f"topic:{each}" for each in topics), *_iter_repeated_callbacks(runtime, plan)]
+    edges = [each for each in topology.edges if each.kind is not EdgeKind.LOGS]
+    plan.repeated_nodes = find_reachable_nodes(starts, edges)
+    plan.repeated_sinks = [e for e in topology.sinks if f"sink:{e.name}" in plan.repeated_nodes]
     if not plan.is_same_cluster:
         plan.repeated_topics = dict.fromkeys(names)
         return
@@ -47,6 +63,45 @@ async def find_repeated_output(runtime: EngineRuntime, plan: RestorePlan) -> Non
                 plan.superseded.append(found)
 
 
+def _iter_reprocessed_topics(search: RecordSearch, plan: RestorePlan) -> Iterator[str]:
+    """Yield the topics with records that may have been processed, and will be again."""
+    for partition, _, start in plan.reset.moves:
+        at, end = plan.inputs.get(partition), _find_processed_end(plan, partition)
+        if at is None or at.source is not OffsetSource.END:
+            is_repeated = start < 0 or search.has_records(partition, range(start, end))
+        elif plan.is_same_topic(partition):
+            is_repeated = end > ((at.saved.offset if at.appended_count else at.saved.end) or 0)
+        else:
+            is_repeated = at.appended_count > 0
+        if is_repeated:
+            yield partition.topic
+
+
+def _find_processed_end(plan: RestorePlan, partition: Partition) -> int:
+    """Return the offset from which the saved application has certainly not processed a record."""
+    high, is_new = plan.state.bounds[partition].high, partition not in plan.inputs
+    ends = [0 if is_new else high]
+    if plan.is_same_app_id and (is_new or plan.is_same_topic(partition)):
+        known = plan.reset.known.get(partition)
+        if known is not None:
+            ends = [high if may_be_processed(partition, known, plan.state) else known]
+    elif plan.is_same_topic(partition):
+        backup = plan.original.get(kinds.POSITION, partition)
+        if backup is not None and backup.is_last:
+            ends = [backup.offset, plan.reset.known.get(partition, 0)]
+    return max(ends)
+
+
+def _iter_repeated_callbacks(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[str]:
+    """Yield the tables whose saved windows and timers may have fired without further input."""
+    committed = plan.state.committed
+    if all(committed[p].metadata == at.saved.marker for p, at in plan.inputs.items()):
+        return
+    filled = {new for old, new in plan.tables.items() if plan.savepoint.manifest.tables[old].rows}
+    closing = {e.name for e in runtime.state_registry.list_tables() if e.closes_windows()}
+    yield from (f"table:{name}" for name in filled & closing)
+
+
 def _resumes_at_cut(plan: RestorePlan) -> bool:
     """Return whether exactly the input since the cut is processed again."""
     return all(
@@ -56,7 +111,7 @@ def _resumes_at_cut(plan: RestorePlan) -> bool:
     )
 
 
-def iter_output_warnings(plan: RestorePlan) -> Iterator[str]:
+def iter_output_warnings(runtime: EngineRuntime, plan: RestorePlan) -> Iterator[str]:
     if plan.repeated_topics:
         names = [
             name if count is None else f"{name} (up to {pluralize(count, 'record')})"
@@ -87,9 +142,4 @@ def iter_output_warnings(plan: RestorePlan) -> Iterator[str]:
             "again, because the application had not processed them. Other consumers must discard "
             f"the records with the header {RESTORE_HEADER}."
         )
-    yield from describe_repeated_rows("The rows since the cut", plan.repeated_sinks)
-    if plan.repeated_sinks and any(at.appended_count for at in plan.inputs.values()):
-        yield (
-            "Records were in flight at the cut, so no offset separates the rows that are written "
-            "again from the others. Remove duplicates by an id from the record."
-        )
+    yield from iter_upsert_notices(runtime, REPEATED_ROWS, plan.repeated_sinks)

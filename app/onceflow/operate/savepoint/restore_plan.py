@@ -7,12 +7,13 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.decisions.harms import Harm, list_refusals
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.runtime.topology_description import SinkNode
 from onceflow.errors import DataAtRisk
-from onceflow.ids import Partition
+from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
-from onceflow.operate.reset.planning import ResetPlan, ResetStartPosition
+from onceflow.operate.reset.planning import ResetPlan, ResetStartPosition, join_refusals
 from onceflow.operate.savepoint.files import Savepoint
 from onceflow.operate.savepoint.manifest import InputKind, SavedInput
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -28,6 +29,7 @@ class RestoreRequest:
         drop: The savepoint's tables, joins and topics to leave out.
         renamed: Maps the names of tables, joins, agents and topics to those in the savepoint.
         skips_replayed: Whether the agents skip the copies that ``dlq replay`` has written.
+        accepted: The names of the harms that the user accepts.
     """
 
     start_at: ResetStartPosition | None = None
@@ -37,6 +39,7 @@ class RestoreRequest:
     drop: frozenset[str] = frozenset()
     renamed: Mapping[str, str] = field(default_factory=dict[str, str])
     skips_replayed: bool = False
+    accepted: frozenset[str] = frozenset()
 
 
 class OffsetSource(StrEnum):
@@ -88,6 +91,7 @@ class RestorePlan:
         topic_ids: The ids of those that exist.
         repeated_topics: The output topics that get results again, each with the number of offsets
             that it has gained since the cut, if that is known.
+        repeated_nodes: The nodes of the topology that get records again.
         withdrawn_receipts: The tombstones that let dead letters be replayed again.
         original: The present metadata of the saved application, if the restore is beside it.
         state: The application before the restore. Missing partitions appear as empty ones.
@@ -99,6 +103,7 @@ class RestorePlan:
     request: RestoreRequest
     is_same_cluster: bool
     refusals: list[str] = field(default_factory=list[str])
+    harms: list[Harm] = field(default_factory=list[Harm])
     warnings: list[str] = field(default_factory=list[str])
     tables: dict[str, str] = field(default_factory=dict[str, str])
     topics: dict[str, str] = field(default_factory=dict[str, str])
@@ -108,6 +113,7 @@ class RestorePlan:
     topic_ids: dict[str, str] = field(default_factory=dict[str, str])
     inputs: dict[Partition, RestoredInput] = field(default_factory=dict[Partition, RestoredInput])
     repeated_topics: dict[str, int | None] = field(default_factory=dict[str, int | None])
+    repeated_nodes: frozenset[str] = frozenset()
     repeated_sinks: list[SinkNode] = field(default_factory=list[SinkNode])
     superseded: list[SupersededRange] = field(default_factory=list[SupersededRange])
     withdrawn_receipts: list[OutgoingRecord] = field(default_factory=list[OutgoingRecord])
@@ -133,6 +139,19 @@ class RestorePlan:
         saved = self.inputs[partition].saved
         return saved.kind is InputKind.LOOP and saved.partition == partition
 
+    def is_same_topic(self, partition: Partition, saved: SavedInput | None = None) -> bool:
+        """Return whether a partition is the very one that was saved, by default as its input."""
+        if saved is None and partition in self.inputs:
+            saved = self.inputs[partition].saved
+        topic_id = self.topic_ids.get(partition.topic)
+        if saved is None or topic_id is None or saved.partition != partition:
+            return False
+        return self.is_same_cluster and is_same_topic(topic_id, saved.topic_id)
+
+    def list_refusals(self) -> list[str]:
+        """Return all that blocks the restore, including the harms that are not accepted."""
+        return [*self.refusals, *list_refusals(self.harms, self.request.accepted)]
+
     def refuse(self, reason: str) -> None:
         if reason not in self.refusals:
             self.refusals.append(reason)
@@ -140,8 +159,9 @@ class RestorePlan:
 
 def check_restore_allowed(plan: RestorePlan) -> None:
     """Raise `DataAtRisk` if anything blocks the restore."""
-    if plan.refusals:
+    if plan.list_refusals():
         raise DataAtRisk(
-            f"{plan.app_id} cannot be restored from {plan.savepoint.location}: "
-            f"{'; '.join(plan.refusals)}. Nothing was changed. See 'onceflow docs savepoints'."
+            f"{plan.app_id} cannot be restored from {plan.savepoint.location}"
+            f"{join_refusals(plan.refusals, plan.harms, plan.request.accepted)} Nothing was "
+            "changed. See 'onceflow docs savepoints'."
         )

@@ -14,6 +14,7 @@ from dataclasses import replace
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.harms import Harm, HarmName
 from onceflow.decisions.rescale_plan import RescaledTopic
 from onceflow.engine.clients.rescale_state_storage import decode_rescale_state
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
@@ -270,10 +271,11 @@ def _judge_copies(
     original = plan.savepoint.manifest.app_id
     if not plan.is_same_app_id:
         if count := total["failed before"] + max(0, total["forwarded"] - total["misrouted"]):
-            plan.warnings.append(
-                f"{plan.app_id} will lack {pluralize(count, 'record')} from before the cut, which "
+            text = (
+                f"{plan.app_id} would lack {pluralize(count, 'record')} from before the cut, which "
                 f"were replayed or forwarded only to {original}. A later savepoint includes them."
             )
+            plan.harms.append(Harm(HarmName.SKIPPED_INPUT, text))
         return []
     if total["forwarded after"] or (total["forwarded"] and total["misrouted"]):
         plan.refuse(

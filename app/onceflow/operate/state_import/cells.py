@@ -32,11 +32,9 @@ class AmbiguousCell:
 
     Attributes:
         readings: The cell's values, by the option that selects each. The first is the usual one.
-        has_default: Whether the first is that of plain CSV, and applies with a warning.
     """
 
     readings: Mapping[str, Any]
-    has_default: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -136,7 +136,6 @@ class CsvRows:
         dialects = self._find_dialects()
         options = [f"--dialect {each}" for each in dialects]
         readers = [self._read_cells(*each) for each in dialects.items()]
-        is_plain = "csv" in dialects and not any(each.has_null for each in dialects.values())
         for rows in zip_longest(*readers):
             number, cells = next(filter(None, rows))
             if len(rows) > 1 and rows.count(rows[0]) < len(rows):
@@ -145,7 +144,7 @@ class CsvRows:
                         number, f"the rows depend on the dialect; add {' or '.join(options)}"
                     )
                 columns = zip(*(each[1] for each in rows), strict=False)
-                cells = [_combine(options, each, has_default=is_plain) for each in columns]
+                cells = [_combine(options, each) for each in columns]
             row = dict(zip(self._names, cells, strict=False))
             row.pop("", None)  # such as the index that pandas writes
             yield number, row
@@ -253,10 +252,10 @@ class CsvRows:
         if self._null is not None:
             return LiteralText(text)
         readings = {f"--null '{QUOTED_EMPTY}'": text, "--null ''": LiteralText(text)}
-        return AmbiguousCell(readings, has_default=True)
+        return AmbiguousCell(readings)
 
 
-def _combine(options: Sequence[str], cells: Sequence[Any], *, has_default: bool) -> Any:
+def _combine(options: Sequence[str], cells: Sequence[Any]) -> Any:
     if cells.count(cells[0]) == len(cells):
         return cells[0]
-    return AmbiguousCell(dict(zip(options, cells, strict=True)), has_default)
+    return AmbiguousCell(dict(zip(options, cells, strict=True)))

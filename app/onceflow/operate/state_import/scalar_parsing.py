@@ -10,7 +10,7 @@ import base64
 import math
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from typing import Any, Final, Literal, NoReturn
@@ -61,11 +61,7 @@ _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class CellFormat:
-    """The user's answers for cells that are ambiguous; None where there is no answer.
-
-    Attributes:
-        doubts: Collects the first cell for which each option would have changed the default.
-    """
+    """The user's answers for cells that are ambiguous; None where there is no answer."""
 
     decimal_separator: Literal[".", ","] | None = None
     date_format: str | None = None
@@ -73,7 +69,6 @@ class CellFormat:
     null: str | None = None
     spaces: Literal["trim", "keep"] | None = None
     bytes_format: BytesFormat | None = None
-    doubts: dict[str, str] = field(default_factory=dict[str, str])
 
 
 class OptionNeededError(ValueError):
@@ -160,10 +155,7 @@ class ScalarParser:
         name = next((n for n, each in _ENCODED_BYTES.items() if each.fullmatch(text)), None)
         if (name and not is_bytea) or (text and is_bytea != self._is_bytea):
             advice = f"add --bytes {name or 'hex, --bytes escaped'} or --bytes text"
-            if self._is_bytea:
-                reject(text, f"may be text or encoded bytes; {advice}", OptionNeededError)
-            doubt = f"{text!r:.80} is imported as text, but may be encoded bytes; {advice}"
-            self._form.doubts.setdefault("--bytes", doubt)
+            reject(text, f"may be text or encoded bytes; {advice}", OptionNeededError)
         return "hex" if self._is_bytea else "text"
 
     def _parse_integer(self, cell: Any) -> int:

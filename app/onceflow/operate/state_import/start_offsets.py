@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
+from onceflow.decisions.harms import Harm, HarmName
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import (
@@ -24,7 +25,7 @@ from onceflow.ids import Partition
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.replay.finished_records import list_key_orders
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest, ResetStartPosition, plan_reset
-from onceflow.operate.state_import.position_warnings import find_busy_at, find_newer_than_file
+from onceflow.operate.state_import.position_checks import find_busy_at, find_newer_than_file
 from onceflow.operate.stopped_app.guards import IMPORT_GUARD, strip_offset_guard
 from onceflow.operate.stopped_app.lockout_plan import TableResetMode
 from onceflow.operate.stopped_app.state import StoppedAppState
@@ -104,24 +105,26 @@ class StartPlanner:
         # Unlike a reset, an import must not make workers accept topics that have changed.
         return replace(plan, guard=guard, refusals=refusals, stays=stays, known_topics=frozenset())
 
-    async def list_warnings(self, plan: ResetPlan, written_ms: int | None) -> list[str]:
+    async def find_harms(self, plan: ResetPlan, written_ms: int | None) -> list[Harm]:
         """Return the signs of a wrong offset. ``written_ms`` is when the file was last changed."""
-        admin, end, warnings = self._runtime.clients.admin, self._end, list[str]()
+        admin, end, harms = self._runtime.clients.admin, self._end, list[Harm]()
         starts = {
             p: at for p, _, at in plan.moves if p in self._feeds and not self._is_internal(p.topic)
         }
         if written_ms and (newer := await find_newer_than_file(admin, starts, written_ms)):
-            warnings.append(
+            text = (
                 f"{_format(newer)} would continue after records that are newer than the file, so "
                 f"{self._table} would lack them. Check --to and --offset, or use a newer export."
             )
+            harms.append(Harm(HarmName.SKIPPED_INPUT, text))
         timed = starts.keys() - end.offsets.keys()
         if end.time_ms and (busy := await find_busy_at(admin, timed, end.time_ms)):
-            warnings.append(
+            text = (
                 f"{_format(busy)} received records within seconds of --to. Those that were on "
                 "their way to the database would be lost or count twice. Use --offset with offsets "
                 "that the database has stored, or pause the producers for the export."
             )
+            harms.append(Harm(HarmName.INEXACT_START, text))
         skipped = {p.topic for p, at in starts.items() if at > self._get_position(p)}
         reached = find_reachable_nodes([f"topic:{each}" for each in skipped], self._edges)
         own = {each.finished.name for each in list_key_orders(self._runtime.app)} | {self._table}
@@ -130,12 +133,13 @@ class StartPlanner:
             for each in self._state.changelogs
             if f"table:{each.table}" in reached and not each.offsets and each.table not in own
         ]:
-            warnings.append(
+            text = (
                 f"All agents skip the earlier records of {', '.join(sorted(skipped))}, so these "
-                f"tables will lack them too: {', '.join(empty)}. Import them from the same point "
-                "before you start the workers."
+                f"tables would lack them too: {', '.join(empty)}. Accept this if you import them "
+                "from the same point before you start the workers."
             )
-        return warnings
+            harms.append(Harm(HarmName.UNFILLED_TABLES, text))
+        return harms
 
     def _is_internal(self, topic: str) -> bool:
         return topic in self._state.between or topic.endswith(REPARTITION_SUFFIX)

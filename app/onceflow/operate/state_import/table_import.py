@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from onceflow.decisions.harms import list_accepted_harms
 from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.context.worker_context import wall_ms
@@ -30,7 +31,7 @@ from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, Outgoing
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.progress_reporting import PrintLine, pluralize, throttle_lines
 from onceflow.operate.repair.changelog_check import survey_changelogs
-from onceflow.operate.reset.planning import ResetPlan
+from onceflow.operate.reset.planning import ResetPlan, join_refusals
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.operate.state.changelog_writer import ChangelogRowWriter
 from onceflow.operate.state.scratch_store import ScratchRows, ScratchStore
@@ -77,6 +78,7 @@ class ImportRequest:
     placement: PlacementOptions = field(default_factory=PlacementOptions)
     existing: ExistingEntries = ExistingEntries.REFUSE
     end: ExportEnd = field(default_factory=ExportEnd)
+    accepted: frozenset[str] = frozenset()
 
 
 class TableImport:
@@ -138,7 +140,6 @@ class TableImport:
             self.staged = StagedEntries(self._scratch, codec, file, self._count)
             key = self._stage_file(file, build)
         build.check_types_were_used()
-        self.warnings += [f"{each}." for each in request.cells.doubts.values()]
         check_key_types_match(request.table, key, [each for _, each in staying])
         report = throttle_lines(self._report)
         for step, _ in enumerate(self.staged.compare(stored, request.existing)):
@@ -156,7 +157,9 @@ class TableImport:
         is_correction = request.existing is ExistingEntries.MERGE and request.end == ExportEnd()
         written_ms = None if is_correction else int(request.file.path.stat().st_mtime * 1000)
         planner = self._create_planner(state)
-        self.warnings += asyncio.run(planner.list_warnings(self.plan, written_ms))
+        harms = asyncio.run(planner.find_harms(self.plan, written_ms))
+        self.plan = replace(self.plan, harms=harms, accepted=request.accepted)
+        self.warnings += list_accepted_harms(harms, request.accepted)
 
     async def _check_application(self) -> None:
         app, runtime, state, topic = self._app, self._runtime, self._state, self._rows.topic
@@ -257,10 +260,12 @@ class TableImport:
 
     def check_allowed(self) -> None:
         """Raise `DataAtRisk` if anything blocks the import."""
-        if self.plan.refusals:
+        plan = self.plan
+        if plan.list_refusals():
             raise DataAtRisk(
-                f"{self._table.name} cannot be imported yet: {'; '.join(self.plan.refusals)}. "
-                "Nothing was changed. See 'onceflow docs state-import'."
+                f"{self._table.name} cannot be imported yet"
+                f"{join_refusals(plan.refusals, plan.harms, plan.accepted)} Nothing was changed. "
+                "See 'onceflow docs state-import'."
             )
 
     def execute(self) -> None:

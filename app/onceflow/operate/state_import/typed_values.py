@@ -197,7 +197,7 @@ class ValueBuilder:
 
         def convert(cell: Any) -> Any:
             if cell.__class__ is AmbiguousCell:
-                return _convert_readings(convert, cell, column, self._form.doubts)
+                return _convert_readings(convert, cell, column)
             if cell.__class__ is UnreadableCell:
                 raise ValueError(cell.cause)
             if cell.__class__ is LiteralText:
@@ -263,9 +263,7 @@ class ValueBuilder:
         return built if cls is Sequence else cast("Any", cls)(built)
 
 
-def _convert_readings(
-    convert: Converter, cell: AmbiguousCell, column: str, doubts: dict[str, str]
-) -> Any:
+def _convert_readings(convert: Converter, cell: AmbiguousCell, column: str) -> Any:
     """Return the value on which all readings agree that are valid for the column's type."""
     (usual, first), *others = cell.readings.items()
     try:
@@ -281,13 +279,7 @@ def _convert_readings(
             other = reading
         except ValueError:
             continue
-        if other != value and cell.has_default:
-            doubts.setdefault(
-                option,
-                f"A cell of {column!r} is imported as {value!r:.80}, as with {usual}, but is "
-                f"{other!r:.80} with {option}; add the option that fits the file",
-            )
-        elif other != value:
+        if other != value:
             message = (
                 f"the cell is {value!r:.80} with {usual}, and {other!r:.80} with {option}; add "
                 "one of them"

@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from onceflow.decisions.rescale_plan import RescaleState
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
+from onceflow.engine.metadata.upgrade_records import find_role
 from onceflow.engine.runtime.topology_description import Topology
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import SAFE_BATCH_BYTES
@@ -78,6 +80,11 @@ class StoppedAppState(StoppedApp):
     compacted: frozenset[str] = frozenset()
     rescale: RescaleState | None = None
     batch_bytes: int = SAFE_BATCH_BYTES
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether another version of a blue/green upgrade is the active one."""
+        return find_role(self.metadata).stage in SHADOW_STAGES
 
     def is_rewind(self, partition: Partition, before: int, after: int) -> bool:
         """Return whether moving an offset may make the application read a record again.

@@ -21,12 +21,10 @@ from onceflow.cli.dlq import parse_dead_letter_id as read_letter
 from onceflow.cli.record_formatting import format_json_value
 from onceflow.cli.reset import (
     build_reset_document,
-    format_duplicate_output_warnings,
     parse_partition_offset,
     print_reset_plan,
 )
 from onceflow.cli.shared_options import parse_time_argument
-from onceflow.engine.runtime.topology_description import SinkNode
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
@@ -249,14 +247,6 @@ def test_a_reset_is_printed_readably_and_its_json_is_complete(capsys):
             "sink_labels": ["rows (PostgreSQL shop)"],
         },
     }
-    sink = SinkNode("pg", "PostgreSQL", "outbox", "rows", "PostgreSQL shop")
-    said = " ".join(format_duplicate_output_warnings(plan.again, [sink]))
-    for part in ("sent again", "rows (PostgreSQL shop). Rows with a key", "--at-end totals"):
-        assert part in said
-    kafka = SinkNode("pg", "Kafka", "outbox", "rows", "Kafka")
-    said = " ".join(format_duplicate_output_warnings(plan.again, [kafka]))
-    assert "duplicates, also of records with a key" in said
-    assert "replace" not in said
     print_reset_plan(build_reset_document(plan, {"totals": 7}))
     shown = capsys.readouterr().out
     for word in ("orders[0]", "totals", "7", "data/v1/onceflow", "rows in sinks"):

@@ -7,8 +7,7 @@ from onceflow.decisions.event_time.old_partition_times import OldInput, OldParti
 from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
-from onceflow.operate.rescale_aftermath import iter_cutover_blockers, iter_reset_warnings
-from onceflow.operate.stopped_app.lockout_plan import CommittedOffsetChange
+from onceflow.operate.rescale_aftermath import iter_cutover_blockers
 
 INPUTS = {"in": [OldInput(1, 100, 100), OldInput(1, 900, 900)]}
 RESCALE = RescaleState(
@@ -25,12 +24,3 @@ def test_a_cutover_waits_for_the_highest_old_watermark(watermark_ms, blockers):
     committed = {Partition("in", 2): OffsetAndMetadata(5, marker.encode())}
     assert len([*iter_cutover_blockers(RESCALE, committed)]) == blockers
     assert [*iter_cutover_blockers(None, committed)] == []
-
-
-@pytest.mark.parametrize(
-    ("topic", "before", "after", "warnings"),
-    [("in", 5, 0, 1), ("in", -20, 0, 1), ("in", -20, -20, 0), ("in", 5, 9, 0), ("other", 5, 0, 0)],
-)
-def test_a_reset_warns_if_it_rewinds_a_rescaled_topic(topic, before, after, warnings):
-    moves = [CommittedOffsetChange(Partition(topic, 0), before, after)]
-    assert len([*iter_reset_warnings(RESCALE, moves)]) == warnings

@@ -145,8 +145,8 @@ def test_the_bytes_of_duckdb_and_pandas_need_an_option(read, tmp_path):
     data = bytes(range(256))
     run_duckdb(f"COPY (SELECT 'a' id, ? v) TO '{tmp_path}/x' (FORMAT csv)", [data])
     for text in ((tmp_path / "x").read_text(), pd.DataFrame({"id": ["a"], "v": [data]}).to_csv()):
-        read(text, bytes, doubts=(doubts := {}))
-        assert "--bytes escaped" in doubts["--bytes"]
+        with pytest.raises((ConfigError, ValueError), match="--bytes escaped"):
+            read(text, bytes)
         assert read(text, bytes, bytes_format="escaped") == {"a": data}
 
 
@@ -166,23 +166,21 @@ def test_a_file_with_two_readings_is_not_guessed(read, text, kind, cause):
 
 
 @pytest.mark.parametrize(
-    ("text", "kind", "value", "option"),
+    ("text", "kind", "option"),
     [
-        ('id\tv\na\t"VIP"\n', str, "VIP", "--dialect text"),
-        ('id,v\na,"\\\\x,y"\n', str, "\\\\x,y", "--dialect spark"),
-        ("id,v\na,C:\\temp\n", str, "C:\\temp", "--dialect text"),
-        ("id,v\na,x\\ny\n", str, "x\\ny", "--dialect text"),
-        ('id,v\n"a",""\n', str | None, None, "--null ''"),
-        ("id,v\na,0x00FF\n", bytes, b"0x00FF", "--bytes hex"),
-        ("id,v\na,[00 FF]\n", bytes, b"[00 FF]", "--bytes hex"),
-        ("id,v\na,\\000\\377\n", bytes, b"\\000\\377", "--bytes escaped"),
+        ('id\tv\na\t"VIP"\n', str, "--dialect text"),
+        ('id,v\na,"\\\\x,y"\n', str, "--dialect spark"),
+        ("id,v\na,C:\\temp\n", str, "--dialect text"),
+        ("id,v\na,x\\ny\n", str, "--dialect text"),
+        ('id,v\n"a",""\n', str | None, "--null ''"),
+        ("id,v\na,0x00FF\n", bytes, "--bytes hex"),
+        ("id,v\na,[00 FF]\n", bytes, "--bytes hex"),
+        ("id,v\na,\\000\\377\n", bytes, "--bytes escaped"),
     ],
 )
-def test_plain_csv_with_a_second_reading_is_imported_with_a_warning(
-    read, text, kind, value, option
-):
-    assert read(text, kind, doubts=(doubts := {})) == {"a": value}
-    assert option in " ".join(doubts.values())
+def test_plain_csv_with_a_second_reading_needs_an_option(read, text, kind, option):
+    with pytest.raises((ConfigError, ValueError), match=option):
+        read(text, kind)
 
 
 def test_readings_that_give_the_same_entries_need_no_option(read):

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.cli.reset import _iter_kept_table_warnings
 from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     OffsetBackupRecord,
@@ -224,25 +223,24 @@ def test_a_plan_names_the_topics_that_kept_tables_would_get_twice(start, tables,
     assert plan_reset("shop", request, standing()).applied_twice == []
 
 
-def find_kept_table_warnings(request, **facts):
+def plan_with_kept_tables(request, **facts):
     state = standing(changelogs=[ChangelogInfo("totals", "shop-totals-changelog", [], 3)], **facts)
     request = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT, **request)
-    return [*_iter_kept_table_warnings(plan_reset("shop", request, state), is_dry_run=True)]
+    return plan_reset("shop", request, state)
 
 
 @pytest.mark.parametrize("start", [{"at_end": frozenset({"orders"})}, {"offsets": {MORE: 7}}])
-def test_a_reset_warns_if_kept_tables_miss_the_records_before_the_end(start):
-    [warning] = find_kept_table_warnings(start, kept=kept(MORE, 3))
-    assert "skips offsets of orders" in warning
+def test_a_plan_finds_that_kept_tables_miss_the_records_before_the_end(start):
+    assert plan_with_kept_tables(start, kept=kept(MORE, 3)).skipped[MORE] == range(3, 7)
 
 
 @pytest.mark.parametrize(
     ("offset", "is_last", "count"), [(3, False, 1), (3, True, 0), (7, False, 0)]
 )
-def test_a_reset_warns_if_kept_tables_may_be_ahead_of_the_offset_backup(offset, is_last, count):
+def test_a_plan_finds_that_kept_tables_may_be_ahead_of_the_offset_backup(offset, is_last, count):
     backup = OffsetBackupRecord("id", offset, marker(PartitionReleaseState.HELD), is_last)
-    warnings = find_kept_table_warnings({}, kept={MORE: backup})
-    assert ["its last offsets in orders are gone" in each for each in warnings] == [True] * count
+    uncertain = plan_with_kept_tables({}, kept={MORE: backup}).uncertain
+    assert [*uncertain.values()] == [range(3, 7)] * count
 
 
 def test_a_reset_keeps_the_sort_state_in_the_backlog_of_a_rescale():

@@ -1,0 +1,59 @@
+"""The effects outside Kafka that a reset or restore repeats: rows in sinks, and external calls."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Any
+
+from onceflow.decisions.dataflow import AGENT
+from onceflow.decisions.harms import Harm, HarmName
+from onceflow.engine.runtime.topology_description import EdgeKind, SinkNode, describe_topology
+from onceflow.engine.topology.code_hints import may_call
+from onceflow.sinks.row_conversion import identify_upsert_target
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import EngineRuntime
+
+
+def _find_upsert_sinks(runtime: EngineRuntime) -> set[str]:
+    agents: Collection[Any] = runtime.app.agents.values()
+    sinks = (each for agent in agents for each in (*agent.participants, *agent.outbox_sinks))
+    return {each.name for each in sinks if identify_upsert_target(each)}
+
+
+def iter_row_harms(
+    runtime: EngineRuntime, subject: str, sinks: Collection[SinkNode]
+) -> Iterator[Harm]:
+    """Yield a harm if any of ``sinks`` appends the rows that ``subject`` names a second time."""
+    upserts = _find_upsert_sinks(runtime)
+    if names := ", ".join(each.called for each in sinks if each.name not in upserts):
+        yield Harm(
+            HarmName.REPEATED_ROWS,
+            f"{subject} would be appended to {names} a second time. Give an SQL sink key=, so that "
+            "they replace the earlier rows. Otherwise accept this, and remove the earlier rows "
+            "before you start the workers.",
+        )
+
+
+def iter_upsert_notices(
+    runtime: EngineRuntime, subject: str, sinks: Collection[SinkNode]
+) -> Iterator[str]:
+    upserts = _find_upsert_sinks(runtime)
+    if names := ", ".join(each.called for each in sinks if each.name in upserts):
+        yield f"{subject} will be written again to {names}, and replace the rows with their keys."
+
+
+def find_idempotency_key_users(runtime: EngineRuntime) -> set[str]:
+    """Return the topology nodes whose records, windows or timers may be asked for their keys."""
+    code = {name: [*functions] for name, functions in runtime.graph.expected.code.items()}
+    agents: Collection[Any] = runtime.app.agents.values()
+    for agent in agents:
+        ahead = [agent.ahead.function] if agent.ahead else []
+        code.setdefault(AGENT + agent.name, []).extend([agent.fun, *ahead])
+    users = {
+        name
+        for name, functions in code.items()
+        if any(may_call(each, "idempotency_key") for each in functions if each is not None)
+    }
+    edges = describe_topology(runtime).edges
+    return users | {e.start for e in edges if e.kind is EdgeKind.READS and e.end in users}

@@ -1,0 +1,147 @@
+"""Resets and restores refuse each harm until it is accepted, and harmless ones need no option."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+import faust
+
+from onceflow.simulation.sinks import SimulatedDatabase
+from simulation.advice.imports import JAVA, OPENING, export
+from simulation.advice.refusals import RESET
+from simulation.advice.restores import refuse, relay, save
+from simulation.advice.shop import CARDS, balances, follows, topic
+
+KEEP = f"{RESET} --keep-tables --to kept"
+
+
+def list_harms(shop, command):
+    """Run a command that must change nothing, and return the names that its JSON asks for."""
+    error = refuse(shop, f"{command} -o json")
+    document = json.loads(shop.output)
+    assert not document["is_executed"]
+    assert all(each in error for each in document["refusals"])
+    return [each.rpartition("--accept ")[2].rstrip(".") for each in document["refusals"]]
+
+
+def format_offsets(offsets):
+    return " ".join(f"--offset {name}:{number}={at}" for (name, number), at in offsets.items())
+
+
+@follows("To keep the state, use")
+def reset_after_input_has_expired(shop):
+    shop.work()
+    for partition, end in shop.find_ends().items():
+        shop.kafka.delete_records(partition, end)
+    assert list_harms(shop, RESET) == ["lost_input"]
+    assert list_harms(shop, f"{RESET} --accept repeated_rows") == ["lost_input"]
+    shop.run(KEEP)
+    shop.work()
+    shop.run(f"{RESET} --accept lost_input")
+    shop.expected = type(shop.expected)(dict(shop.read("payments")))
+    shop.work()
+    shop.run(RESET)  # The tables no longer include the expired records.
+
+
+@follows()
+def reset_of_imported_entries(shop):
+    shop.run(f"{export(shop, OPENING)} {JAVA}")
+    assert list_harms(shop, RESET) == ["lost_input"]
+
+
+@follows("To resume after them")
+def reset_of_kept_tables_to_other_offsets(shop):
+    shop.work()
+    assert list_harms(shop, f"{KEEP} --offset payments:0=0") == ["repeated_input"]
+    shop.pay()
+    assert list_harms(shop, f"{KEEP} --at-end payments") == ["skipped_input"]
+    shop.run(KEEP)
+    shop.stop(shop.start())
+    assert dict(shop.read("totals")) == shop.expected
+
+
+@follows("If no other producer writes")
+def reset_with_a_topic_between_agents(shop):
+    shop.deploy(partial(relay, is_internal=False))
+    shop.work()
+    assert "will read deposits from the end" in shop.run(RESET)
+    shop.run(RESET)  # The input is rewound already.
+    shop.stop(shop.start())
+    assert dict(shop.read("totals")) == shop.expected
+    foreign = shop.pay("deposits")
+    assert list_harms(shop, RESET) == ["repeated_input"]
+    shop.run(f"{RESET} --at-end deposits")
+    shop.expected -= foreign
+    shop.stop(shop.start())
+    assert dict(shop.read("totals")) == shop.expected
+
+
+def with_ledger(app, ledger):
+    balances(app)
+
+    @app.agent(topic(app, "deposits"), name="post", sink=[ledger.sink("outbox", "ledger")])
+    async def post(stream):
+        async for cents in stream:
+            yield {"cents": cents}
+
+
+@follows()
+def rows_of_a_sink_without_a_key(shop):
+    ledger = SimulatedDatabase(shop.simulation.scheduler)
+    shop.deploy(partial(with_ledger, ledger=ledger))
+    shop.expected -= shop.pay("deposits")
+    shop.stop(shop.start())
+    restore = save(shop)
+    assert list_harms(shop, RESET) == ["repeated_rows"]
+    shop.work()
+    shop.expected -= shop.pay("deposits")
+    shop.run(restore)  # No record since the cut has reached the sink.
+    shop.stop(shop.start())
+    assert list_harms(shop, restore) == ["repeated_rows"]
+    assert len(ledger.rows) == 2 * len(CARDS)
+    assert "Accepted repeated_rows" in shop.run(f"{restore} --accept repeated_rows")
+
+
+@follows("To continue at the cut")
+def savepoint_with_other_offsets(shop):
+    shop.work()
+    restore = save(shop)
+    shop.pay()
+    assert list_harms(shop, f"{restore} --to earliest") == ["repeated_input"]
+    assert list_harms(shop, f"{restore} {format_offsets(shop.find_ends())}") == ["skipped_input"]
+    shop.run(restore)
+    shop.stop(shop.start())
+    assert dict(shop.read("totals")) == shop.expected
+
+
+@follows()
+def savepoint_from_before_a_table(shop):
+    shop.work()
+    restore = save(shop)
+    shop.deploy(lambda app: (balances(app), balances(app, table="saved", inputs=["deposits"])))
+    shop.expected -= shop.pay("deposits")
+    shop.stop(shop.start())
+    shop.deploy(balances)
+    assert list_harms(shop, restore) == ["stale_state"]
+    shop.kafka.delete_topic("shop-saved-changelog")
+    shop.run(restore)
+    shop.work()
+
+
+@follows()
+def calls_behind_a_repartition(shop):
+    def declare(app):
+        @app.agent(app.group_by(topic(app, "payments"), lambda _: "all", name="all"), name="call")
+        async def call(stream):
+            async for _ in stream:
+                faust.current_event().idempotency_key()
+
+    shop.deploy(declare)
+    shop.stop(shop.start())
+    restore = save(shop)
+    shop.pay()
+    shop.run(restore)  # No call was made since the cut.
+    shop.stop(shop.start())
+    assert list_harms(shop, restore) == ["repeated_calls"]
+    assert list_harms(shop, RESET) == ["repeated_calls"]
