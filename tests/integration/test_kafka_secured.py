@@ -246,9 +246,10 @@ def test_a_topic_joins_its_pattern_when_it_may_be_read(place, unique, tmp_path):
     try:
         worker = start(program, place[1], PASSWORD, **environ)
         worker.wait_log("pattern_topic_rejected.*Read ACL")
-        program.wait_values(environ["OUT"], 1)
+        assert worker.wait() == 2, worker.tail()
         grant("topic", french, "READ")
-        assert [value for *_, value in program.wait_values(environ["OUT"], 2)] == [b"1", b"11"]
+        worker = start(program, place[1], PASSWORD, **environ)
+        assert program.wait_values(environ["OUT"], 2)[-1][-1] == b"11"
         rules = AclBindingFilter(
             ResourceType.TOPIC,
             french,

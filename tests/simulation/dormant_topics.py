@@ -293,14 +293,6 @@ def acl_follows(billing):
     billing.expect_all_billed()
 
 
-def acl_never_comes(billing):
-    billing.kafka.set_read_acl("usage-small", is_granted=False)
-    billing.start()
-    billing.stay_live(5)
-    billing.expect_result_within(STALL_S)
-    billing.expect_result_within(SOON_S)
-
-
 def play(request: str) -> str:
     """Run "SCENARIO SOURCE ROUTE NAME=NUMBER ...", and return its failure and unexpected exits."""
     name, source, route, *words = request.split()

@@ -21,7 +21,6 @@ REGULAR = (
     "load_beside_live_input list direct partitions=2",
     "new_topics pattern direct",
     "acl_follows pattern group_by",
-    "acl_never_comes pattern direct",
 )
 OTHERS = (
     *(f"{name} separate {route}" for name in ("dormant", "empty") for route in ROUTES),
@@ -40,7 +39,6 @@ OTHERS = (
     "files_beside_live_input list direct partitions=2",
     "files_beside_live_input list group_by partitions=2",
     "acl_follows pattern direct",
-    "acl_never_comes pattern group_by",
 )
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from functools import partial
 
 import faust
 import pytest
 
+import onceflow
 from onceflow.ids import PATTERN_SUFFIX
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
@@ -23,6 +25,8 @@ RESET = "reset MODULE:APP --execute --accept lost_input"
 SCENARIOS = {}
 JOIN_S = 25
 REPLAY = "dlq replay MODULE:APP --all"
+LOST = "pattern_records_lost:pay.de"
+CHECK = "check MODULE:APP --no-probe"
 EARLIER_TOPIC = "1 record (0:0) could count twice: pay.de was recreated"
 
 
@@ -70,6 +74,26 @@ def expect_balances(shop, rounds=None):
 def list_reports(shop):
     context = shop.worker.runtime.context
     return [str(each) for each in context.diagnostics.found if "pattern_" in repr(each)]
+
+
+def read_refusal(shop, worker=None):
+    """Return the error with which a worker stops, once its session has expired."""
+    worker = worker or shop.worker
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    shop.wait(lambda: worker.process is None, 120)
+    shop.sleep(12)
+    return str(worker.exits[-1].error)
+
+
+def refuse_to_start(shop, worker=None):
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    return read_refusal(shop, shop.start(worker))
+
+
+def state_losses(shop):
+    """Let all later deployments state that pay.de may have lost records."""
+    shop.deploy = partial(shop.deploy, ignore_diagnostics=[LOST])
+    shop.deploy(balances)
 
 
 def read_topology(shop):
@@ -123,19 +147,74 @@ def tables_get_the_count_of_the_matches(shop):
 
 
 @scenario
-def another_count_is_reported_until_it_is_corrected(shop):
+def another_count_stops_the_workers_until_it_is_corrected(shop):
     shop.start()
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
     shop.expected -= add_topic(shop, "pay.de", 3)
-    shop.pay()
-    expect_balances(shop, 1)
-    (report,) = list_reports(shop)
-    assert "it has 3 partitions, and the tables have 2" in report
-    shop.stop()
-    shop.run("check MODULE:APP --no-probe")
+    assert "it has 3 partitions, and the tables have 2" in read_refusal(shop)
+    assert "pattern_topic_rejected:pay.de" in refuse_to_start(shop)
+    shop.run(CHECK, 1)
     assert "pay.de" in shop.output, shop.output
-    shop.start()
+    shop.run("lag MODULE:APP --require-drained", 2)
     shop.kafka.delete_topic("pay.de")
     add_topic(shop, "pay.de")
+    shop.start()
+    expect_balances(shop, 1)
+
+
+@scenario
+def a_missing_acl_stops_the_workers(shop):
+    shop.start()
+    shop.kafka.create_topic("pay.de", 2)
+    shop.kafka.set_read_acl("pay.de", is_granted=False)
+    shop.pay("pay.de")
+    assert "the Read ACL for it is missing" in read_refusal(shop)
+    assert "pattern_topic_rejected:pay.de" in refuse_to_start(shop)
+    shop.kafka.set_read_acl("pay.de", is_granted=True)
+    shop.start()
+    expect_balances(shop, 1)
+
+
+@scenario
+def an_input_that_becomes_an_output_stops_the_workers(shop):
+    add_topic(shop, "pay.de")
+    shop.work()
+    shop.deploy(partial(balances, copy=lambda: "pay" + ".de".lower()))
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    shop.kafka.append("payments", b"card0", b"-1")
+    for _ in range(2):
+        assert "the application now sends to it" in refuse_to_start(shop)
+
+
+@scenario
+def only_the_use_makes_a_topic_internal(shop):
+    def other(app):
+        counts = app.Table("counts", default=int)
+
+        @app.agent(topic(app, "deposits"), name="count")
+        async def count(stream):
+            async for _ in stream.group_by(lambda _: current_key(), name="card"):
+                counts[current_key()] += 1
+
+    def make_other():
+        other(app := onceflow.App("pay", broker="onceflow://simulated.invalid:9092"))
+        return app
+
+    shop.kafka.create_topic("pay-counts-changelog", 8, {"cleanup.policy": "compact"})
+    shop.start()
+    shop.simulation.add_worker(make_other).start()
+    shop.expected -= shop.pay("deposits")
+    shop.sleep(JOIN_S)
+    assert shop.kafka.records("pay-counts-changelog")
+    shop.kafka.create_topic("pay-card-answers", 2)
+    shop.sleep(JOIN_S)
+    shop.pay("pay-card-answers")
+    expect_balances(shop, 1)
+    shop.simulation.is_expected_exit = lambda ended: ended.code == 2
+    add_topic(shop, "pay-card-changelog")
+    addition = re.search(r"add (\S+) to each pattern", read_refusal(shop))[1]
+    shop.deploy(partial(balances, pattern=f"pay{addition}"))
+    shop.start()
     expect_balances(shop, 2)
 
 
@@ -153,6 +232,8 @@ def any_count_joins_before_a_repartition(shop):
 
 
 def replace_a_topic(shop, *, is_running, pause_s):
+    if not is_running:
+        state_losses(shop)
     add_topic(shop, "pay.de")
     workers = start_two(shop)
     shop.pay("pay.de")
@@ -182,26 +263,47 @@ def commands_work_after_a_deletion(shop):
     add_topic(shop, "pay.de")
     shop.stop(shop.start())
     shop.kafka.delete_topic("pay.de")
-    for command in ("check MODULE:APP --no-probe", "lag MODULE:APP", save(shop)):
+    for _ in range(2):
+        assert "while no worker was reading it" in refuse_to_start(shop)
+    shop.run(CHECK, 1)
+    assert LOST in shop.run("lag MODULE:APP")
+    state_losses(shop)
+    for command in (CHECK, "lag MODULE:APP", save(shop)):
         shop.run(command)
     shop.work()
 
 
 @scenario
-def deleted_records_are_reported(shop):
+def deleted_records_stop_all_workers_until_the_loss_is_stated(shop):
     add_topic(shop, "pay.de")
-    shop.start()
+    workers = start_two(shop)
     shop.run("agent pause MODULE:APP book")
     shop.sleep(JOIN_S)
-    shop.expected -= shop.pay("pay.de")
+    shop.kafka.append("pay.de", b"card0", b"5")
     shop.sleep(JOIN_S)
     shop.kafka.delete_topic("pay.de")
-    shop.sleep(JOIN_S)
-    (report,) = list_reports(shop)
-    assert "disappeared before the offsets" in report
     shop.run("agent resume MODULE:APP book")
+    shop.pay()
+    for worker in workers:
+        assert "disappeared before the offsets" in read_refusal(shop, worker)
+    assert LOST in refuse_to_start(shop)
+    assert len(shop.read("totals")) == len(CARDS)
+    shop.deploy(balances, ignore_diagnostics=[LOST])
+    shop.stop(shop.start())
+    shop.deploy(balances)
+    shop.work()
+
+
+@scenario
+def a_crash_does_not_hide_a_loss(shop):
+    add_topic(shop, "pay.de")
+    first, second = start_two(shop)
     shop.sleep(JOIN_S)
-    shop.expect_exact()
+    shop.simulation.is_expected_exit = lambda _: True
+    first.kill()
+    shop.pay("pay.de")
+    shop.kafka.delete_topic("pay.de")
+    assert LOST in read_refusal(shop, second)
 
 
 @scenario
@@ -335,6 +437,7 @@ def fail_on_a_refund(shop):
 
 @scenario
 def a_dead_letter_outlasts_its_topic(shop):
+    state_losses(shop)
     shop.deploy(partial(reject_negative, pattern="pay"))
     add_topic(shop, "pay.de")
     fail_on_a_refund(shop)
@@ -408,6 +511,7 @@ for _when in ("rebuild", "shadow", "retired"):
 
 @scenario
 def a_standby_awaits_the_active_version_after_a_recreation(shop):
+    state_losses(shop)
     shop.deploy(partial(reject_negative, pattern="pay"))
     add_topic(shop, "pay.de")
     old = shop.start()
@@ -428,6 +532,7 @@ def a_standby_awaits_the_active_version_after_a_recreation(shop):
 
 @scenario
 def a_refilled_topic_has_the_originals(shop):
+    state_losses(shop)
     shop.deploy(partial(reject_negative, pattern="pay"))
     shop.kafka.create_topic("pay.de", 2)
     fail_on_a_refund(shop)
@@ -482,6 +587,7 @@ def refill_with_a_refund(shop, original, refund):
 
 def replay_after_a_refill(shop, *, refund):
     """Without a reset, only the replay can tell. Dead letters of the new topic are replayed."""
+    state_losses(shop)
     shop.deploy(partial(reject_negative, pattern="pay"))
     shop.kafka.create_topic("pay.de", 2)
     fail_on_a_refund(shop)
@@ -553,6 +659,7 @@ for _has_original in (False, True):
 
 def repair_a_standby(shop, *, then):
     """A cutover must not take an offset of the new topic for that of a replayed copy."""
+    state_losses(shop)
     add_topic(shop, "pay.de")
     shop.start()
     upgrade = {"version": 2, "upgrade_from": "shop", "rebuild": ["balance"]}
@@ -590,6 +697,8 @@ for _then in ("kept", "deleted", "recreated", "overtaken"):
 
 @scenario
 def results_of_calls_do_not_outlast_their_topic(shop):
+    state_losses(shop)
+
     def declare(app):
         totals = topic(app, "totals")
 
@@ -668,6 +777,7 @@ def an_audit_skips_only_the_original(shop):
 
 @scenario
 def commands_name_what_a_deletion_has_lost(shop):
+    state_losses(shop)
     shop.deploy(partial(reject_negative, pattern="pay"))
     shop.work()
     restore = save(shop)
@@ -686,7 +796,7 @@ def commands_say_what_a_pattern_reads(shop):
     shop.stop(shop.start())
     add_topic(shop, "pay.de", 3)
     assert "warning: pattern_topic_rejected:pay.de" in shop.run("lag MODULE:APP")
-    assert "pattern_topic_rejected" not in shop.run("check MODULE:APP --no-probe")
+    assert "pattern_topic_rejected" not in shop.run(CHECK, 1)
     assert "patterns (pay): reads payments" in shop.output, shop.output
     shop.deploy(partial(balances, pattern="pay-*-eu"))
     shop.try_to_run("check MODULE:APP --no-probe")

@@ -76,8 +76,9 @@ class KafkaConnectionOptions:
 
         if app_path is not None:
             target = build_app_target(import_app(app_path), self.broker, offline_after_s)
+            of_patterns = DiagnosticKind.PATTERN_TOPIC_REJECTED, DiagnosticKind.PATTERN_RECORDS_LOST
             for each in target.runtime.context.diagnostics.found if target.runtime else ():
-                if warns and each.name == str(DiagnosticKind.PATTERN_TOPIC_REJECTED):
+                if warns and each.name in of_patterns:
                     print_message(f"warning: {each}")
             return target
         broker = self.broker or os.environ.get("ONCEFLOW_BROKER")

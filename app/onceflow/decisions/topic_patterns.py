@@ -1,4 +1,4 @@
-"""The topics of ``app.topic(pattern=...)``, and the rules that need only their names."""
+"""The topics of ``app.topic(pattern=...)``, and the rules that need no request to Kafka."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 from zlib import crc32
 
+from msgspec import Struct
+
 from onceflow.ids import LATE_SUFFIX, LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX
 
-_GENERATED_SUFFIXES: Final = (LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX, "-repartition")
-_SUFFIXES_AFTER_ID: Final = re.compile(
-    r".*-(changelog|outbox|pairs|rows|questions|answers|\d+-backlog|dead-letter(-replayed)?"
-    r"|onceflow-\w+)"
+_RESERVED_AFTER_ID: Final = re.compile(r"(.*)-(?:dead-letter(?:-replayed)?|onceflow-\w+)")
+_INTERNAL_SUFFIX: Final = re.compile(
+    r".*-(?:(changelog|repartition|outbox|pairs|rows|questions|answers)|\d+-(backlog))"
 )
 """The endings of internal topics that users' topics may have too."""
 
@@ -72,10 +73,60 @@ def is_late_topic(name: str, app_ids: Collection[str]) -> bool:
     return name.endswith(LATE_SUFFIX) and name.removesuffix(LATE_SUFFIX) in app_ids
 
 
-def is_internal_topic(name: str, app_ids: Collection[str]) -> bool:
-    """Return whether a topic belongs to Kafka, or is an internal topic of an application."""
-    if name.startswith("__") or name.endswith(_GENERATED_SUFFIXES):
+def is_reserved_topic(name: str, app_ids: Collection[str]) -> bool:
+    """Return whether a topic belongs to Kafka, or has a name that every application keeps."""
+    if name.startswith("__") or name.endswith((LEADER_SUFFIX, PATTERN_SUFFIX, POSITIONS_SUFFIX)):
         return True
-    return bool(_SUFFIXES_AFTER_ID.fullmatch(name)) and any(
-        name.startswith(f"{each}-") for each in app_ids
+    found = _RESERVED_AFTER_ID.fullmatch(name)
+    return found is not None and found[1] in app_ids
+
+
+def find_internal_suffix(name: str) -> str:
+    """Return the last word of a name that an internal topic may have, or else ""."""
+    found = _INTERNAL_SUFFIX.fullmatch(name)
+    return found[1] or found[2] if found else ""
+
+
+def list_possible_owners(name: str, app_ids: Collection[str]) -> list[str]:
+    """Return the applications that may have an internal topic of this name."""
+    if not (suffix := find_internal_suffix(name)):
+        return []
+    stem = name.removesuffix(f"-{suffix}")
+    owners = [each for each in app_ids if stem.startswith(f"{each}-")]
+    # The name of a repartition topic may lack the id, as in Faust.
+    return [*app_ids] if suffix == "repartition" and not owners else owners
+
+
+class ReadProgress(Struct, frozen=True):
+    """How far one worker had got with a topic when that was deleted.
+
+    Attributes:
+        partitions: The number, committed offset and last known end of each partition that it had.
+    """
+
+    topic: str
+    topic_id: str
+    partition_count: int
+    partitions: tuple[tuple[int, int, int], ...]
+
+
+def describe_loss(reports: Collection[ReadProgress]) -> str:
+    """Say what a deleted topic may have lost, or return "" if it was processed to its end."""
+    unread, unwatched = list[str](), list[str]()
+    for number in range(max((each.partition_count for each in reports), default=0)):
+        looks = [(at, end) for each in reports for n, at, end in each.partitions if n == number]
+        if not looks:
+            unwatched.append(str(number))
+            continue
+        offset, end = map(max, zip(*looks, strict=True))
+        if offset < end:
+            unread.append(f"{offset} to {end - 1} of partition {number}")
+    if unread:
+        return f"the topic disappeared before the offsets {', '.join(unread)} were processed"
+    if reports and not unwatched:
+        return ""
+    part = f"partition {', '.join(unwatched)}" if reports else "it"
+    return (
+        f"the topic disappeared while no worker was reading {part}, so it may have had "
+        "unprocessed records"
     )

@@ -70,6 +70,24 @@ class DiagnosticKind(StrEnum):
     the module and the function, so this happens to agents from a loop, a factory, or several
     objects of a class."""
 
+    PATTERN_TOPIC_REJECTED = _row(
+        "pattern_topic_rejected",
+        Severity.ERROR,
+        "Remove the cause that the message names, or exclude the topic from the pattern.",
+    )
+    """A topic matches a pattern, but [cannot be read](operators.md#topics-that-match), so the
+    results would lack its records."""
+
+    PATTERN_RECORDS_LOST = _row(
+        "pattern_records_lost",
+        Severity.ERROR,
+        "If only the topic's ACLs were revoked, grant them again. Otherwise send any unprocessed "
+        "records again from their source, to a topic that matches, and state the loss in "
+        "``ignore_diagnostics`` for one start.",
+    )
+    """A topic of a pattern was deleted or recreated while it had unprocessed records, or while no
+    worker was reading it."""
+
     CALLBACK_NEVER_CALLED = _row(
         "callback_never_called",
         Severity.ERROR,
@@ -512,24 +530,6 @@ class DiagnosticKind(StrEnum):
     """A copy (``--into``) has ``upgrade_from=`` or ``after=``, so it is the standby of a blue/green
     upgrade, and emits nothing. A cutover ends the original's output, and only the topics and sinks
     with the suffix get output from then on."""
-
-    PATTERN_TOPIC_REJECTED = _row(
-        "pattern_topic_rejected",
-        Severity.ADVICE,
-        "Remove the cause. The topic then joins without a restart, unless it is an output.",
-    )
-    """A topic matches a pattern, but is not read: it lacks the partition count of the tables, its
-    Read ACL is missing, its declarations disagree, or the application has begun to send to it."""
-
-    PATTERN_RECORDS_LOST = _row(
-        "pattern_records_lost",
-        Severity.ADVICE,
-        "If only the topic's ACLs were revoked, grant them again. Otherwise compare the results "
-        "with the source of the records to find the missing ones; a processed record that is sent "
-        "again counts twice. Delete a topic only when ``onceflow lag`` shows no lag for it.",
-    )
-    """A topic of a pattern was deleted while it had unprocessed offsets. Their records are lost,
-    unless the offsets held only transaction markers and aborted records."""
 
     HISTORY_SKIPPED = _row(
         "history_skipped",

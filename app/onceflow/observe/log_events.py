@@ -143,13 +143,10 @@ class LogEvent(StrEnum):
     application."""
 
     PATTERN_TOPIC_DELETED = "pattern_topic_deleted"
-    """warning: A topic of a pattern was deleted, or its ACLs were revoked. The worker continues
-    without it. The records before ``offsets``, which is keyed by partition, were processed. Kafka
-    does not show whether there were later ones.
+    """warning: A topic of a pattern was deleted, or its ACLs were revoked. The records before
+    ``offsets``, which is keyed by partition, were processed; later ones may have been too.
 
-    Action: None if the topic had no lag when it was deleted. Otherwise compare the results with
-    the source of the records. Later records may have been processed too, so do not send all records
-    from ``offsets`` again."""
+    Action: None, unless ``pattern_records_lost`` follows."""
 
     PARTITIONS_SETTLING = "partitions_settling"
     """warning: A rescale is not finished. The new partitions of ``topics`` are not consumed yet,

@@ -13,6 +13,7 @@ from onceflow.errors import OnceflowError
 async def require_drained(runtime: EngineRuntime) -> None:
     """Raise `OnceflowError` if records or rows wait for the version that ran last."""
     clients, backup = runtime.clients, runtime.offset_backup
+    runtime.context.diagnostics.raise_if_refused()  # A pattern's topic may be unreadable.
     try:
         manifest = find_manifest(metadata := await backup.read_stable_metadata())
         topics = {*manifest.repartition_topics, *manifest.outbox_topics} if manifest else set[str]()
@@ -21,6 +22,7 @@ async def require_drained(runtime: EngineRuntime) -> None:
         else:
             topics.update(describe_topology(runtime).read_topics)
             topics.update(each.topic for each in metadata.scan(kinds.OUTBOX_CHECKPOINT))
+        topics.update(*runtime.context.topology.patterns.values())  # Some may have yet to join.
         # A record may move on to a topic that has already been counted.
         unread = await count_unread_records(clients, metadata, topics, is_cautious=True)
         unread = unread or await count_unread_records(clients, metadata, topics, is_cautious=True)

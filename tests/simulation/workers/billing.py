@@ -31,12 +31,12 @@ from simulation.workers.capacities import override_capacities
 from simulation.workers.rescales import RunFailedError
 from simulation.workers.time_bound import MARGIN_S, failover_terms
 
-NEW_TOPIC_S = 60
+NEW_TOPIC_S = 100
 """How long after the last fault a new topic must have been read, or reported."""
 
 _SESSION_S = 2.0
 _SCAN_INTERVAL = "engine.commit.pattern_watcher.SCAN_INTERVAL_S"
-_FALSE_ALARMS = "pattern_records_lost", "window_bounds_kept", "window_bounds_conflict"
+_FALSE_ALARMS = "window_bounds_kept", "window_bounds_conflict"
 _FIRST_SENTINEL = 100
 
 
@@ -52,7 +52,12 @@ class Run:
             self.kafka.create_topic(design.name_output(name), design.partitions)
         for topic in design.first_topics:
             self.create_topic(Step(0, "create", topic))
-        make = partial(make_app, design, Failures())
+        self.excused = set[str]()
+        """The diagnostics that a topic's count or a deletion under faults justifies."""
+        self.ignored = list[str]()
+        """Those that the operator has stated after an error."""
+        make = partial(make_app, design, Failures(), self.ignored)
+        simulation.is_expected_exit = lambda ended: any(e in str(ended.error) for e in self.ignored)
         for _ in range(design.workers):
             simulation.add_worker(make)
         self.kafka.network.session_s_max = _SESSION_S
@@ -62,8 +67,12 @@ class Run:
     def check_log(self, record: logging.LogRecord) -> None:
         if isinstance(record.msg, StructuredLogMessage):
             event, text = record.msg.event.value, str(record.msg)
-            if event == "pattern_topic_rejected":
+            if event in ("pattern_topic_rejected", "pattern_records_lost"):
                 self.unreported = {each for each in self.unreported if each not in text}
+                stated = [e for e in self.excused if all(part in text for part in e.split(":"))]
+                self.ignored += stated
+                if not stated:
+                    self.simulation.report_problem(f"false alarm {event}", text)
             elif event in _FALSE_ALARMS:
                 self.simulation.report_problem(f"false alarm {event}", text)
 
@@ -83,6 +92,7 @@ class Run:
             self.oracle.add_topic(step.topic, partitions)
         else:
             self.unreported |= {step.topic} if is_misfit else set()
+            self.excused |= {f"pattern_topic_rejected:{step.topic}"} if is_misfit else set()
             self.append(step.topic, Event(-1, "nobody", self.oracle.newest_ms, "decoy"))
 
     def append(self, topic: str, event: Event, partition: int | None = None) -> int:
@@ -112,6 +122,8 @@ class Run:
         simulation, start_s = self.simulation, self.simulation.scheduler.now
         faults = simulation.spawn(partial(inject_faults, simulation, round_.faults), "faults")
         for step in round_.steps:
+            if step.action == "delete" and any(each.faults for each in self.design.rounds):
+                self.excused.add(f"pattern_records_lost:{step.topic}")
             simulation.sleep(max(0, start_s + step.at_s - simulation.scheduler.now))
             self.take_step(step)
         faults.join()

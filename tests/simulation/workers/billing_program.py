@@ -43,8 +43,9 @@ def encode(event: Event) -> dict:
     return {"event": event, "customer": event.customer, "weight": weight}
 
 
-def make_app(design: Design, failures: Failures) -> onceflow.App:
-    app = onceflow.App(APP_ID, topic_partitions=design.partitions, **design.settings)
+def make_app(design: Design, failures: Failures, ignored: list[str]) -> onceflow.App:
+    settings = design.settings | {"ignore_diagnostics": [*ignored]}
+    app = onceflow.App(APP_ID, topic_partitions=design.partitions, **settings)
     orders, log = _declare_input(app, design), app.topic(design.name_output("log"), **_JSON)
     # Workers create a declared topic, and a pattern reads it unless the program writes to it.
     late = app.topic(design.name_output("late"), **_JSON) if design.has_tables else None

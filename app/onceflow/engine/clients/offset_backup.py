@@ -24,7 +24,7 @@ The topic also holds *metadata records*; `engine.metadata.kinds` lists them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import (
@@ -179,6 +179,8 @@ class OffsetBackup:
         self.patterns: list[tuple[str, int]] = []
         self.pattern_topics: Mapping[str, PatternTopic | None] = {}
         """The changes that a claim makes to the stored list. None stands for a deleted topic."""
+        self.settled_progress: Collection[str] = ()
+        """The keys of the reports on deleted topics that a claim removes."""
         self.build_checkpoint_records: Callable[[set[int]], Iterable[MetadataRecord]]
         """Returns the changelog checkpoints that accompany backups of these partition numbers."""
         self.build_key_records: Callable[
@@ -373,6 +375,8 @@ class OffsetBackup:
     def _build_pattern_records(self) -> Iterator[MetadataRecord]:
         if (self.store.get(kinds.PATTERNS) or []) != self.patterns:
             yield kinds.PATTERNS.encode(None, self.patterns or None)
+        for key in self.settled_progress:
+            yield kinds.PATTERN_PROGRESS.encode(key, None)
         for name, topic in self.pattern_topics.items():
             if topic != self.store.get(kinds.PATTERN_TOPIC, name):
                 yield kinds.PATTERN_TOPIC.encode(name, topic)

@@ -222,7 +222,7 @@ class KafkaTransactionRunner:
         has_records = pending is not None and pending.kind is TransactionPurpose.RECORDS
         # This comes first, because the client retries the offsets of a deleted topic for long.
         if self.context.topology.matched_ids and not await self.patterns.confirm_topics(
-            effect.commit_epoch, effect.offsets, has_records=has_records
+            effect.commit_epoch, has_records=has_records
         ):
             return ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
         is_claim = pending is not None and pending.kind is TransactionPurpose.CLAIM
@@ -253,9 +253,16 @@ class KafkaTransactionRunner:
         try:
             with suppress(CallTimedOut):
                 await sent
-            return await decided
+            outcome = await decided
         finally:
             decided.cancel()  # withdraws the call if this job is cancelled
+        if (
+            self.context.topology.matched_ids
+            and isinstance(outcome, ev.TransactionEnded)
+            and outcome.outcome is ev.CommitOutcome.COMMITTED
+        ):
+            self.patterns.progress.on_committed({p: at.offset for p, at in effect.offsets.items()})
+        return outcome
 
     def send_offsets(self, calls: KafkaCommitCallState, effect: fx.CommitTransaction) -> None:
         """Add the input offsets and their metadata to the Kafka transaction.

@@ -12,6 +12,8 @@ three rules make that safe:
 - Before it sends offsets, a transaction confirms the ids of the topics. Kafka may still accept an
   old offset for a recreated topic, so a takeover ignores offsets whose backup has another id.
 
+After a deletion, no worker rejoins until `pattern_progress` has shown that nothing is lost.
+
 Watermarks do not pass the last scan (`ScanLimit`). While any waits for that, the worker checks the
 names of the topics about once a second, and scans as soon as there is a new one.
 """
@@ -20,11 +22,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.event_time.topic_peers import DORMANT_AFTER_MS
+from onceflow.engine.commit.pattern_progress import PatternProgressTracker
 from onceflow.engine.context.worker_context import wall_ms
 from onceflow.engine.metadata import kinds
 from onceflow.engine.serde.structured_value_encoder import iter_input_topics
@@ -33,15 +37,15 @@ from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import SEND_OFFSETS_S_MAX
-from onceflow.observe.diagnostic_kinds import DiagnosticKind
+from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.state_machine_effects import PositionToCommit
     from onceflow.engine.commit.partition_growth import PartitionGrowthGuard
     from onceflow.engine.topology.pattern_resolver import PatternResolver, PatternScan
     from onceflow.engine.watermarks.scan_limit import ScanLimit
+    from onceflow.kafka.admin import TopicDescription
 
 log = EventLogger(__name__)
 
@@ -50,6 +54,12 @@ SCAN_INTERVAL_S = 10.0
 
 _CHECK_TIME_SHARE = 0.1
 """The share of the time that a worker may spend on checks for new names, as in a large cluster."""
+
+_REPORTS_WAIT_S = 30.0
+"""How long a worker waits for the others' reports on a deleted topic. That spans two scans."""
+
+_ACL_WAIT_MS = 60_000
+"""How long running workers wait for a topic's Read ACL, which often follows its creation."""
 
 
 @dataclass(eq=False)
@@ -72,17 +82,18 @@ class PatternWatcher:
         """Since when each topic of `PatternScan.waiting` has waited."""
         self._last_error: BaseException | None = None
         self._logged: set[tuple[LogEvent, str, str]] = set()
-        self._lags: dict[Partition, tuple[int, int]] = {}
-        """The highest offset that this worker may have committed for a partition, and its end."""
+        self._undecided: Collection[TopicDescription] = ()
+        self.progress = PatternProgressTracker(self.resolver, self._membership)
 
     async def start(self) -> None:
         """Resolve the patterns, before anything is derived from the topics that agents read."""
         if self._topology.patterns:
             began_ms = wall_ms()
-            scan = await self.resolver.resolve()
+            scan = await self.resolver.resolve(partial(self._await_reports, is_start=True))
             self._log_changes(scan)
             self._settle(scan, began_ms)
             self.resolver.check_placeholders()
+            self._context.diagnostics.raise_if_refused()
 
     # -- scanning --
 
@@ -102,9 +113,14 @@ class PatternWatcher:
         began_s = env.monotonic()
         async with self._lock:
             names = await self._clients.retry_transient_errors(self.resolver.list_matching_names)
+            filled = await self._clients.retry_transient_errors(
+                lambda: self.resolver.detector.list_filled(
+                    [each for each in self._undecided if each.name in names]
+                )
+            )
         pause_s = (env.monotonic() - began_s) / _CHECK_TIME_SHARE
         self._next_check_s = began_s + min(pause_s, SCAN_INTERVAL_S)
-        if names <= self._settled:
+        if names <= self._settled and not filled:
             self.limit.advance(began_ms)
         else:
             await self._scan_and_adopt()
@@ -112,13 +128,20 @@ class PatternWatcher:
     def _settle(self, scan: PatternScan, began_ms: int) -> None:
         """Let watermarks advance to the start of an applied scan, unless a topic has yet to join.
 
-        An ACL or a leader often follows the creation of its topic. One that never comes must stall
-        nothing, so the wait is as long as that for a dormant topic. A rescale does not count.
+        The other version of an upgrade may never read a topic, so the wait for that is as long as
+        that for a dormant topic. A rescale does not count.
         """
         before = self._waiting_ms
         self._waiting_ms = {name: before.get(name, began_ms) for name in scan.waiting}
+        self._undecided = scan.undecided.values()
+        waited_ms = {name: began_ms - at_ms for name, at_ms in self._waiting_ms.items()}
+        is_bounded, is_shadow = self._context.is_bounded, self._context.upgrade.policy.is_shadow
+        self.resolver.report_rejections(
+            scan,
+            [e for e in scan.rejected if is_bounded or waited_ms.get(e, math.inf) >= _ACL_WAIT_MS],
+        )
         self._settled = scan.matching.difference(
-            name for name, at_ms in self._waiting_ms.items() if began_ms - at_ms < DORMANT_AFTER_MS
+            name for name, ms in waited_ms.items() if ms < DORMANT_AFTER_MS or not is_shadow
         )
         self.limit.advance(began_ms if self._settled == scan.matching else 0)
         if self._context.is_rescale_settling:
@@ -139,10 +162,26 @@ class PatternWatcher:
     async def _scan(self) -> PatternScan:
         self._scanned_s = env.monotonic()
         self._last_error = self._context.transient_errors.get_recent_error()
-        ends = self._get_ends()
+        ends = self.progress.get_ends()
         await self._backup.refresh()
         scan = await self.resolver.scan()
-        self._remember_lags(ends, {}, self.resolver.list_departures(scan))
+        self.progress.accept_ends(ends, self.resolver.list_departures(scan), scan.matching)
+        return scan
+
+    async def _await_reports(self, scan: PatternScan, *, is_start: bool = False) -> PatternScan:
+        """Report on the deleted topics, and scan until the others' reports are in or overdue."""
+
+        async def scan_again() -> PatternScan:
+            if not await self.progress.publish(scan.deleted):
+                await asyncio.sleep(1)
+            await self._backup.read_metadata()
+            return await self.resolver.scan(is_start=is_start)
+
+        deadline_s = env.monotonic() + _REPORTS_WAIT_S
+        while scan.lost and env.monotonic() < deadline_s and not self._context.is_stopping:
+            for source in HeartbeatSource if is_start else ():  # Nothing else runs yet.
+                self._context.health.record_heartbeat(source)
+            scan = await self._clients.retry_transient_errors(scan_again)
         return scan
 
     async def _scan_and_adopt(self) -> None:
@@ -152,28 +191,33 @@ class PatternWatcher:
             if self._context.is_stopping:
                 return
             departed = self.resolver.list_departures(scan)
-            if departed or scan.topics.keys() - self.resolver.joined.keys():
-                await self._adopt(scan, departed)
+            if departed or scan.lost or scan.topics.keys() - self.resolver.joined.keys():
+                scan = await self._adopt(scan, departed)
             else:
                 self.resolver.apply(scan)
                 self._log_changes(scan)
                 self.growth.on_topics_described(scan.topics.values())
             if not self._context.is_stopping:
                 self._settle(scan, began_ms)
+                self._context.diagnostics.raise_if_refused()
 
-    async def _adopt(self, scan: PatternScan, departed: Collection[str]) -> None:
+    async def _adopt(self, scan: PatternScan, departed: Collection[str]) -> PatternScan:
         membership, conductor = self._membership, self._get_conductor()
         self._context.transient_errors.restart_denial_period()
         # Kafka accepts no offset for a deleted topic, so nothing can be committed or released.
         await membership.release_all(finishes_calls=not departed, can_commit=not departed)
-        await self._keep_certain_lags(departed)
+        scan = await self._await_reports(scan)
         async with conductor.subscribing:
             if self._context.is_stopping:
-                return
+                return scan
+            departed = self.resolver.list_departures(scan)
             self.resolver.apply(scan)
             self._log_changes(scan)
+            self.resolver.report_rejections(scan, scan.rejected.keys() - scan.waiting)
+            self._context.diagnostics.raise_if_refused()
             read = {name for each in iter_input_topics(self._context.app) for name in each.topics}
             for name in departed:
+                self.progress.forget_topic(name)
                 if name not in read or name in self._topology.matched_ids:
                     self._forget_topic(name)
             membership.has_new_counts = True
@@ -181,6 +225,7 @@ class PatternWatcher:
             if not self._context.is_stopping:
                 membership.rejoin()
         self._context.transient_errors.restart_denial_period()
+        return scan
 
     def _get_conductor(self) -> Any:
         return self._context.app.topics
@@ -191,7 +236,6 @@ class PatternWatcher:
         # A revocation keeps the results of calls by offset, which a recreated topic reuses.
         self._membership.calls.cancel(frozenset(Partition(name, number) for number in range(count)))
         self._topology.remove_topic(name)
-        self._lags = {p: lag for p, lag in self._lags.items() if p.topic != name}
         self.growth.forget_topic(name)
         self._context.record_id_prefixes.pop(name, None)
         intake.inputs.drop_partitions([each for each in intake.inputs if each.topic == name])
@@ -203,23 +247,22 @@ class PatternWatcher:
 
     async def _find_missing_topic(self) -> str:
         """Return a topic that the brokers do not report with its known id, or ""."""
-        ids = self._topology.matched_ids
+        ids, ends = self._topology.matched_ids, self.progress.get_ends()
         known = {name: ids[name] for name in self.resolver.joined.keys() & ids.keys()}
         found = await self._clients.admin.fetch_current_topics(known) if known else {}
-        for name, topic_id in sorted(known.items()):
-            if name not in found or not is_same_topic(found[name].topic_id, topic_id):
-                return name
-        return ""
+        gone = [
+            name
+            for name, topic_id in sorted(known.items())
+            if name not in found or not is_same_topic(found[name].topic_id, topic_id)
+        ]
+        self.progress.accept_ends(ends, gone, found)
+        return gone[0] if gone else ""
 
-    async def confirm_topics(
-        self, epoch: int, offsets: Mapping[Partition, PositionToCommit], *, has_records: bool
-    ) -> bool:
+    async def confirm_topics(self, epoch: int, *, has_records: bool) -> bool:
         """Return whether the topics still exist, so that a transaction may send its offsets."""
-        ends = self._get_ends()
         try:
             name = await asyncio.wait_for(self._find_missing_topic(), SEND_OFFSETS_S_MAX)
             if not name:
-                self._remember_lags(ends, {p: at.offset for p, at in offsets.items()})
                 return True
             cause = f"the brokers do not report the topic {name} with its known id"
             if not has_records:  # A release or claim would be repeated until its timeout.
@@ -263,54 +306,6 @@ class PatternWatcher:
 
     # -- reports --
 
-    def _get_ends(self) -> dict[Partition, int]:
-        """Return the ends that the consumer has seen. They may be those of a recreated topic."""
-        inputs = self._membership.intake.inputs
-        return {
-            partition: max(at.end_offset or 0, at.progress.reached, at.progress.polled_to)
-            for partition in self._membership.inbox.machine.committed_offsets
-            if partition.topic in self.resolver.joined and (at := inputs.get(partition))
-        }
-
-    def _remember_lags(
-        self,
-        ends: Mapping[Partition, int],
-        sent: Mapping[Partition, int],
-        departed: Collection[str] = (),
-    ) -> None:
-        """Accept ``ends``, which were taken before the brokers confirmed the ids of their topics.
-
-        The offsets in ``sent`` count as committed, because the outcome may never be known.
-        """
-        before, owned = self._lags, self._membership.inbox.machine.committed_offsets
-        self._lags = {p: lag for p, lag in before.items() if p.topic in departed}
-        for partition, end in ends.items():
-            if partition in owned and partition.topic not in departed:
-                offset, seen = before.get(partition, (0, 0))
-                offset = max(offset, owned[partition], sent.get(partition, 0))
-                self._lags[partition] = offset, max(seen, end)
-
-    async def _keep_certain_lags(self, departed: Collection[str]) -> None:
-        """Forget the lags of departed partitions, unless this worker was their last owner.
-
-        Their markers are deleted with them, but the placeholder's show who last claimed the task.
-        """
-        counts, witnesses = self._topology.partition_counts, dict[Partition, Partition]()
-        lags = {p: self._lags.pop(p) for p in [*self._lags] if p.topic in departed}
-        for partition in [p for p, (offset, end) in lags.items() if offset < end]:
-            for pattern in self._topology.find_patterns(partition.topic):
-                if counts.get(pattern.placeholder) == counts.get(partition.topic):
-                    witnesses[partition] = Partition(pattern.placeholder, partition.number)
-        if not witnesses or self._context.has_other_version:
-            return
-        found = await self._clients.retry_transient_errors(
-            lambda: self._clients.read_offsets({*witnesses.values()}, OffsetReadConsistency.LATEST)
-        )
-        for partition, witness in witnesses.items():
-            marker = found[witness].marker
-            if marker is not None and marker.incarnation == self._context.incarnation:
-                self._lags[partition] = lags[partition]
-
     def _is_unlogged(self, event: LogEvent, name: str, topic_id: str) -> bool:
         is_new = (event, name, topic_id) not in self._logged
         self._logged.add((event, name, topic_id))
@@ -337,12 +332,6 @@ class PatternWatcher:
             for partition, at in self._backup.store.scan(kinds.POSITION).items()
             if partition.topic == name and is_same_topic(at.topic_id, topic_id)
         }
-        lags = {p.number: self._lags.pop(p) for p in sorted(self._lags) if p.topic == name}
-        unread = [
-            f"{start} to {end - 1} of partition {number}"
-            for number, (offset, end) in lags.items()
-            if (start := max(offset, offsets.get(number, 0))) < end
-        ]
         log.warning(
             LogEvent.PATTERN_TOPIC_DELETED,
             topic=name,
@@ -350,11 +339,3 @@ class PatternWatcher:
             meaning="the topic was deleted, or its ACLs were revoked. The records before these "
             "offsets were processed; later ones may have been processed too",
         )
-        if unread:
-            self._context.diagnostics.report(
-                DiagnosticKind.PATTERN_RECORDS_LOST,
-                topic=name,
-                meaning=f"the topic disappeared before the offsets {', '.join(unread)} were "
-                "processed. If it was deleted, their records are lost, unless they held only "
-                "transaction markers",
-            )

@@ -20,6 +20,7 @@ from onceflow.decisions.event_time.id_retention import IdRetention
 from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.outbox_progress import MarkerRange
+from onceflow.decisions.topic_patterns import ReadProgress
 from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,
@@ -113,6 +114,12 @@ PATTERN_TOPIC = Kind(
     Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
 )
 """A topic that has joined the patterns, or never will. Its deletion removes the record."""
+
+PATTERN_PROGRESS = Kind(
+    "pattern progress ", keys.NAME, values.json(ReadProgress),
+    Fate.KEPT, Fate.KEPT, Fate.KEPT, Fate.KEPT,
+)
+"""A worker's report on a deleted topic, until a claim; see `pattern_progress`."""
 
 REJECTED_START = Kind(
     "rejected start", keys.SINGLE, values.json(StartRejection),

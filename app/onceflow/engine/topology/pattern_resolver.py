@@ -7,7 +7,8 @@ stored. `commit.pattern_watcher` explains how running workers change it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from statistics import mode
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -15,9 +16,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from onceflow.decisions.dataflow import Access
 from onceflow.decisions.topic_patterns import (
     MatchedTopics,
+    describe_loss,
     find_app_ids,
-    is_internal_topic,
+    find_internal_suffix,
     is_late_topic,
+    is_reserved_topic,
     matches_any,
 )
 from onceflow.decisions.upgrade.cutover import STANDALONE_ROLE, UpgradeStage
@@ -27,6 +30,7 @@ from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.store import NO_METADATA, MetadataRecords
 from onceflow.engine.metadata.upgrade_records import find_role, find_stored_edges, find_version_info
 from onceflow.engine.metadata.values import PatternTopic
+from onceflow.engine.topology.internal_topics import InternalTopicDetector, TopicOwner
 from onceflow.errors import ConfigError
 from onceflow.ids import LATE_SUFFIX, is_same_topic
 from onceflow.observe.diagnostic_kinds import DiagnosticKind
@@ -56,19 +60,26 @@ class PatternScan(NamedTuple):
     Fields:
         topics: The topics that the patterns must read.
         deleted: The former ids of the topics that were read, and are gone or recreated.
+        lost: Describes the deleted topics that are not known to have been processed to their end.
+        reports: The keys of the workers' reports on deleted topics.
+        rejected: The topics that cannot be read. They stop the worker, unless they are ignored.
         outputs: The matching topics that the application, or another version of it, writes.
         stored: The stored list on which the result is based.
         matching: All names that match a pattern.
         waiting: The topics that cannot join yet, or only lack the ACL to read them.
+        undecided: The empty topics whose names look internal.
     """
 
     topics: dict[str, TopicDescription]
     deleted: dict[str, str]
+    lost: dict[str, str]
+    reports: Collection[str]
     rejected: dict[str, Rejection]
     outputs: dict[str, TopicDescription]
     stored: dict[str, PatternTopic]
     matching: frozenset[str]
     waiting: frozenset[str]
+    undecided: dict[str, TopicDescription]
 
 
 @dataclass(eq=False)
@@ -92,8 +103,11 @@ class PatternResolver:
         self._peer: OffsetBackup | None = None
         self._news: tuple[MetadataRecords, int, bool] | None = None
         self._placeholder_error: ConfigError | None = None
+        self.detector = InternalTopicDetector(self.clients, self.topic_creator)
 
-    async def resolve(self) -> PatternScan:
+    async def resolve(
+        self, await_reports: Callable[[PatternScan], Awaitable[PatternScan]] | None = None
+    ) -> PatternScan:
         """Set the lists before the tables get their partition counts."""
         self._set_lists(())
         if await self.clients.admin.describe_topics([self.backup.topic]):
@@ -101,7 +115,10 @@ class PatternResolver:
                 find_stored_edges(await self.backup.read_stable_metadata())
             )
         scan = await self.scan(is_start=True)
+        if await_reports is not None:
+            scan = await await_reports(scan)
         self.apply(scan, is_first_start=self.backup.store.get(kinds.MANIFEST) is None)
+        self.report_rejections(scan, scan.rejected)
         return scan
 
     # -- finding the topics --
@@ -115,25 +132,90 @@ class PatternResolver:
         expected = {*(known | listed).items()} - self._deleted
         found, app_ids, names = await self._find_topics(expected)
         deleted = {n: at for n, at in (*listed.items(), *known.items()) if not _has(found, n, at)}
+        self._deleted.update(deleted.items())
+        inputs = self._select_inputs(names, app_ids)
+        gone = {
+            n: at for n, at in listed.items() if n not in names - inputs and not _has(found, n, at)
+        }
         peer, is_active = await self._read_peer(metadata, app_ids, is_start=is_start)
         written = self._list_outputs(metadata) | _list_outputs_of_version(peer)
         written |= self._list_outputs_of_copies(written, app_ids, names)
         written |= {n for n, e in stored.items() if e.is_output and _has(found, n, e.topic_id)}
         outputs = {name: found.pop(name) for name in written & found.keys()}
         members = {n for n, at in (*listed.items(), *known.items()) if _has(found, n, at)}
+        owners = await self._find_owners({n: found[n] for n in found.keys() - members}, names)
+        skipped = {n: found.pop(n) for n, each in owners.items() if each is not TopicOwner.USER}
+        undecided = {n: e for n, e in skipped.items() if owners[n] is TopicOwner.UNDECIDED}
         awaited = () if is_active else peer.get(kinds.PATTERNS)
         for name in found.keys() - members:
             is_ahead = matches_any(awaited, name) and peer.get(kinds.PATTERN_TOPIC, name) is None
-            if is_ahead or self._must_wait(found[name]):
+            if is_ahead or self._must_wait(found[name], is_start=is_start):
                 del found[name]
         for pattern in self._topology.patterns.values() if is_start else ():
-            await self._plan_placeholder(pattern, found, members)
+            has_match = any(map(pattern.regex.match, found))
+            await self._plan_placeholder(pattern, found if has_match else undecided, members)
         rejected = self._find_rejections(found)
+        rejected |= {n: _reject_lookalike(n) for n in skipped if owners[n] is TopicOwner.UNKNOWN}
+        rejected |= await self._find_cut_off_inputs(outputs, metadata)
         topics = {name: found[name] for name in sorted(found.keys() - rejected.keys())}
-        refused = [name for name, each in rejected.items() if not each.is_denied]
-        waiting = frozenset(self._select_inputs(names, app_ids) - {*topics, *outputs, *refused})
-        matching = self._select_matching(names)
-        return PatternScan(topics, deleted, rejected, outputs, stored, matching, waiting)
+        refused = [n for n, each in rejected.items() if not each.is_denied or self.is_ignored(n)]
+        settled = {*topics, *outputs, *refused, *skipped}
+        return PatternScan(
+            topics=topics,
+            deleted=deleted,
+            lost=self._find_losses(gone, metadata),
+            reports=[*metadata.scan(kinds.PATTERN_PROGRESS)],
+            rejected=rejected,
+            outputs=outputs,
+            stored=stored,
+            matching=self._select_matching(names),
+            waiting=frozenset(inputs - settled),
+            undecided=undecided,
+        )
+
+    def is_ignored(self, name: str) -> bool:
+        """Return whether the program states that it continues without a topic that is rejected."""
+        return self.context.diagnostics.is_silenced(DiagnosticKind.PATTERN_TOPIC_REJECTED, name)
+
+    def _find_losses(self, gone: Mapping[str, str], metadata: MetadataRecords) -> dict[str, str]:
+        """A deletion is settled once a claim has taken the topic off the stored list."""
+        reports, lost = metadata.scan(kinds.PATTERN_PROGRESS).values(), dict[str, str]()
+        for name, topic_id in gone.items():
+            is_stated = self.context.diagnostics.is_silenced(
+                DiagnosticKind.PATTERN_RECORDS_LOST, name
+            )
+            own = [e for e in reports if e.topic == name and is_same_topic(e.topic_id, topic_id)]
+            if not is_stated and (loss := describe_loss(own)):
+                lost[name] = loss
+        return lost
+
+    async def _find_owners(
+        self, topics: Mapping[str, TopicDescription], names: Collection[str]
+    ) -> dict[str, TopicOwner]:
+        """Return the owners of those topics whose names look internal."""
+        alike = {name: each for name, each in topics.items() if find_internal_suffix(name)}
+        owners = await self.detector.find_owners(alike, find_app_ids(names))
+        for name in [n for n, each in owners.items() if each is TopicOwner.UNKNOWN]:
+            texts = [each.regex.pattern for each in self._topology.find_patterns(name)]
+            if all(find_internal_suffix(name) in each for each in texts):
+                owners[name] = TopicOwner.USER
+        return owners
+
+    async def _find_cut_off_inputs(
+        self, outputs: Mapping[str, TopicDescription], metadata: MetadataRecords
+    ) -> dict[str, Rejection]:
+        """Return the topics that have had input, and to which the application now sends."""
+        rejection = Rejection(
+            "it has had input, and the application now sends to it",
+            "send to another topic, or read this one by its name and exclude it from the pattern",
+        )
+        found: dict[str, Rejection] = {}
+        for name in outputs.keys() & self._list_outputs(metadata):
+            stored, topic = metadata.get(kinds.PATTERN_TOPIC, name), outputs[name]
+            was_read = stored and not stored.is_output and _has(outputs, name, stored.topic_id)
+            if was_read and await self.detector.has_committed_records(topic):
+                found[name] = rejection
+        return found
 
     async def list_matching_names(self) -> frozenset[str]:
         """Return the names that match a pattern. Unlike `scan`, this is a single request."""
@@ -145,10 +227,14 @@ class PatternResolver:
 
     def _select_inputs(self, names: set[str], app_ids: Collection[str]) -> set[str]:
         replies = self.context.app.conf.reply_to_prefix
+        own = {*self.context.own_topics, *self._topology.other_names.values()}
+        for agent in self.context.app.agents.values():
+            for prefix in ("", f"{self.context.app.conf.id}-"):
+                own.update(self._graph.predict_group_by_topics(agent, prefix))
         return {
             name
-            for name in self._select_matching(names - self.context.own_topics)
-            if not (is_internal_topic(name, app_ids) or name.startswith(replies))
+            for name in self._select_matching(names - own)
+            if not (is_reserved_topic(name, app_ids) or name.startswith(replies))
             and not self._is_unwanted_late_topic(name, app_ids)
         }
 
@@ -159,7 +245,7 @@ class PatternResolver:
     async def _find_topics(
         self, expected: Collection[tuple[str, str]]
     ) -> tuple[dict[str, TopicDescription], set[str], set[str]]:
-        """Return the matching topics that are not internal, all applications, and all topics."""
+        """Return the matching topics that are not reserved, all applications, and all topics."""
         admin, conf = self.clients.admin, self.context.app.conf
         found, app_ids, names = {}, {str(conf.id)}, set[str]()
         for delay_s in _LOOKUP_DELAYS_S:
@@ -220,12 +306,12 @@ class PatternResolver:
                 found.update(n for e in outputs for n in iter_names_in_copy(e, own, name, other))
         return found
 
-    def _must_wait(self, topic: TopicDescription) -> bool:
+    def _must_wait(self, topic: TopicDescription, *, is_start: bool) -> bool:
         """Return whether a new topic joins only later, without anyone having to act."""
         context = self.context
         is_rescaled = context.rescale is not None and topic.name in context.rescale.topics
         is_frozen = context.is_bounded or (context.is_rescale_settling and not is_rescaled)
-        return is_frozen or bool(topic.leaderless)
+        return is_frozen or (bool(topic.leaderless) and not is_start)
 
     # -- partition counts --
 
@@ -304,8 +390,8 @@ class PatternResolver:
             if wanted.isdisjoint(counts):
                 return Rejection(
                     f"it has {topic.partition_count} partitions, and the tables have {max(wanted)}",
-                    f"create it again with {max(wanted)} partitions, or repartition the stream "
-                    "with group_by()",
+                    f"copy its records, with their keys, to a matching topic with {max(wanted)} "
+                    "partitions, move its producers there, and delete it",
                 )
         try:
             for pattern in patterns:
@@ -343,16 +429,13 @@ class PatternResolver:
                 topology.matched_ids[name] = topic.topic_id
         if added or departed:
             self._set_lists(self.joined)
-        self._deleted.update(scan.deleted.items())
         self._deleted -= {(name, each.topic_id) for name, each in added.items()}
         self._examined, self._news = scan.stored, None
         self._prepare_claim(scan)
-        for name, (cause, action, _) in scan.rejected.items():
-            self._report_rejection(name, cause, action)
-        for name in scan.outputs.keys() & {*departed, *scan.stored}:
-            if name in departed or not scan.stored[name].is_output:
-                action = "send to another topic, or read this one by its name"
-                self._report_rejection(name, "the application now sends to it", action)
+        for name, loss in scan.lost.items():
+            self.context.diagnostics.report(
+                DiagnosticKind.PATTERN_RECORDS_LOST, topic=name, meaning=loss
+            )
 
     def _set_lists(self, topics: Collection[str]) -> None:
         for pattern in self._topology.patterns.values():
@@ -366,18 +449,23 @@ class PatternResolver:
         for name, topic in self.joined.items():
             if name not in scan.stored or name in scan.deleted:
                 records[name] = PatternTopic(topic.topic_id, joined_ms.get(name, 0))
-        self.backup.pattern_topics = records
+        # What stops this worker must stop the next one too.
+        kept = {*scan.lost, *(each for each in scan.rejected if not self.is_ignored(each))}
+        self.backup.pattern_topics = {n: each for n, each in records.items() if n not in kept}
+        self.backup.settled_progress = () if scan.lost else scan.reports
         self.backup.patterns = [
             (each.regex.pattern, each.regex.flags) for each in self._topology.patterns.values()
         ]
 
-    def _report_rejection(self, name: str, cause: str, action: str) -> None:
-        self.context.diagnostics.report(
-            DiagnosticKind.PATTERN_TOPIC_REJECTED,
-            topic=name,
-            meaning=f"the topic matches a pattern, but is not read, because {cause}",
-            action=action,
-        )
+    def report_rejections(self, scan: PatternScan, names: Collection[str]) -> None:
+        for name in sorted(names):
+            cause, action, _ = scan.rejected[name]
+            self.context.diagnostics.report(
+                DiagnosticKind.PATTERN_TOPIC_REJECTED,
+                topic=name,
+                meaning=f"the topic matches a pattern, but cannot be read, because {cause}",
+                action=action,
+            )
 
     def is_outdated(self) -> bool:
         """Return whether another worker has stored a further topic, or one has become an output."""
@@ -395,6 +483,14 @@ class PatternResolver:
 
 def _has(topics: Mapping[str, TopicDescription], name: str, topic_id: str) -> bool:
     return name in topics and is_same_topic(topics[name].topic_id, topic_id)
+
+
+def _reject_lookalike(name: str) -> Rejection:
+    return Rejection(
+        "its name is that of an internal topic, and nothing shows whether it is one",
+        f"to read it, add |{re.escape(name)}$ to each pattern that matches it. If it is internal, "
+        "ignore this diagnostic",
+    )
 
 
 def _list_outputs_of_version(metadata: MetadataRecords) -> set[str]:

@@ -8,13 +8,14 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from onceflow.decisions.harms import Harm, HarmName
-from onceflow.decisions.topic_patterns import is_internal_topic
+from onceflow.decisions.topic_patterns import is_reserved_topic
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.metadata import kinds
 from onceflow.engine.metadata.first_topic_ids import OTHER_TOPICS, find_first_topic_ids
 from onceflow.engine.metadata.records import MetadataRecord
 from onceflow.engine.metadata.upgrade_records import find_version_info
 from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
+from onceflow.engine.topology.internal_topics import is_internal_topic
 from onceflow.ids import Partition, is_same_topic
 from onceflow.operate.reset.planning import ResetPlan, ResetRequest
 from onceflow.operate.reset.record_search import RecordSearch
@@ -112,7 +113,8 @@ def _find_deleted_matches(app_id: str, state: StoppedAppState) -> dict[str, list
     found: dict[str, list[str]] = {}
     for name, first_id in find_first_topic_ids(state.metadata).items():
         is_intact = name in state.topic_ids and is_same_topic(first_id, state.topic_ids[name])
-        if is_intact or name == OTHER_TOPICS or is_internal_topic(name, [app_id]):
+        is_own = is_reserved_topic(name, [app_id]) or is_internal_topic(name, state.metadata)
+        if is_intact or name == OTHER_TOPICS or is_own:
             continue
         for each in state.topology.patterns if state.topology else ():
             if re.match(each.pattern, name, flags.get(each.pattern, 0)):

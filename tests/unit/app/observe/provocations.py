@@ -75,6 +75,11 @@ SPLIT = (("topic_partitions", 4),)
 PRICES = "prices = topic('prices')\nt = app.Table('t').follow(prices)"
 
 ERRORS = {
+    "pattern_topic_rejected": Program(
+        "app.agent(app.topic(pattern='^out.*', time=lambda _: 1), name='all')(drain)",
+        steps=(("out.de", "ann", 5, 0),),
+        agent="app.topic(pattern='.*de$', time=lambda _: 2)",
+    ),
     "callback_never_called": Program("count(on_window_close=ignore).tumbling(60)"),
     "expired_window_chained": Program(
         f"{TUMBLING}\n{FORWARD}first = count('first', on_window_close=forward)"
@@ -188,17 +193,13 @@ ADVICE = {
     "ambiguous_key": Program(
         "t = count()", "t[uuid.UUID(int=1)] += x\nt[str(uuid.UUID(int=1))] += x"
     ),
-    "pattern_topic_rejected": Program(
-        "app.agent(app.topic(pattern='^out.*', time=lambda _: 1), name='all')(drain)",
-        steps=(("out.de", "ann", 5, 0),),
-        agent="app.topic(pattern='.*de$', time=lambda _: 2)",
-    ),
 }
 
 PROGRAMS = {"error": ERRORS, "advice": ADVICE}
 
 ELSEWHERE = {
     "error": {
+        "pattern_records_lost": "simulation/topic_patterns.py",
         "field_dropped": "unit/app/serialization/test_unknown_fields.py",
         "sink_key_split": "unit/app/engine/delivery/test_upsert_keys.py",
         "state_abandoned": "simulation/test_redeployments.py",
@@ -221,7 +222,6 @@ ELSEWHERE = {
         "idle_timeout_missing": "simulation/test_delayed_producers.py",
         "calls_conflict": "unit/app/engine/calls/test_key_order.py",
         "copy_is_standby": "simulation/suffixed_copies.py",
-        "pattern_records_lost": "integration/test_topic_patterns.py",
         "web_loopback_only": "unit/app/engine/adapter/test_web_server.py",
         "send_loop_waits": "unit/app/engine/output/test_commit_wait.py",
         "history_skipped": "simulation/test_topic_advice.py",

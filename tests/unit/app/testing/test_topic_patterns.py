@@ -9,7 +9,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.topic_patterns import is_internal_topic
+from onceflow.decisions.topic_patterns import is_reserved_topic
 from onceflow.engine.context.worker_context import get_context
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver, WorkerFailed
@@ -85,15 +85,28 @@ async def test_a_pattern_of_everything_skips_the_own_topics(tmp_path):
     ("name", "is_internal"),
     [
         ("__consumer_offsets", True),
-        ("shop-v2-sums-changelog", True),
+        ("shop-v2-sums-changelog", False),
+        ("shop-mail-dead-letter", False),
         ("shop-dead-letter", True),
         ("other-__assignor-__leader", True),
         ("shop-orders", False),
         ("customer-answers", False),
     ],
 )
-def test_internal_topics_are_known_by_name(name, is_internal):
-    assert is_internal_topic(name, {"shop"}) is is_internal
+def test_few_names_are_reserved(name, is_internal):
+    assert is_reserved_topic(name, {"shop"}) is is_internal
+
+
+@pytest.mark.parametrize(
+    "ending", ["questions", "a-answers", "a-outbox", "a-rows", "a-pairs", "a-dead-letter"]
+)
+async def test_a_name_that_looks_internal_is_read(tmp_path, ending):
+    app = onceflow.App("shop")
+    add_sums(app, declare(app, "shop-"))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed(f"shop-{ending}", 1, key="ann")
+        await driver.settle()
+        assert driver.table("sums") == {"ann": 1}
 
 
 async def test_a_joining_topic_gets_the_time_and_holds_the_watermark(tmp_path):
@@ -190,16 +203,14 @@ async def test_a_repartitioned_pattern_can_be_deduplicated(tmp_path):
         assert driver.table("sums") == {"all": 11}
 
 
-async def test_a_topic_with_another_time_is_reported(tmp_path):
+async def test_a_topic_with_another_time_stops_the_worker(tmp_path):
     app = onceflow.App("shop")
     add_sums(app, declare(app, time=lambda _: BASE_S), "first")
     add_sums(app, declare(app, r".*\.de$", time=lambda _: BASE_S + 1), "second")
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders.de", 1, key="ann")
-        await driver.feed("orders.fr", 10, key="ann")
-        await driver.settle()
-        assert (driver.table("first"), driver.table("second")) == ({"ann": 10}, {})
-        assert ["orders.de" in str(each) for each in driver.advice] == [True]
+        with pytest.raises(WorkerFailed, match=r"pattern_topic_rejected:orders\.de"):
+            await driver.settle()
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from onceflow.decisions.event_time.id_retention import IdRetention
 from onceflow.decisions.event_time.watermark_holds import CloseDelay
 from onceflow.decisions.outbox_progress import MarkerRange
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.decisions.topic_patterns import ReadProgress
 from onceflow.decisions.upgrade.cutover import (
     UpgradeRole,
     UpgradeStage,
@@ -64,6 +65,7 @@ EXAMPLES = {
     "GROWTH": (("a", 2), TOPIC),
     "PATTERNS": (None, [("a.*", 32)]),
     "PATTERN_TOPIC": ("a", values.PatternTopic("id", 5)),
+    "PATTERN_PROGRESS": ("a id i", ReadProgress("a", "id", 2, ((1, 5, 7),))),
     "REJECTED_START": (None, values.StartRejection(8, {"b": 1, "a": 2}, {"c": 3})),
     "RELEASED_TOPIC": (("a", TOPIC), True),
     "WORKER": ("w 1", values.WorkerRecord("i", "", "http://w", ("log",))),
